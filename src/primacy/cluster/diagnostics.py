@@ -20,7 +20,7 @@ LEASE_RAISED_KEY = "cluster/lease-raised"
 """When `config apply` last raised the lease, in seconds since 1970."""
 
 DRILL_TABLE = re.compile(r"(.*\.)?\W?drill_[0-9a-f]{8}\W?")
-"""The table of a drill's test writes, with or without its schema and quotes."""
+"""The table of a drill's test writes, such as `drill_0a1b2c3d` or `"app"."drill_0a1b2c3d"`."""
 
 DrillFault = Literal["host", "crash", "switchover"]
 
@@ -57,6 +57,7 @@ class Outdated(msgspec.Struct, frozen=True, kw_only=True):
     release: str = ""
     """Empty for a release that does not tell."""
     holds_level: bool = False
+    """Whether the process keeps the cluster's feature level from rising."""
 
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True):

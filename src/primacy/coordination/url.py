@@ -45,9 +45,14 @@ SCHEMES: Mapping[str, Scheme] = {
 }
 
 _URL = re.compile(r"([a-z-]+)://([^/?#\s]*)(/[^?#@\s]*)?(?:\?([^#\s]*))?")
+"""Captures the scheme, the login with the hosts, the path and the query."""
 _HOST = re.compile(
     r"(?:([a-z0-9-]+)=)?(?:\[([0-9a-fA-F:.]+)\]|([A-Za-z0-9_.-]{1,255}))(?::([0-9]{1,5}))?"
 )
+"""One host, such as `10.0.0.1`, `[::1]:2379` or `a=db1:7102`.
+
+The groups are the member's name, an IPv6 address, any other host, and the port.
+"""
 _FORM = "Write SCHEME://HOST:PORT,HOST:PORT/PATH, with special characters percent-encoded."
 
 
@@ -179,6 +184,7 @@ def _members(scheme: str, text: str) -> dict[str, Address]:
 
 def _options(scheme: str, query: str) -> dict[str, str]:
     options: dict[str, str] = {}
+    # A plus sign stands for itself here, and not for a space.
     for key, value in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):
         if "@" in key:  # The rest of a password that contains a question mark.
             raise Rejected("the store URL is malformed", hint=_FORM)

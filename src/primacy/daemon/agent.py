@@ -180,6 +180,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
         )
         await stack.enter_async_context(reporting_host_errors(store, window))
         server = await _start_store(parts, store, window, tasks)
+        # A SQL user may have been removed while this node was away.
         await asyncio.to_thread(mark_users_outdated, state_dir)
         nodes = await _follow_configuration(parts, lifecycle, store, server, tasks)
         _start_upkeep(parts, lifecycle, store, tasks)
@@ -188,6 +189,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
         tasks.create_task(supervise_services(parts, store, monitor.kept_services), name="services")
         if parts.node in parts.config.data_nodes:
             await _finish_adoption(parts, store)
+            # This does nothing unless the cluster starts from a restored backup.
             await restored.load_keys(parts, store)
             hooks = hooks_of(parts)
             agent = await stack.enter_async_context(
@@ -239,12 +241,14 @@ async def _start_store(
     Comparisons cover the store and the data, so their schedule starts here too.
     """
     tasks.create_task(Schedule(parts, store).run(), name="comparisons")
+    # With such an engine, the copies are also compared after each schema change.
     if parts.config.engine.capabilities.replicas_share_mistakes:
         tasks.create_task(MigrationSchedule(parts, store).run(), name="migrations")
     if parts.config.store.url:
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")
         return None
+    # A twin is a second machine with this node's identity.
     await twins.refuse_if_answered(parts)
     await restored.create_store(parts)
     server = store_server(parts, window, on_leader=cast(StoreClient, store).led_by)
@@ -288,6 +292,7 @@ async def _follow_configuration(
 
 
 async def _finish_adoption(parts: Components, store: Store) -> None:
+    """If `primacy adopt` has copied a server here, follow it until the cluster takes over."""
     if (parts.config.state_dir(parts.node) / adoption.STATE_NAME).exists():
         from primacy.operations.adoption.follower import follow_source
 
@@ -295,6 +300,8 @@ async def _finish_adoption(parts: Components, store: Store) -> None:
 
 
 async def _sync_security(parts: Components, store: Store) -> None:
+    """Run the task that applies users, tokens and certificates. It is imported in a thread."""
+
     def create() -> "NodeSync":
         from primacy.security.node_sync import NodeSync
 

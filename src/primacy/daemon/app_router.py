@@ -83,7 +83,7 @@ def run_app_router(path: Path, *, is_json: bool) -> None:
     network = PLAIN
     if router_file.ca_file:
         tls = Tls(str(path.parent / router_file.ca_file), cluster=router_file.cluster)
-        tls.context(is_server=False)
+        tls.context(is_server=False)  # Fail now if the file cannot be loaded.
         network = Network(mode="require", tls=tls)
     events = event_sink(SystemClock(), router_id(router_file.name), is_json=is_json)
     loops.run(until_signal(lambda: _run(router_file, network, events)))
@@ -92,6 +92,7 @@ def run_app_router(path: Path, *, is_json: bool) -> None:
 async def _run(own: RouterFile, network: Network, events: Sink) -> None:
     peers = {node: Address(*address) for node, address in own.nodes.items()}
     cluster = RemoteCluster(own.name, bytes.fromhex(own.key), peers, network)
+    # For each node, the job for which it is reserved, if any. `_refresh` keeps this current.
     purposes: dict[NodeId, str] = {}
     await wait_for_first(each.host for each in peers.values())
     settings = await _refresh(cluster, purposes, events)
@@ -99,7 +100,7 @@ async def _run(own: RouterFile, network: Network, events: Sink) -> None:
         _router_settings(own, settings, cluster, purposes, network),
         store=cast(Store, cluster),  # A router without a peer port uses no other methods.
         clock=SystemClock(),
-        permits=LazyPage(None),
+        permits=LazyPage(None),  # This host has no database, and so no deadline page.
         events=events,
     )
 
@@ -139,6 +140,7 @@ def _router_settings(
 ) -> RouterSettings:
     engine = engine_named(settings.engine)
     adapter: EngineAdapter = resolve_name(engine.adapter)()  # It needs no driver here.
+    # Allow three file descriptors for each connection.
     possible = max(1, (allow_open_files(3 * CONNECTIONS_MAX) - SPARE_FILES) // 3)
     limits = ListenerLimits(connections_max=possible, advice="; raise its limit on open files")
     return RouterSettings(

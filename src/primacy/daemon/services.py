@@ -56,6 +56,7 @@ class Service:
     keys: tuple[str, ...] = ()
     """If there are any, the process is not started until one of them exists in the store."""
     has_large_buffers: bool = False
+    """Whether its threads should share one heap, so that each does not keep memory of its own."""
 
 
 SERVICES: dict[str, Service] = {
@@ -64,6 +65,7 @@ SERVICES: dict[str, Service] = {
         has_large_buffers=True,
         is_enabled=lambda config, node: (
             node in config.data_nodes
+            # The marker shows that log is still retained for an earlier archive.
             and bool(config.backup.url or (config.state_dir(node) / HOLD_MARKER).exists())
         ),
         sections=("backup", "nodes"),
@@ -106,6 +108,7 @@ SERVICES: dict[str, Service] = {
 
 
 def watchdog_socket(run_dir: Path, pid: int) -> Path:
+    """Return the socket on which a side process answers, to show the agent that it is alive."""
     return run_dir / f"alive-{pid}.sock"
 
 

@@ -1,4 +1,8 @@
-"""The asyncio driver. It runs the same session logic as the blocking one."""
+"""The asyncio driver. It runs the same session logic as the blocking one.
+
+That logic is in `Session`, whose methods return generators that yield their I/O. `run` performs it
+on the event loop.
+"""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from types import TracebackType
@@ -119,6 +123,7 @@ class AsyncCursor(CursorAttributes):
 
     async def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Self:
         session, results = self._sql_session, self._sql_results
+        # With the option `local`, a short query may be answered from this host's file.
         if not (session.local and session.read_locally(results, sql, parameters)):
             await self.connection.run(
                 session.execute(results, sql, parameters, key=idempotency_key)
@@ -156,6 +161,7 @@ class AsyncCursor(CursorAttributes):
         return await self._fetch(-1)
 
     async def _fetch(self, size: int) -> list[Any]:
+        """Return up to `size` rows, or all of them if it is negative."""
         rows: list[Any] = []
         while len(rows) != size:
             if (row := await self.connection.run(self._sql_session.row(self._sql_results))) is None:

@@ -73,6 +73,7 @@ class _Stream(asyncio.Protocol):
         self.is_over = True
         if self._timer is not None:
             self._timer.cancel()
+        # Wake the waiter. Empty data stands for the end of the stream.
         self.data_received(b"")
         self._on_lost(self)
 
@@ -121,7 +122,10 @@ class AsyncRunner:
         self._spare: _Stream | None = None
 
     async def run(self, steps: Steps[T]) -> T:
-        """A cancellation is thrown into the steps, which then close the connection."""
+        """Perform the effects of `steps`, and return its result.
+
+        A cancellation is thrown into the steps, which then close the connection.
+        """
         if self.is_busy:
             steps.close()
             raise InterfaceError(
@@ -169,6 +173,7 @@ class AsyncRunner:
             self._active.transport.abort()
 
     def _exchange(self, exchange: Exchange) -> asyncio.Future[bytes]:
+        """Send a request, or raise `Unsolicited` if an idle socket has data or has ended."""
         stream = self._active
         if stream is None or stream.unread or stream.transport.is_closing():
             raise Unsolicited(b"" if stream is None else stream.take())

@@ -79,6 +79,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
     NotSupportedError = exceptions.NotSupportedError
 
     _is_open_once = False
+    """Whether `__init__` has completed once. A subclass can cause a second call."""
     derives_from_sqlite3 = False
     """True in a subclass that was written for sqlite3."""
     has_base = True
@@ -142,6 +143,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         if file is not None:
             session = self._sql_session
             session.keeps_earlier_rows = True
+            # All connections to the file wait for each other's writes whose response was lost.
             if file.is_redirected:  # Programs open a file anew for each task.
                 session.core.abandoned.join_pool()
             session.send = RedirectedFile(session.core, session.send, file).run

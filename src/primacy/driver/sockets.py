@@ -251,7 +251,10 @@ class BlockingRunner:
         raise _NothingYet("timed out")
 
     def _read_last_message(self, within_s: float) -> bytes:
-        """A server that ends a session says so on both sockets, and the spare one was faster."""
+        """Wait briefly for the server's last message after the spare socket became readable.
+
+        A server that ends a session says so on both sockets, and the spare one was faster.
+        """
         sock, spare = self._connected(), self._spare[0]
         if not within_s or spare is None or not spare.recv(1, socket.MSG_PEEK):
             return b""
@@ -284,7 +287,10 @@ def _within_s(effect: Effect) -> float:
 
 
 def _send_all(sock: socket.socket, data: bytes, within_s: float) -> None:
-    """A socket with a timeout polls before each call, so it has one only while it must wait."""
+    """Send all of `data`. The socket gets a timeout only if that has to wait.
+
+    A socket with a timeout would poll before every call.
+    """
     try:
         sent = sock.send(data)
     except BlockingIOError:

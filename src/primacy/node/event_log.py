@@ -34,7 +34,10 @@ _FILES: list["LogFile"] = []
 
 
 def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | None = None) -> Sink:
-    """One line per event, also in `state_dir` unless standard error already is that file."""
+    """Return a sink that writes one line for each event to standard error.
+
+    The line also goes to the log file in `state_dir`, unless standard error already is that file.
+    """
     file: LogFile | None = None
     show: Callable[[str], None] = print_error
     if state_dir is not None and _is_stderr(state_dir / LOG_NAME):
@@ -120,7 +123,10 @@ class LogFile:
 
 
 def _append(path: Path, line: str) -> None:
-    """Open the file for each line, because a node's processes share it and any may rotate it."""
+    """Append a line, and rotate a full file.
+
+    The file is opened for each line, because a node's processes share it and any may rotate it.
+    """
     fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         os.write(fd, f"{line}\n".encode(errors="backslashreplace"))

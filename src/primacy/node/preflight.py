@@ -31,6 +31,7 @@ from primacy.security.inspection import catch_up, tls_problems
 
 def check_run(config: Config, node: str) -> None:
     """Raise `ConfigRejected` if the node cannot run on this host."""
+    # An agent that has restarted itself still has some of its ports open.
     kept_listeners.inherit()
     has_database = config.node(node).database
     agent = read_pid_file(config.state_dir(node) / "run" / "agent.pid", {"run", node}.issubset)
@@ -47,7 +48,7 @@ def check_run(config: Config, node: str) -> None:
         keys -= {*SERVER_PORTS}
     problems = list(_port_problems(config, node, keys))
     problems += _api_problems(config, node)
-    catch_up(config.network(node).tls)
+    catch_up(config.network(node).tls)  # Replaces a certificate that expired during a downtime.
     problems += tls_problems(config, node)
     problems += _state_dir_problems(config, node)
     if has_database:
@@ -67,7 +68,8 @@ def check_router(config: Config, node: str) -> None:
 def check_bundle(config: Config, node: str) -> None:
     """Refuse to run a node from the bundle of another host.
 
-    This is checked first, because the many problems that follow from it would hide the cause.
+    A bundle is a directory with the configuration and one host's certificates. This is checked
+    first, because the many problems that follow from it would hide the cause.
     """
     host = config.node(node).host
     nodes = [name for name in config.members if os.access(config.node_tls(name).cert_file, os.F_OK)]
@@ -183,6 +185,7 @@ def _state_dir_problems(config: Config, node: str) -> Iterator[Problem]:
         yield Problem(key, shown, rule)
     elif os.geteuid() == 0 and config.node(node).database:
         user = adapter_for(config).unix_user(config)
+        # These directories lack the execute permission for other users.
         inaccessible = [
             each for each in (existing, *existing.parents) if not each.stat().st_mode & 0o001
         ]
@@ -199,7 +202,8 @@ def _engine_problems(config: Config, node: str) -> Iterator[Problem]:
     adapter = adapter_for(config)
     yield from adapter.program_problems(config)
     try:
-        # Such a node still votes in the store, and `status` gives the remedy for its data.
+        # The mark is the file that says to which node the data belongs. A node that has lost it
+        # still votes in the store, and `status` gives the remedy for its data.
         if not has_lost_its_mark(Layout(config.state_dir(node))):
             yield from adapter.data_problems(config, NodeId(node))
     except OSError as error:

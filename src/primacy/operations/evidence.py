@@ -40,17 +40,25 @@ class Evidence:
     """Of the nodes that are running."""
     drills: Sequence[Drill] = ()
     lease_raised_s: float = 0.0
+    """The Unix time at which `config apply` last raised the lease, or 0."""
     backup: BackupState | None = None
     archive_access: Sequence[NodeAccess] = ()
+    """Each data node's last attempt to read and write the archive."""
     restore_point: PointState | None = None
+    """The latest common restore point of all shards, if this cluster has a shard map."""
     files: Mapping[NodeId, ConfigSeen] = field(default_factory=dict)
+    """Which configuration file each node has."""
     links: Sequence[LinkStatus] = ()
     withheld_rows: int = 0
+    """The rows that have been set aside after conflicts between linked sites."""
     notifications: Ledger | None = None
+    """What has been sent to the cluster's owner, and what is waiting."""
     notifiers: Mapping[str, Readiness] = field(default_factory=dict)
+    """By node, what would keep it from sending a notification."""
     jobs: Sequence[Job] = ()
     """Those that are running or have failed."""
     blocking_code: Sequence[BlockingCode] = ()
+    """Stored code that keeps sessions from moving to a new primary."""
     held_replies: str = ""
     """Why the primary's router holds its replies, if it does."""
     admin_expires_s: float = 0.0
@@ -64,7 +72,8 @@ class Evidence:
 
 
 async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
-    """Without a majority, only the configuration and the last known status are returned."""
+    """Read all evidence, or without a majority only the configuration and the last known status."""
+    # `singles` has one client for each member of the store, which is asked directly.
     async with singles_of(config) as singles:
         status = await read_snapshot(roster(config), store, singles, clock=clock)
     return await evidence_for(config, store, status)

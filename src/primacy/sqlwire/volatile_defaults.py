@@ -19,7 +19,7 @@ _VOLATILE_FUNCTIONS = frozenset(
     """UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RAND RANDOM_BYTES ENCRYPT SYSDATE VERSION
     USER SESSION_USER SYSTEM_USER NEXTVAL LASTVAL SETVAL DEFAULT""".split()  # noqa: SIM905 - easier to read than a list.
 )
-"""The log carries the statement's time, so NOW() and its synonyms are safe."""
+"""NOW() and its synonyms are absent, because the log carries the statement's time."""
 _VOLATILE_WORDS = frozenset(("CURRENT_USER", "CURRENT_ROLE", "SYSDATE", "NEXTVAL", "CURRVAL", "@"))
 _MODIFIERS = frozenset(("IF", "NOT", "EXISTS", "COLUMN"))
 _ACTIONS = ("ADD", "ALTER", "MODIFY", "CHANGE")
@@ -76,7 +76,10 @@ def _unquoted(token: Token) -> str:
 
 
 def _adds_volatile_column(code: Sequence[Token]) -> bool:
-    """A later clause of the same statement can give an added column its default."""
+    """Whether the clauses of an ALTER TABLE add a column that gets a volatile default.
+
+    A later clause of the same statement can give an added column its default.
+    """
     added, volatile = set(), set()
     for clause in split_at_commas(code):
         start = next((i for i, each in enumerate(clause) if each.keyword in _ACTIONS), None)
@@ -110,7 +113,10 @@ def _has_volatile_default(column: Sequence[Token]) -> bool:
 
 
 def is_volatile(words: Sequence[str]) -> bool:
-    """Take the tokens of a column's definition from its expression on, in upper case."""
+    """Whether an expression can have another value on each server.
+
+    `words` has the tokens of a column's definition from that expression on, in upper case.
+    """
     for word, following in zip(words, [*words[1:], ""], strict=False):
         if word in ("REFERENCES", "CHECK", "AFTER"):
             break

@@ -23,6 +23,7 @@ from primacy.replication.suspicion import opponents, origins
 
 
 def left_behind_answers(snapshot: ClusterStatus) -> list[LeftBehindAnswer]:
+    """List each thing that the primary has and a possible successor lacks, with those nodes."""
     if snapshot.primary is None:
         return []
     missing_on: dict[LeftBehind, list[str]] = defaultdict(list)
@@ -36,6 +37,7 @@ def left_behind_answers(snapshot: ClusterStatus) -> list[LeftBehindAnswer]:
 
 
 def slot_answers(snapshot: ClusterStatus) -> list[SlotAnswer]:
+    """Say for each of the primary's logical slots whether it would survive a failover."""
     if snapshot.primary is None or snapshot.primary.node not in snapshot.nodes:
         return []
     missing_on = {each.what: each.missing_on for each in left_behind_answers(snapshot)}
@@ -68,6 +70,7 @@ def _successors(snapshot: ClusterStatus) -> Iterator[NodeId]:
 
 
 def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
+    """Warn about what a change of primary would destroy or strand, and about slots already left."""
     groups: dict[tuple[str, str], list[str]] = defaultdict(list)
     for each in left_behind_answers(snapshot):
         if each.harm in SERIOUS and not each.what.startswith(UNREPLICATED):
@@ -81,6 +84,8 @@ def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
 def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     """Say which copy clients have seen, and how to decide for it or against it."""
     for origin, mark in snapshot.suspects.items():
+        # `seen_on` is the node on which clients have seen the data. Every copy in the dispute has a
+        # mark, so report only for the first node of that side.
         side = origins(mark.seen_on, snapshot.suspects)
         if side[:1] != [origin]:
             continue
@@ -88,6 +93,7 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
         copies = f", which also replaces the data of {', '.join(side[1:])}" if side[1:] else ""
         names = ", ".join(others)
         how, first = f"from which {names} may differ", ""
+        # A majority has voted against the origin, but replicas can share a mistake.
         if mark.is_vote:
             how = f"which differs from that of {names}, and either side may be wrong"
             first = (
@@ -109,6 +115,7 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
 
 
 def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeId]) -> str:
+    """Give the commands that keep the data of `side` and replace that of the `others`."""
     steps = [f"`primacy reinit {node} --yes`" for node in others]
     if snapshot.primary is None or snapshot.primary.node not in side:
         stopped = {node for node, status in snapshot.nodes.items() if status.mismatch}

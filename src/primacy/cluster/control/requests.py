@@ -117,7 +117,9 @@ async def switchover(
     """Move the primary to `to`, or to the best replica. Returns once that is done.
 
     Without `force`, the primary may refuse because something, such as a slot, would be left behind.
-    It also waits briefly for a comparison that is due after a schema change, which may find such.
+    It also waits briefly for a comparison that is due after a schema change, since that may reveal
+    data which only the primary has. With `is_unattended`, the primary also refuses for the minor
+    objects that it would otherwise leave behind.
     """
     target = None if to is None else context.roster.candidate(to)
     due = ""
@@ -139,7 +141,10 @@ async def switchover(
 
 
 async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:
-    """Return a description of the comparison if it is still due for an earlier schema change."""
+    """Wait for the comparison of the copies that follows an earlier schema change.
+
+    Return a description of it if it is still due afterwards, and otherwise an empty string.
+    """
     clock = context.clock
     deadline_s = clock.now_s() + within_s
     await clock.sleep(min(NOTICED_WITHIN_S, within_s))
@@ -245,7 +250,7 @@ async def ask(
     timeout_s: float,
     report: Report,
 ) -> RequestOutcome:
-    """Write the request and wait for its outcome."""
+    """Write the request under `key` and wait for its outcome. The module lists the errors."""
     if math.isnan(timeout_s):
         raise Rejected("the timeout is not a number", hint="Give it in seconds.")
     value = encoded(request)
@@ -299,6 +304,7 @@ async def _withdraw_after_cancel(store: Store, key: str, value: bytes) -> None:
 async def _outcome(
     store: Store, request_id: str, revision: Revision, report: Report
 ) -> RequestOutcome:
+    """Watch the store from `revision` until the request's outcome appears, reporting progress."""
     wanted = f"{OUTCOMES_PREFIX}{request_id}"
     reported: set[str] = set()
     while True:

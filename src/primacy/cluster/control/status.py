@@ -119,7 +119,7 @@ def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None
     findings = cluster_findings(snapshot) if findings is None else findings
     record = snapshot.durability
     primary = snapshot.primary
-    last = snapshot.last
+    last = snapshot.last  # The history record of the newest epoch.
     return ClusterAnswer(
         cluster=snapshot.cluster,
         epoch=snapshot.epoch,
@@ -159,6 +159,10 @@ def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None
 
 
 def _node_answer(snapshot: ClusterStatus, node: NodeId) -> NodeAnswer:
+    """Build a node's entry from its configuration, its last position and its current state.
+
+    The position is added only if the node has ever reported, and the state only if it still does.
+    """
     status = snapshot.nodes.get(node)
     description = health(snapshot, node)
     distance = behind(snapshot, node)

@@ -53,6 +53,7 @@ class Http:
         self.url = url
         self.session = session
         self.base = bases[0]
+        """The scheme, host and port to which requests are currently sent."""
         self.proxy: str | None = None
         self.authorization: Callable[[], Awaitable[str]] = self._bearer_token
         self._bases = bases
@@ -76,6 +77,7 @@ class Http:
         return {"Authorization": value} if value else {}
 
     def move_on(self, failed: str) -> None:
+        """Change to the next host, unless another request has already left the one that failed."""
         if self.base == failed:
             self.base = self._bases[(self._bases.index(failed) + 1) % len(self._bases)]
 
@@ -89,7 +91,11 @@ class Http:
         wait_s: float = 0.0,
         **arguments: Any,
     ) -> Reply:
-        """Return a successful reply or one with a status in `accept`; otherwise raise."""
+        """Return a successful reply or one with a status in `accept`; otherwise raise.
+
+        Each host is tried at most once. `wait_s` is added to the time limit, for a request that the
+        service holds on purpose. `arguments` are passed to aiohttp.
+        """
         timeout = aiohttp.ClientTimeout(total=self._reply_s + wait_s, sock_connect=CONNECT_S)
         arguments |= {"headers": await self.headers(), "timeout": timeout, "allow_redirects": False}
         arguments["proxy"] = self.proxy

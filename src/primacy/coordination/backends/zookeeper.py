@@ -51,6 +51,7 @@ CONTAINER_MARK = b"primacy"
 """The data of the containers that primacy creates, which a client cannot otherwise recognise."""
 
 _CONTENDER = re.compile(r"(lock-|__r?lock__)\d{10}$")
+"""The end of a contender's name, such as `lock-0000000007` or kazoo's `__lock__0000000007`."""
 _LOG = logging.getLogger(__name__)
 _LOG.addHandler(logging.NullHandler())
 
@@ -84,12 +85,13 @@ def _setter(event: asyncio.Event) -> Callable[..., None]:
 class _CreateContainer(Create2):  # type: ignore[misc]  # kazoo has no annotations.
     """A request of ZooKeeper 3.5 that kazoo lacks."""
 
-    type = 19
+    type = 19  # ZooKeeper's operation code for createContainer.
 
     @classmethod
     def send(cls, client: Any, path: str) -> Any:
         result = client.handler.async_result()
         acl = client.default_acl or OPEN_ACL_UNSAFE
+        # 4 is the creation mode of a container.
         client._call(cls(path, CONTAINER_MARK, acl, 4), result)  # noqa: SLF001 - no public way.
         return result
 
@@ -126,6 +128,7 @@ class _Session:
 
         def connect_and_record(*arguments: object) -> Any:
             timeouts_ms = connect(*arguments)
+            # The first is kazoo's read timeout, which is two thirds of the granted one.
             self.ttl_s = timeouts_ms[0] / 1000
             return timeouts_ms
 
@@ -193,7 +196,7 @@ class _Session:
 
         def send(client: Any) -> Any:
             transaction = client.transaction()
-            transaction.check(path, -1)
+            transaction.check(path, -1)  # -1 matches any version.
             return transaction.commit_async()
 
         return bool(await self.call(send) == [True])
@@ -202,6 +205,7 @@ class _Session:
         """Return the paths of a lock's contenders, the holder first."""
         await self.check(path)
         names = filter(_CONTENDER.search, await self.children(path))
+        # ZooKeeper appends the sequence number as ten digits.
         return [f"{path}/{each}" for each in sorted(names, key=lambda name: name[-10:])]
 
     async def delete(self, path: str, version: int = -1) -> bool:
@@ -227,6 +231,8 @@ class _Session:
 
 
 class _Znode:
+    """The `Register` for `object_store`. `get` returns a node's data and its statistics."""
+
     def __init__(self, session: _Session, path: str) -> None:
         self._session = session
         self._path = path
@@ -264,10 +270,11 @@ class _Locks(PathLockBackend):
         return None
 
     async def holders(self) -> list[Holder]:
-        """ZooKeeper cannot list nodes with their data, so many requests are sent at once."""
+        """Walk the tree and read each holder, with many requests at once."""
         return await self._read_together(await self._queued_names())
 
     async def _queued_names(self) -> list[str]:
+        """Return the names of the locks that have contenders, walking the tree level by level."""
         names = []
         unread = [""]
         count = 0
@@ -309,6 +316,7 @@ class _Candidate(Candidate):
         self._root = f"/{url.path}"
         self._path = f"/{url.prefix}{request.name}"
         self._stem = f"{self._path}/_c_{uuid.UUID(request.nonce)}-lock-"
+        """The name of this candidate's node without its number, by which a retry finds the node."""
         self._node = self._predecessor = ""
         self._changed = asyncio.Event()
         self._watcher = _setter(self._changed)
@@ -334,7 +342,11 @@ class _Candidate(Candidate):
         return client.create_async(self._stem, value, ephemeral=True, sequence=True)
 
     async def _create_parent(self, path: str) -> None:
-        """Start with the deepest node, because the user may have no rights higher up."""
+        """Create the container at `path`, or else the deepest missing node above it that can be.
+
+        This starts at the bottom, because the user may have no rights higher up. The caller repeats
+        it until the whole path exists.
+        """
         if path == self._root:
             await self._session.call(lambda client: client.ensure_path_async(path))
             return

@@ -45,7 +45,10 @@ TICKETS_MAX = 65_536
 
 
 class Credentials:
-    """What the connections of one client share: its TLS files, and a user's tickets."""
+    """What the connections of one client share: its TLS files, and a user's tickets.
+
+    A ticket comes with each session or lease that a user gets, and proves later that it is theirs.
+    """
 
     def __init__(self, tls: Tls | None = None) -> None:
         self.tls = tls
@@ -92,7 +95,9 @@ class Connection(asyncio.Protocol):
         self._watches: dict[int, _Watch] = {}
         self._last_number = 0
         self._heard_count = 0
+        """How many times data has arrived. If it does not change, the member has been silent."""
         self._patient_count = 0
+        """The number of open requests that were sent with `is_patient`."""
         self._refusal: Untrusted | None = None
         self.is_lost = False
 
@@ -153,6 +158,7 @@ class Connection(asyncio.Protocol):
                     future.set_result(answer)
 
     def _hold_back(self, number: int, watch: _Watch) -> None:
+        """Deal with a watch whose queue is full, as `WATCH_QUEUE_MAX` describes."""
         if self._is_shared:
             watch.put(BEHIND)
             self._end_watch(number)
@@ -165,8 +171,9 @@ class Connection(asyncio.Protocol):
         """Send a request and wait for its reply.
 
         Raises `Unavailable` if it was not sent, and `OutcomeUnknown` if no reply came in time. A
-        timeout closes the connection if nothing at all was received meanwhile, except that only
-        another patient request can close it under one that `is_patient`.
+        timeout closes the connection if nothing at all was received meanwhile. While a request with
+        `is_patient` is open, as for a lease's renewal, only the timeout of such a request closes
+        it.
         """
         number = self._send(body)
         loop = asyncio.get_running_loop()
@@ -234,7 +241,10 @@ class Connection(asyncio.Protocol):
 
 
 def _time_out(future: asyncio.Future[Answer]) -> None:
-    """Read the sockets first. If this process was stalled, the answer may be waiting there."""
+    """Fail a request after a brief delay, in which the loop reads its sockets once more.
+
+    If this process was stalled, the answer may be waiting there.
+    """
     future.get_loop().call_later(LAST_LOOK_S, _fail, future)
 
 

@@ -42,7 +42,7 @@ class AllowedClientsFile:
             await self._clock.sleep(REFRESH_S)
 
     async def write(self) -> bool:
-        """Return whether the file is now current."""
+        """Write the file if it differs, and return whether it is now current."""
         async with self._writing:
             try:
                 await asyncio.to_thread(self._replace, msgspec.json.encode(self._networks()))

@@ -69,6 +69,7 @@ async def supervise_services(
         names = list(SERVICES)
         while True:
             backup, notify = parts.config.backup, parts.config.notify
+            # Compare without the interpreter, and without the service's name and digest at the end.
             processes = await asyncio.to_thread(
                 find_processes, lambda arguments: arguments[1:-2] == prefix
             )
@@ -126,6 +127,7 @@ class _Supervisor:
         running = sorted(running, key=lambda process: process.started)
         newest_digest = arguments_of(running[-1].pid)[-1:] if running and self._is_enabled else []
         current = running.pop() if newest_digest == [self._digest] else None
+        # A socket that was kept open across the agent's restart is not needed in these cases.
         if self._address is None or current is not None:
             kept_listeners.release(self._name)
         if self._address is not None and newest_digest == [self._settings]:
@@ -252,6 +254,7 @@ class _Supervisor:
         variables = environment()
         variables["PYTHONPATH"] = f"{SOURCES}:{variables.get('PYTHONPATH', '')}".rstrip(":")
         argv = [*_command(self._parts), self._name, self._digest]
+        # The launcher can pass a socket only as standard output.
         what = Launch(argv=argv, environment=variables, stdout=listener)
         pid = launch(what, launcher=self._parts.launcher)
         return ProcessName(pid, process_start_time(pid) or 0)
@@ -266,7 +269,7 @@ class _Supervisor:
             if stop:
                 process.kill(signal.SIGTERM)
                 await asyncio.wait([exited], timeout=STOP_WITHIN_S)
-                process.kill()
+                process.kill()  # SIGKILL, in case it has not ended in time.
             limits = BACKGROUND if self._address is None else SERVING
             path = watchdog_socket(self._run_dir, name.pid)
             await until_exit(process, f"{self._name} process", path, limits, self._parts.events)

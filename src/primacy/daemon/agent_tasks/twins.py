@@ -95,6 +95,7 @@ async def _followers_of_another(parts: Components) -> list[StoreStatus]:
 
 
 def _server_starts(parts: Components) -> int:
+    """Return how often this node's database server has been started."""
     notes = Layout(parts.config.state_dir(parts.node)).notes
     return NodeStateFile(notes, on_damage=lambda _: None).notes.starts
 

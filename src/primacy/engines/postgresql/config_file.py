@@ -59,7 +59,10 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     install_user: str = ""
     """The role that initdb created, if an upgrade needs it and it is not the agent's superuser."""
     password_version: int = 0
-    """That of the upstream when the standby attached. The files are written again if it changes."""
+    """The version of the passwords that the upstream had when the standby attached.
+
+    The files are written again if it changes.
+    """
     bound: tuple[str, ...] = ()
     """The addresses of the node's name at the server's start, which it then need not look up."""
 
@@ -70,6 +73,7 @@ def standby_name(node: str, epoch: Epoch) -> str:
 
 
 def conninfo(parameters: Mapping[str, str]) -> str:
+    """Return a libpq connection string."""
     escaped = {key: re.sub(r"['\\]", r"\\\g<0>", value) for key, value in parameters.items()}
     return " ".join(f"{key}='{value}'" for key, value in escaped.items())
 
@@ -141,7 +145,10 @@ def _log_destination(values: Mapping[str, object]) -> str:
 
 
 def _standby_names(settings: PostgresSettings, role: Role) -> str:
-    """A server that is not an open primary waits for a standby that never connects."""
+    """Return `synchronous_standby_names`.
+
+    A server that is not an open primary waits for a standby that never connects.
+    """
     if not role.is_open or role.holds_commits:
         return '"primacy:closed"'
     names = [standby_name(n, role.epoch) for n in settings.others if n not in role.excluded]
@@ -150,6 +157,7 @@ def _standby_names(settings: PostgresSettings, role: Role) -> str:
 
 
 def _upstream(settings: PostgresSettings, role: Role) -> dict[str, str]:
+    """Return the parameters with which a standby streams. They are empty if it has no upstream."""
     if role.upstream is None or role.upstream not in settings.peers:
         return {"primary_conninfo": "", "primary_slot_name": ""}
     own = node_role(settings.node)
@@ -197,7 +205,10 @@ def _slot_synchronisation(settings: PostgresSettings, role: Role) -> dict[str, o
 
 
 def render_hba(settings: PostgresSettings, role: Role) -> str:
-    """The first matching rule wins, so primacy's rules come before the configured ones."""
+    """Return `pg_hba.conf`. A closed primary gets none of the configured rules, and so no clients.
+
+    The first matching rule wins, so primacy's rules come before the configured ones.
+    """
     rules = [f'local all,replication "{settings.superuser}",{AGENT_ROLE} trust']
     if role.install_user:
         rules.append(f"local all {_quoted(role.install_user)} trust")
@@ -256,6 +267,7 @@ def write_owned(path: Path, text: str, owner: tuple[int, int] | None) -> None:
 
 def read_role(settings: PostgresSettings) -> Role:
     """Return the role that was written last, for an agent that takes over a running server."""
+    # `render_config` puts the role in a comment on the second line.
     line = settings.layout.config_file.read_bytes().splitlines()[1]
     return msgspec.json.decode(line.removeprefix(b"# "), type=Role)
 
@@ -277,6 +289,7 @@ def remove_overrides(settings: PostgresSettings, pgdata: Path) -> list[str]:
 def reset_overrides(
     settings: PostgresSettings, pgdata: Path, is_unwanted: Callable[[str], bool]
 ) -> list[str]:
+    """Remove the unwanted settings from ALTER SYSTEM's file, and return their names."""
     lines = _override_lines(pgdata)
     removed = [name for name, _, _ in lines if is_unwanted(name)]
     if removed:
@@ -286,6 +299,7 @@ def reset_overrides(
 
 
 def _override_lines(pgdata: Path) -> list[tuple[str, str, bytes]]:
+    """Return each line of ALTER SYSTEM's file as its name, its value and its original bytes."""
     path = pgdata / OVERRIDES_NAME
     if not path.exists() or path.is_symlink():
         return []

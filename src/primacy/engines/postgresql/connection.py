@@ -62,6 +62,7 @@ _AGENT_OPTIONS = (
     " -c session_replication_role=replica"
 )
 """The agent never queues behind a user's lock, and fires no ordinary trigger."""
+# Undoes in this session whatever ALTER ROLE and ALTER DATABASE have set as defaults.
 _RESET_DEFAULTS = (
     "SELECT count(set_config(name, boot_val, false)) FROM pg_show_all_settings()"
     " WHERE source IN ('database', 'user', 'database user', 'global')"
@@ -192,6 +193,7 @@ class AgentPool(Pool):
         self.database = DATABASES[0]
 
     def prefer(self, database: str) -> None:
+        """Make later connections try `database` first."""
         self.databases = (database, *(each for each in DATABASES if each != database))
         self.close()
 
@@ -208,6 +210,7 @@ class AgentPool(Pool):
         except psycopg.errors.InsufficientPrivilege:
             self.close()
         except psycopg.Error as error:
+            # A broken connection makes `Pool._run` call `close`, which changes the generation.
             is_ended = had_idle and generation != self._generation
             is_cancelled = isinstance(
                 error, psycopg.errors.QueryCanceled | psycopg.errors.SerializationFailure
@@ -237,6 +240,7 @@ class AgentPool(Pool):
         return await self._log_in(options)
 
     async def _log_in(self, options: str) -> Connection:
+        """Try each role in each database. Raises `LockedOut` if the server refuses them all."""
         refusals = []
         with self._login() as login:
             for database in self.databases:
@@ -284,6 +288,7 @@ class _PeerPool(AgentPool):
         except psycopg.OperationalError as error:
             if _WRONG_PASSWORD not in str(error):
                 raise
+            # There are two versions, so try the other one.
             self._password_version = min({*PASSWORD_VERSIONS} - {self._password_version})
             connection = await super()._connect()
         if not is_literal(host):
@@ -330,6 +335,7 @@ async def _connect(parameters: Mapping[str, str], *, is_for_shared: bool) -> Con
 
 
 async def _connect_superuser(parameters: Mapping[str, str], *, is_for_shared: bool) -> Connection:
+    """Connect even if `max_connections` is exhausted, and reset the defaults that users set."""
     try:
         connection = await _connect(parameters, is_for_shared=is_for_shared)
     except psycopg.OperationalError as error:
@@ -351,7 +357,7 @@ def _describe(error: Exception) -> str:
 async def _interruptible(
     connection: Connection, statement: str, values: tuple[object, ...]
 ) -> tuple[Any, psycopg.Error | None]:
-    """Return the result or the error.
+    """Run a statement, and return the first value of its last result, or else its error.
 
     A cancelled psycopg call would wait for the server, so its socket is shut down instead.
     """

@@ -66,6 +66,7 @@ class Maintenance:
         self.failover_slots = FailoverSlots(server)
         self._archive = ArchiveQueue(server, server.notices)
         self._still_since_s: dict[tuple[str, int], float] = {}
+        """Since when each slot, given by its name and LSN, has been at that LSN."""
         self._ran_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._running_steps = asyncio.Lock()
@@ -89,10 +90,12 @@ class Maintenance:
         sample = await server.sample()
         if sample.startup.wait == "RecoveryPause" and await self._restart_for_limits():
             return
+        # The server runs with another apply delay than the configured one, so write the files
+        # again.
         if sample.delay_s and self._settings.delay_s not in (0, sample.delay_s):
             await server.configure()
         if sample.is_streaming:
-            self._unlogged = ()
+            self._unlogged = ()  # A standby's unlogged tables are empty.
         steps = self._steps(sample)
         for name in server.notices.conditions.keys() - steps.keys():
             del server.notices.conditions[name]
@@ -127,6 +130,7 @@ class Maintenance:
         }
 
     async def _run(self, name: str, step: Step, every_s: float) -> Exception | None:
+        """Run a step if it is due, keep its findings, and return its error if it has failed."""
         conditions = self._server.notices.conditions
         now_s = self._server.clock.now_s()
         if name in conditions and now_s - self._ran_s[name] < every_s:
@@ -146,6 +150,7 @@ class Maintenance:
         return None
 
     async def _reconcile_files(self) -> None:
+        """Undo ALTER SYSTEM for managed settings, and reload after that or a change of nodes."""
         server, settings = self._server, self._settings
         peers = {n: (each, {*known(each.host).addresses}) for n, each in settings.peers.items()}
         self.nodes_seen.update(peers)
@@ -170,6 +175,7 @@ class Maintenance:
         current = sql.database
         other = next(name for name in DATABASES if name != current)
         if current != DATABASES[0] or await sql.value(_IS_DATABASE_WANTED, current):
+            # A `datconnlimit` of -2 marks a database whose DROP was interrupted.
             is_open = (
                 "SELECT datallowconn AND datconnlimit > -2 FROM pg_database WHERE datname = %s"
             )
@@ -186,6 +192,7 @@ class Maintenance:
         with peer_pool(self._settings, role.upstream) as upstream:
             await self._archive.mirror(upstream)
             theirs = await slots.read_slots(upstream)
+            # `slots_for("")` names the slots of the nodes that stream from the primary.
             await slots.mirror(server.sql, self._settings.slots_for(""), theirs)
             await self.failover_slots.hasten_copies(upstream, theirs)
 
@@ -242,6 +249,8 @@ class Maintenance:
         now_s = self._server.clock.now_s()
         present = await self.read_slots()
         blocking = await self.failover_slots.drop_superseded(present) if sample.is_streaming else []
+        # Wanted are the slots of the nodes that stream from this one, and of those that stream from
+        # the primary (""), which this node may become unless it is delayed.
         wanted = settings.slots_for(settings.node)
         wanted |= frozenset() if settings.delay_s else settings.slots_for("")
         positions = [

@@ -82,11 +82,14 @@ class Server:
     """The server process of one node, with its files and the agent's connections to it."""
 
     stream: Stream | None = None
-    """While it `lacks_sql`: what its upstream knows about it."""
+    """This standby's positions as its upstream knows them. Used only while it `lacks_sql`."""
     may_await_tail = False
     """Recovery may not have noticed yet that the WAL beyond a fork was erased."""
     primary_pages = (0, 0)
-    """The LSNs for `sequences.find`, if this agent has started the server on a primary's data."""
+    """The LSN up to which the sequences are exact, and the end of the WAL, for `sequences.find`.
+
+    Both are 0 unless this agent has started the server on a primary's data.
+    """
 
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings = settings
@@ -122,6 +125,7 @@ class Server:
         self.is_locked_out = False
         """The last sample failed because the server refused all of the agent's logins."""
         self.has_handed_over = False
+        """The server has been shut down for a switchover or upgrade, and may still be exiting."""
         self.donor_version = 0
         """The major version of the node that is cloned next, if known."""
         self.has_heartbeat_table = True
@@ -245,6 +249,7 @@ class Server:
         (self.layout.pgdata / "postmaster.opts").unlink(missing_ok=True)
 
     async def _launch(self, role: Role) -> None:
+        """Check and prepare the data directory, and start the postmaster as a standby in `role`."""
         await self.kill()
         pgdata = self.layout.pgdata
         self.wal_end = 0 if role.is_repairing else await self.wal.end()
@@ -252,6 +257,7 @@ class Server:
         if not role.is_repairing:
             await check_commit_log(self.wal, self.programs, control)
         wanted = {**DEFAULTS, **overrides(pgdata), **self.settings.parameters}
+        # A standby cannot start with lower limits than those in the control file, so raise them.
         minimums = {
             name: int(control[label])
             for name, (label, default) in STANDBY_MINIMUMS.items()
@@ -266,6 +272,7 @@ class Server:
         if self.wal_end:
             await self._remove_later_timelines()
         notes = self.seals.notes
+        # The node began an epoch, but its promotion is not known to have finished.
         is_half_promoted = notes.led_epoch and not notes.led_from
         exact = 0 if is_half_promoted else sequences.exact_until(pgdata)
         self.primary_pages = (exact, self.wal_end if exact else 0)
@@ -303,6 +310,7 @@ class Server:
         self.events(Event("postgresql-wal-erased", {"lsn": format_lsn(lsn), "copy": str(folder)}))
 
     def _prepare_files(self) -> None:
+        """Remove the previous server's leftovers, and write the files for a start as a standby."""
         layout = self.layout
         self.make_directories()
         # Every process of the previous server is gone, but its PID may be a zombie's or reused.
@@ -317,6 +325,7 @@ class Server:
         self.wal.fill_histories(self.wal.history().timeline)
         write_owned(layout.pgdata / "standby.signal", "", self.settings.owner)
         write_files(self.settings, self.role, self.version)
+        # A standby empties unlogged tables, so keep those of a primary that stopped cleanly.
         if self.wal.is_shut_down:
             unlogged.set_aside(layout)
         else:
@@ -364,6 +373,7 @@ class Server:
             )
 
     def _out_of_wal_s(self, lsn: int) -> float:
+        """Return how long recovery has been out of WAL at `lsn`, counting from the first call."""
         now_s = self.clock.now_s()
         if self._out_of_wal is None or self._out_of_wal[0] != lsn:
             self._out_of_wal = lsn, now_s
@@ -387,6 +397,7 @@ class Server:
         await self.kill()
 
     async def kill(self) -> None:
+        """Kill all of the server's processes, and reset what was known about it."""
         await self.process.kill()
         await backends.kill_backends(self.settings)
         self.prefer_database(DATABASES[0])
@@ -442,6 +453,7 @@ class Server:
         self.role = role
 
     async def sample(self, within_s: float = QUERY_S) -> Sample:
+        """Read the server's state. Raises `Unavailable` if it does not answer or is stopping."""
         self.require_running()
         if not await wait_until(  # Its backends would answer, but it starts no new one.
             lambda: not backends.is_suspended(self.pid),
@@ -464,6 +476,7 @@ class Server:
         return sample
 
     def _sample_without_sql(self) -> Sample:
+        """Make up a sample from the written role and from what the upstream knows."""
         if (stream := self.stream) is None:
             return Sample(role=self.role, replayed=self.wal_end)
         pid = backends.child_titled(self.pid, b"walreceiver")
@@ -473,6 +486,7 @@ class Server:
         )
 
     async def _read_sample(self, within_s: float) -> Sample:
+        """Run the sample's query, and again on a new connection if the role lost its rights."""
         within_s = min(within_s, NO_SQL_QUERY_S) if self.lacks_sql else within_s
         for _ in range(2):
             text = await self._health.value(QUERY, within_s=within_s)

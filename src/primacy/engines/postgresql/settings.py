@@ -21,8 +21,11 @@ AGENT_ROLE = "primacy_agent"
 """The superuser with which agents copy, rewind and inspect each other's servers."""
 NODE_PREFIX = "primacy_node_"
 READER_PREFIX = f"{NODE_PREFIX}reader-"
-"""Every release leaves roles of this form out of a shard's catalog, and none takes them for the
-role of a node, which has no hyphen."""
+"""Begins the names of the roles with which comparisons read tables (`readers.py`).
+
+Every release leaves roles of this form out of a shard's catalog, and none takes them for the role
+of a node, which has no hyphen.
+"""
 READERS = f"{READER_PREFIX}group"
 """A role without rights, by which `pg_hba.conf` knows the roles of `readers.py`."""
 APPLICATION = "primacy-agent"
@@ -31,12 +34,18 @@ DATABASES = ("postgres", "template1")
 MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
 """Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 ARCHIVE_RECORD = "primacy_archive_command.json"
-"""It is in the data directory, so that copies and rewinds bring it along."""
+"""Records how far `archive_command` has come (`archive_queue.py`).
+
+It is in the data directory, so that copies and rewinds bring it along.
+"""
 FIRST_TIMELINE = "first-timeline"
 """A file beside restored data, with the lowest timeline ID that its cluster has not used."""
 DEFAULT_HBA = ("host all all all scram-sha-256",)
 PASSWORD_VERSIONS = (2, 1)
-"""Newest first. Releases before feature level 5 showed version 1 in settings and logs."""
+"""The ways of deriving the roles' passwords from the secret, newest first.
+
+Releases before feature level 5 showed version 1 in settings and logs.
+"""
 
 
 def node_role(node: str) -> str:
@@ -66,7 +75,10 @@ def data_version(pgdata: Path) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PostgresLayout(Layout):
-    """PGDATA is a subdirectory of `data`, so that pg_rewind cannot overwrite `primacy.json`."""
+    """The paths of a PostgreSQL node.
+
+    PGDATA is a subdirectory of `data`, so that pg_rewind cannot overwrite `primacy.json`.
+    """
 
     @property
     def pgdata(self) -> Path:
@@ -99,11 +111,12 @@ class PostgresLayout(Layout):
 
     @property
     def login_file(self) -> Path:
-        """It names the agent's role and database while they are not the usual ones."""
+        """A file that names the agent's role and database while they are not the usual ones."""
         return self.run / "postgresql-login"
 
     @property
     def unlogged(self) -> Path:
+        """Where the files of unlogged tables are kept while a stopped primary starts again."""
         return self.data / "unlogged"
 
     @property
@@ -171,6 +184,7 @@ class PostgresSettings:
 
     @property
     def page(self) -> Path:
+        """The guard's deadline page."""
         digest = hashlib.sha256(bytes(self.layout.root)).hexdigest()[:8]
         return Path("/dev/shm") / f"primacy-{self.cluster}-{self.node}-{digest}.page"
 
@@ -180,6 +194,7 @@ class PostgresSettings:
 
     @property
     def direct_standbys(self) -> list[NodeId]:
+        """The other nodes that normally stream from the primary, without a delay."""
         return [
             node
             for node in self.others

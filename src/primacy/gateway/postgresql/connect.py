@@ -51,13 +51,15 @@ class Server:
     cancel_key: bytes
 
     def cancel(self) -> None:
-        """Returns once the server has passed the request on, so that it cannot arrive late."""
+        """Send a cancel request, and wait until it has been passed on, so that it is not late."""
         with suppress(OSError), closing(_open(self.address, self.host, self.options)) as connected:
             connected.sendall(bytes(messages.Cancel(self.cancel_key)))
             connected.recv(1)
 
 
 class _Password:
+    """Answers the shard's request for authentication, and records that there was one."""
+
     def __init__(self, user: str, password: str, *, is_private: bool) -> None:
         self._user = user
         self._password = password
@@ -70,6 +72,7 @@ class _Password:
 
     async def md5_response(self, salt: bytes) -> bytes:
         self.was_checked = True
+        # Hashing with the user's name as the salt gives the form that the server stores.
         stored = md5_response(b"md5" + self._password.encode(), self._user.encode())
         return md5_response(stored, salt)
 
@@ -86,6 +89,7 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
     ports = str(options.get("port", "")).split(",")
     names.wait_for_first(hosts)
     reason = ""
+    # As in libpq, a single port applies to all hosts.
     for host, port in zip(hosts, ports * len(hosts), strict=False):
         try:
             return _log_in((host, int(port or 5432)), options, parameters)
@@ -149,7 +153,11 @@ def _open(address: tuple[str, int], host: str, options: Options) -> socket.socke
 
 @lru_cache(maxsize=256)
 def _context(mode: str, authority: str, _stamp: int) -> ssl.SSLContext:
-    """Verifies as libpq does. It has no client certificate, which would be another user's."""
+    """Return a TLS context that verifies as libpq does for this `sslmode`.
+
+    It has no client certificate, which would be another user's. `_stamp` is the time of the CA
+    file's last change, so that the cache does not outlive the file.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = mode == "verify-full"
     if authority not in ("", "system"):

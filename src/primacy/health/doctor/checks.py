@@ -5,7 +5,7 @@ findings of `primacy.cluster.control.findings` count for the check that they nam
 
 `CHECKS`, at the end, lists them with the evidence that each needs. `primacy doctor` shows one
 result for each check (`examine`), and `primacy status` only those that call for action
-(`examiner`).
+(`examiner`). A finding with `is_problem` is a present fault, which makes `primacy status` fail.
 """
 
 import math
@@ -64,6 +64,7 @@ class Check:
     run: Callable[[Evidence], Iterable[Finding]]
     needs: Literal["configuration", "store", "vitals"] = "store"
     is_about_data: bool = True
+    """Whether it is skipped in a cluster that runs only the store, without databases."""
 
 
 def results(evidence: Evidence) -> list[Finding]:
@@ -199,6 +200,7 @@ def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
     counts = Counter(f"in site {node.site}" for node in voters if node.site)
     counts.update(f"on host {'localhost' if is_loopback(n.host) else n.host}" for n in voters)
     # With an external store, nodes do not vote, and any survivor can take over.
+    # `fatal` is the number of nodes whose loss stops the cluster.
     fatal, kind = (len(voters), "nodes") if config.store.url else (len(voters) / 2, "voters")
     remedy = (
         "Spread the nodes over three hosts and sites: move one with `primacy node address` and"
@@ -310,7 +312,7 @@ def _elections(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _survives_host_drill(evidence: Evidence) -> bool:
-    """Whether `primacy drill` accepts its default fault."""
+    """Whether `primacy drill` accepts its default fault, the loss of the primary's host."""
     config = evidence.config
     policy = evidence.status.policy
     if not config.store.url and len(config.voters) < 3:
@@ -359,7 +361,10 @@ def _disk_space(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _from_engines(message: str) -> Callable[[Evidence], Iterable[Finding]]:
-    """Return a check whose findings are those that the engines publish."""
+    """Return a check whose findings are those that the engines publish.
+
+    `results` adds those, so the check itself only supplies the `message` for when there are none.
+    """
 
     def run(evidence: Evidence) -> Iterator[Finding]:
         yield unknown("there is no primary") if evidence.status.primary is None else ok(message)
@@ -368,7 +373,10 @@ def _from_engines(message: str) -> Callable[[Evidence], Iterable[Finding]]:
 
 
 def _left_behind(evidence: Evidence) -> Iterator[Finding]:
-    """Show the whole list. What needs action also has a warning under another check."""
+    """List the objects that only the primary has, since its log does not carry them.
+
+    What needs action also has a warning under another check.
+    """
     if evidence.status.primary is None:
         yield unknown("there is no primary")
     elif items := left_behind_answers(evidence.status):

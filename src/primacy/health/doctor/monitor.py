@@ -74,6 +74,7 @@ class Monitor:
         """Filled by the supervisor of the side processes."""
         self._failures = TaskFailures(parts.events)
         self.start_watch = StartWatch(parts)
+        """Finds out whether the node could start again."""
         self._restarts = Restarts(parts.node)
 
     def watch(self, engine: Engine) -> None:
@@ -91,6 +92,7 @@ class Monitor:
                 if term > self._term > 0:
                     self._elections_at_s.append(self._parts.clock.now_s())
                 self._term = term
+            # For each event that reports a stall, `DELAYS` names the field with its duration.
             case name, fields if name in DELAYS and self._stalls_s:
                 self._stalls_s[-1] = max(self._stalls_s[-1], float(fields[DELAYS[name][0]] or 0))
             case _:
@@ -143,6 +145,7 @@ class Monitor:
         await self._parts.clock.sleep(pause_s)
 
     async def _outdated(self) -> list[Outdated]:
+        """Return the node's processes that do not run the installed release."""
         newest = self._snapshots.newest
         has_server = newest is not None and newest.view.engine.state is ServerState.RUNNING
         kept = dict(self.kept_services)
@@ -151,6 +154,7 @@ class Monitor:
         )
 
     async def _impaired(self) -> list[tuple[int, str]]:
+        """Return the failed background tasks of the node's other processes, with process IDs."""
         run_dir = self._parts.config.state_dir(self._parts.node) / "run"
         return await asyncio.to_thread(noted_failures, run_dir)
 
@@ -196,6 +200,7 @@ class Monitor:
             await store.txn(Txn(then=(Put(REPORT_KEY, encoded(Report(clock.wall_s(), findings))),)))
 
     async def _saturated_router(self) -> tuple[int, int] | None:
+        """Return the numbers of router processes and of cores, if one has used a whole core."""
         router = await read_router_status(router_socket(self._parts.config, self._parts.node))
         if router is None or not router.was_saturated:
             return None

@@ -110,6 +110,8 @@ class MariaDbAdapter:
         engine = resolve_name(self.engine_class)(
             settings, context.clock, context.events, context.store
         )
+        # Watch the server's schema changes. One that is known to make the copies differ is
+        # reported. All are recorded, so that the copies can be compared afterwards.
         watches = []
         if context.store is not None:
             report = partial(record_unreplicated, context.store, context.clock, node)
@@ -167,6 +169,7 @@ class MariaDbAdapter:
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
         check_directory(config.cluster.engine, source)
         variables = self.section(config).variables
+        # Only data from `primacy restore` has a companion file.
         warnings = check_contents(source, variables, is_restored=companion(source).exists())
         copy_tree(source, target, report=report)
         dropped = "the old server's option files and binary logs are not taken over"
@@ -208,12 +211,13 @@ class MariaDbAdapter:
         except Rejected as error:
             yield Problem(key, repr(str(place)), str(error))
             return
+        # Foreign data is data that does not belong to this node of this cluster.
         if state is ServerState.FOREIGN:
             rule = f"{reason}. It is never touched: move it away, or choose another directory"
             yield Problem(key, repr(str(place)), rule)
         elif state is ServerState.ABSENT:
             yield from self.setting_problems(config)
-            if not (place / "notes").exists():
+            if not (place / "notes").exists():  # The node has never had data.
                 yield from self.version_problems(config)
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
@@ -273,6 +277,7 @@ def mariadb_settings(config: Config, node: NodeId) -> MariaDbSettings:
 def _settings(
     adapter: MariaDbAdapter, config: Config, node: NodeId, *, secret: bytes
 ) -> MariaDbSettings:
+    """Build a node's settings. Callers that need only paths and programs give an empty `secret`."""
     own = config.node(node)
     data_nodes = config.data_nodes
     mariadb = adapter.section(config)

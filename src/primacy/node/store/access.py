@@ -36,6 +36,8 @@ def roster(config: Config) -> Roster:
         data_nodes=config.data_nodes,
         position_unit=config.engine.capabilities.position_unit,
         never_promote=frozenset(name for name in config.members if config.node(name).never_promote),
+        # These nodes are not expected in the sync set: cascading replicas, and those that do not
+        # count for durability.
         cascaded=frozenset({*config.upstreams, *set(config.data_nodes) - set(config.active_nodes)}),
         non_voters=frozenset(config.members) - frozenset(config.voters),
         durability=configured_durability(config),
@@ -66,7 +68,7 @@ def _placement(config: Config, name: NodeId) -> Placement:
 def configured_durability(config: Config) -> DurabilityPolicy:
     """Return the configured policy in the form of the record that can override it."""
     return DurabilityPolicy(
-        request_id="",
+        request_id="",  # No operator's request has made it.
         acks=config.acks,
         ack_on=config.durability.ack_on,
         on_timeout=config.durability.on_timeout,
@@ -106,7 +108,10 @@ def _credentials(config: Config) -> Tls | None:
 
 @asynccontextmanager
 async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
-    """Open a store client that follows the current leader."""
+    """Open a store client that follows the current leader.
+
+    It adds the changes that an operator makes through it to the audit trail.
+    """
     if config.store.url:
         async with external_store(config) as store:
             yield audited(store, SystemClock())

@@ -76,8 +76,10 @@ class MySqlSession(ServerSession):
         self._format = zlib.crc32(self._options["database"].encode()) >> 1
         """XA ids are shared by the whole server, so their format number names the database."""
         self._locks: set[str] = set()
+        """The SQL for the names of the user locks that this connection has taken."""
         self._lock_timeout_set_s = 0.0
         self._arriving: Any = None
+        """The cursor of a result that is being streamed."""
 
     def change_login(self, url: str) -> None:
         self._options = _parse(url)[1]
@@ -242,6 +244,7 @@ class MySqlSession(ServerSession):
         return statements
 
     def _check(self, version: int, fence: str = "MAX(version)") -> str:
+        """Return SQL that fails if the fence, by default the higher one, exceeds `version`."""
         return f"SELECT ~0+({fence}>{version:d}) INTO @_primacy FROM {self._fence_table}"
 
     def _send(self, cursor: Any, before: list[str], text: str) -> None:
@@ -274,6 +277,7 @@ class MySqlSession(ServerSession):
     def _execute_many(self, sql: str, rows: list[Parameters], version: int) -> Result:
         cursor = self._connection.cursor()
         if before := self._preamble(version, begins=True):
+            # `executemany` cannot carry the preamble, so a statement without effect does.
             self._send(cursor, before, "DO 0")
         cursor.executemany(sql, rows)
         return Result(iter(()), rowcount=cursor.rowcount)
@@ -306,7 +310,10 @@ class MySqlSession(ServerSession):
 
     @contextmanager
     def changing_schema(self) -> Iterator[None]:
-        """A connection keeps the lock until its statement has ended, also if its client is dead."""
+        """Hold a user lock that keeps other clients' schema changes out of the block.
+
+        A connection keeps the lock until its statement has ended, even if its client is dead.
+        """
         name = f"'{_SCHEMA_LOCK}{self._format}'"
         if not self.query(f"SELECT GET_LOCK({name}, {SCHEMA_LOCK_WAIT_S})")[0][0]:
             [(thread,)] = self.query(f"SELECT IS_USED_LOCK({name})")
@@ -358,7 +365,10 @@ class MySqlSession(ServerSession):
             waiting &= set(self.prepared())
 
     def _evict(self) -> None:
-        """Open transactions are not visible without privileges, so idle routers reconnect too."""
+        """Disconnect the sharded clients that have been in one state for `EVICT_AFTER_S`.
+
+        Open transactions are not visible without privileges, so idle clients have to reconnect too.
+        """
         for (thread,) in self.query(
             "SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID()"
             f" AND db = DATABASE() AND time >= {EVICT_AFTER_S}"
@@ -398,6 +408,7 @@ class MySqlSession(ServerSession):
         return any(value == "ON" for _, value in rows)
 
     def prepared(self) -> list[Branch]:
+        # A row has the format number, two lengths and the text of the id.
         names = [row[3] for row in self.query("XA RECOVER") if row[0] == self._format]
         texts = (each if isinstance(each, str) else each.decode("latin-1") for each in names)
         matches = (re.fullmatch(rf"primacy:({ID_PATTERN}):([\w-]+)", each) for each in texts)

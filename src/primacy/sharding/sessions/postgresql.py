@@ -71,6 +71,7 @@ _LOGIN_REFUSED = re.compile("authentication failed|no password|does not exist|ce
 _WAITED = qualified("""
 SELECT count(*), coalesce(extract(epoch FROM max(clock_timestamp() - waitstart)), 0)::float8
 FROM pg_locks WHERE pid = {:d}""")
+"""How many locks a server process holds or awaits, and how long it has been waiting."""
 
 
 class PostgresSession(ServerSession):
@@ -90,12 +91,14 @@ class PostgresSession(ServerSession):
             ) from None
         self._url = url
         self._watched_s = 0.0
+        """The limit that `limit_lock_waits` has set, or 0 for none."""
         self._pid = 0
         """The server process, or 0 if it has to be asked. A router may report another at login."""
         self._fences = Fences(0, None)
         self._fences_read_for = 0
         """The map version that has passed `_fences`, or 0 if they have to be read again."""
         self._lock_timeout_set_s = 0.0
+        """The lock timeout that the server has for this transaction, or -1 if that is unknown."""
         self._arriving: Iterator[Row] | None = None
         self._was_unreplicated = False
 
@@ -144,7 +147,7 @@ class PostgresSession(ServerSession):
         return False
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        """A commit whose wait for replicas is cancelled succeeds, with only a warning."""
+        """Note a commit whose wait for replicas was cancelled, which only causes a warning."""
         self._was_unreplicated |= notice.source_function == "SyncRepWaitForLSN"
 
     def _disconnect(self) -> None:
@@ -178,6 +181,7 @@ class PostgresSession(ServerSession):
             return LockTimeout(message) if is_ours else LockRefused(message)
         if state == "40001":  # A serialization failure.
             return TransactionConflict(message)
+        # A write was refused as read-only because the server is now a standby.
         if state == "25006" and self._connection.info.parameter_status("in_hot_standby") == "on":
             return Disconnected(message, may_have_run=False)
         parts = (message, error.diag.message_detail, *getattr(error, "__notes__", ()))
@@ -332,6 +336,7 @@ class PostgresSession(ServerSession):
             self._lock_timeout_set_s = self.lock_timeout_s
             limit = int(self.lock_timeout_s * 1000) or "DEFAULT"
             is_checked = version and not self.has_begun  # It also limits the wait for the fence.
+            # After BEGIN, but before the fence's LOCK TABLE if there is one.
             statements.insert(-1 if is_checked else 1, f"SET LOCAL lock_timeout = {limit}")
         self.has_begun = True
         if statements:
@@ -370,6 +375,7 @@ class PostgresSession(ServerSession):
         return bool(self.query(fence_sql.MAY_RAISE)[0][0])
 
     def obstacle_to_gateway(self) -> str:
+        # An empty query, to log in.
         self.query("SELECT")
         if not self._connection.pgconn.used_password:
             return "it does not ask for a password"

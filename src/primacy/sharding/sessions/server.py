@@ -24,8 +24,9 @@ from primacy.sharding.sessions.request_watch import RequestWatch
 
 class ServerSession(ShardSession):
     _probe: ClassVar[bytes] = b""
-    """What makes a server answer without a login, since an outdated password can lock a user."""
+    """Bytes that make a server answer without a login. An outdated password could lock a user."""
     _frozen_peer: Address | None = None
+    """The address from which `_hang_up` has disconnected, for the error message."""
 
     def close(self) -> None:
         super().close()
@@ -40,6 +41,7 @@ class ServerSession(ShardSession):
         return error
 
     def _watching_host(self) -> RequestWatch:
+        """Watch a request. After `SILENT_S`, a thread polls `_silences` and may call `_hang_up`."""
         return RequestWatch(SILENT_S, self._silences, self._hang_up)
 
     def _silences(self) -> Generator[float, None, None]:
@@ -65,6 +67,7 @@ class ServerSession(ShardSession):
         return False
 
     def _hang_up(self) -> None:
+        """Shut the connection down, which makes the blocked request fail."""
         self._frozen_peer = self._peer()
         with suppress(OSError), self._duplicate_socket() as duplicate:
             # Otherwise the kernel would send the rest of a large request when the host resumes.

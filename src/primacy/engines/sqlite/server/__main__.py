@@ -73,6 +73,7 @@ def _to_stderr(event: Event) -> None:
 
 
 def _explained(text: str, code: int) -> int:
+    """Print the reason for exiting, and return the exit code."""
     with suppress(OSError):
         sys.stderr.write(f"primacy: {text}\n")
     return code
