@@ -125,6 +125,28 @@ def test_an_owner_that_uses_iam_is_not_to_be_granted(empty, cluster):
     assert ("Move rds_iam" in listed, "Grant it" in listed) == (True, False)
 
 
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_an_unvalidated_domain_is_refused_and_both_remedies_work(empty, cluster, is_offline):
+    query(
+        empty.url(),
+        "CREATE DOMAIN mail AS text; CREATE TABLE users (id int PRIMARY KEY, address mail, n int);"
+        " INSERT INTO users VALUES (1, 'none', 0);"
+        " ALTER DOMAIN mail ADD CONSTRAINT has_at CHECK (VALUE ~ '@') NOT VALID",
+    )
+    assert "NOT VALID constraints: has_at of public.mail" in obstacles(
+        cluster, empty.url(), "--dry-run"
+    )
+    if is_offline:
+        query(empty.url(), "UPDATE users SET n = 1")
+        run(cluster, empty.url(), "--offline", "--yes")
+    else:
+        query(empty.url(), "ALTER DOMAIN mail DROP CONSTRAINT has_at")
+        run(cluster, empty.url(), "--yes")
+        query(empty.url(), "UPDATE users SET n = 1")
+        run(cluster, "--cutover")
+    assert admin(cluster, "TABLE users", database="shop") == [(1, "none", 1)]
+
+
 def test_no_membership_joins_a_role_that_the_cluster_had(empty, cluster):
     admin(cluster, "CREATE ROLE web")
     empty.as_provider("CREATE ROLE web IN ROLE pg_read_all_data; CREATE ROLE visitor IN ROLE web")

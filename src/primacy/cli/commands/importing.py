@@ -274,7 +274,7 @@ def _print_status(status: "Status", *, as_json: bool) -> None:
         echo("The copy is not complete. Unless its command is still running, repeat that.")
     else:
         lag = f"Following, {status.behind_bytes / 1e3:,.0f} kB behind."
-        echo(lag if status.is_following else "The copy is complete, and not connected at present.")
+        echo(lag if status.is_following else "The copy is loaded, but does not follow the source.")
         echo(f"The source keeps {status.retained_wal_bytes / 1e6:,.0f} MB of WAL for it.")
         if status.roles_without_password:
             echo(printable(f"Set passwords for: {', '.join(status.roles_without_password)}"))

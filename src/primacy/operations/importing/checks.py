@@ -52,6 +52,10 @@ WHERE c.oid IN ({RELATIONS}) AND relkind = 'r' AND pg_has_role(relowner, 'USAGE'
 _IAM_USERS = """
 SELECT rolname FROM pg_roles
 WHERE NOT rolsuper AND pg_has_role(oid, to_regrole('rds_iam'), 'MEMBER')"""
+_UNVALIDATED_DOMAINS = f"""
+SELECT format('%s of %s', conname, contypid::regtype) FROM pg_constraint
+WHERE contypid <> 0 AND NOT convalidated AND connamespace IN ({USER_SCHEMAS})"""
+"""An update on the source checks only the values that it sets, but a subscriber checks them all."""
 # Each entry has a query that lists offending objects, the problem and its remedy.
 _BLOCKING = (
     (
@@ -266,7 +270,7 @@ def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[F
         (
             [each for each in roles.having("LOGIN") if each not in with_password],
             "these roles will need a password",
-            r"Once they exist, run `primacy sql --admin -c '\password ROLE'` for each in use.",
+            r"After the load, run `primacy sql --admin -c '\password ROLE'` for each in use.",
         ),
     ):
         yield from about(names, problem, remedy, is_blocking=False)
@@ -301,6 +305,12 @@ def _of_following(
         yield Finding(f"{problem}: {reason_of(error)}", f"{remedy} {_OFFLINE}")
     problem = "these triggers would fire again in the cluster"
     yield from about(column(source, _FIRING_TWICE), problem, f"Enable them as usual. {_OFFLINE}")
+    yield from about(
+        column(source, _UNVALIDATED_DOMAINS),
+        "the cluster could not follow changes of rows that break these NOT VALID constraints",
+        "Run ALTER DOMAIN ... VALIDATE CONSTRAINT, or drop them until after the cutover."
+        f" {_OFFLINE}",
+    )
     late = [each for each in relations(source, "r") if not each.can_be_followed]
     size_bytes = sum(each.size_bytes for each in late)
     size_bytes += value(source, "SELECT pg_table_size('pg_largeobject')")

@@ -39,7 +39,7 @@ from primacy.verification.waiting import attempts
 
 SLOT_FREE_WITHIN_S = 30.0
 CANNOT_APPLY = "the cluster fails to receive or apply a change"
-SEE_LOG = "For the error, run `primacy logs NODE --process database` for the primary."
+SEE_LOG = "For the error, run `primacy logs NODE --process database` with the primary's name."
 _APPLY_ERRORS = f"SELECT apply_error_count FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
 CATCH_UP_S = 600.0
 CLOSE_BEHIND_S = 0.5

@@ -59,12 +59,16 @@ def rehearse(
 
     `admin` must hold the import's lock, and the cluster must have no other import.
     """
+
+    def show(step: str) -> None:
+        report(f"rehearsal: {step}")
+
     findings: list[Finding] = []
     try:
         write_ledger(admin, replace(read_ledger(admin, record), is_rehearsal=True))
-        findings.extend(_load(record, source, admin, target, report))
+        findings.extend(_load(record, source, admin, target, show))
         if not any(each.is_blocking for each in findings):
-            findings.extend(_cut_over(record, source, target, report))
+            findings.extend(_cut_over(record, source, target, show))
     except Rejected as error:
         findings.append(Finding(error.what, error.hint))
     except (psycopg.Error, PrimacyError) as error:
@@ -92,7 +96,7 @@ def clear(record: Record, target: Target) -> None:
 def _load(
     record: Record, source: Connection, admin: Connection, target: Target, report: Report
 ) -> Iterator[Finding]:
-    dumps = Dumps(record, source, target, lambda what: report(f"rehearsal: {what}"))
+    dumps = Dumps(record, source, target, report)
     source_roles = roles.Roles(source, admin, record)
     source_roles.copy()
     with dumps.archive() as archive:
@@ -139,7 +143,7 @@ def _try_functions(source: Connection, target: Target, report: Report) -> Iterat
         return
     with target.loader() as copy:
         for table in (each for each in relations(source, "r") if each.size_bytes):
-            report(f"rehearsal: trying the constraints and indexes of {table}")
+            report(f"trying the constraints and indexes of {table}")
             sample = table._replace(schema="pg_temp", name=NAME)
             creation = composed("CREATE TABLE {} (LIKE {} INCLUDING ALL)", sample.sql, table.sql)
             rows = composed(f"FROM ONLY {{}} LIMIT {SAMPLE_ROWS}", table.sql)
