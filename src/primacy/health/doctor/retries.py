@@ -21,7 +21,8 @@ def check_retries(evidence: Evidence) -> Iterator[Finding]:
             "the primary's router holds all replies on the read-write ports, also to reads and"
             f" logins, because {evidence.held_replies}",
             "Replies resume as soon as the primary can complete a commit, so first follow any"
-            " remedy for blocked writes. Meanwhile, use a read-only port or `primacy sql --admin`.",
+            " remedy for blocked writes. Meanwhile, use a read-only port or `primacy sql --admin`."
+            " They can show commits that a failover would remove, so confirm no write with them.",
             is_problem=True,
             code=FindingCode.REPLIES_HELD,
         )
