@@ -6,6 +6,9 @@ FROM $BASE
 ARG ENGINE=sqlite
 # The base image's distribution must have this major version, and existing data needs its own.
 ARG POSTGRESQL=17
+# Databases that are restored or imported need their locales, and the packages of their extensions.
+ARG LOCALES=en_US.UTF-8
+ARG PACKAGES=
 RUN set -e; case "$ENGINE" in \
     sqlite) ;; \
     postgresql) \
@@ -13,7 +16,8 @@ RUN set -e; case "$ENGINE" in \
         apt-get update; \
         apt-get install --yes --no-install-recommends postgresql-common; \
         echo 'create_main_cluster = false' >>/etc/postgresql-common/createcluster.conf; \
-        apt-get install --yes --no-install-recommends "postgresql-$POSTGRESQL"; \
+        apt-get install --yes --no-install-recommends "postgresql-$POSTGRESQL" locales $PACKAGES; \
+        for each in $LOCALES; do localedef -i "${each%.*}" -f "${each#*.}" "$each"; done; \
         rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key ;; \
     *) echo "ENGINE must be sqlite or postgresql, not $ENGINE." >&2; exit 2 ;; \
     esac

@@ -7,9 +7,14 @@ x-container: &container
     dockerfile: deploy/Dockerfile
     args:
       ENGINE: ${PRIMACY_ENGINE:-sqlite}
+      LOCALES: ${PRIMACY_LOCALES:-en_US.UTF-8}
+      PACKAGES: ${PRIMACY_PACKAGES:-}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "5"}
 
 x-node: &node
   <<: *container
@@ -31,13 +36,18 @@ services:
       ENGINE: ${PRIMACY_ENGINE:-sqlite}
       SQL_USER: ${PRIMACY_USER:-app}
       SQL_PASSWORD: ${PRIMACY_PASSWORD:-}
+      SOURCE: ${PRIMACY_FROM:-}
+      ARCHIVE: ${PRIMACY_ARCHIVE:-/mnt/archive/shop}
     entrypoint:
       - sh
       - -ec
       - |
         [ -e primacy.toml ] || printenv SQL_PASSWORD | primacy init --name shop \
             --engine "$$ENGINE" --user "$$SQL_USER" $${SQL_PASSWORD:+--password-file /dev/stdin} \
-            --backup /mnt/archive/shop --listen 0.0.0.0 --node a=a --node b=b --node c=c
+            $${SOURCE:+--from "$$SOURCE"} --backup "$$ARCHIVE" \
+            --listen 0.0.0.0 --node a=a --node b=b --node c=c
+        # The last node in the alphabet is the first primary, which starts from this data.
+        if [ -e primacy.seed ]; then cp -a primacy.seed* bundles/c/; rm -r primacy.seed*; fi
         exec primacy "$$@"
       - admin
     command: [--version]

@@ -86,7 +86,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/primacy}
             - {name: bundles, mountPath: /bundles, readOnly: true}
+            - {name: shared-memory, mountPath: /dev/shm}
       volumes:
+        # PostgreSQL's parallel queries need more than the runtime's 64 MB.
+        - name: shared-memory
+          emptyDir: {medium: Memory, sizeLimit: 256Mi}
         - name: bundles
           secret: {secretName: primacy-bundles, defaultMode: 0400}
   volumeClaimTemplates:

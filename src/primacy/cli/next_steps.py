@@ -19,7 +19,10 @@ def first_step(config: Config, path: Path) -> str:
         return f"Next, start each node in a terminal of its own:{starts}"
     deploy = f"Next, run `primacy deploy{option}`, which starts the nodes over SSH."
     if config.tls.mode != "off" and any(node.listen for node in config.nodes.values()):
-        return f"{deploy} For containers, give each node its directory in {bundles.BUNDLES}/."
+        deploy += f" For containers, give each node its directory in {bundles.BUNDLES}/."
+        if config.seed_path is not None:
+            bundle = Path(bundles.BUNDLES, Policy(data_nodes=config.candidates).first_primary)
+            deploy += f" {bundle}/ also needs {config.seed_path.name}*, the initial data."
     return deploy
 
 

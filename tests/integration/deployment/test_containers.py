@@ -46,14 +46,24 @@ def install_image(host, names):
     host.sh(f"echo '{names}' >>/etc/hosts; {CREATE_USER}")
 
 
-def create_pods(network, admin, engine):
+def steps_with(text):
+    (block,) = [b for b in blocks_of(ROOT / "docs/topics/containers.md") if text in b.text]
+    return block.text
+
+
+def create_pods(network, admin, engine, *, prepare=None):
+    """`prepare` takes the last pod's host, and replaces the guide's `primacy init`."""
     pods = {name: network.host(name, number) for number, name in enumerate(NAMES, 1)}
     names = "".join(f"{pod.address} {name}.primacy\n" for name, pod in pods.items())
     admin.sh(f"echo '{names}' >>/etc/hosts")
-    (steps,) = [b for b in blocks_of(ROOT / "docs/topics/containers.md") if "kubectl" in b.text]
-    admin.sh(steps.text.partition("kubectl")[0].replace("--engine sqlite", f"--engine {engine}"))
+    steps = steps_with("kubectl create secret").partition("kubectl")[0]
     for pod in pods.values():
         install_image(pod, names)
+    if prepare is not None:
+        prepare(pods[NAMES[-1]])
+        steps = steps[steps.index("mkdir") :]
+    admin.sh(steps.replace("--engine sqlite", f"--engine {engine}"))
+    for pod in pods.values():
         shutil.copytree(admin.home / "secret", pod.path("/opt/bundles"))
         pod.sh("chmod 755 /opt/bundles")
     return pods
@@ -122,12 +132,49 @@ def test_pods_of_a_plain_user_keep_their_data_when_restarted_with_fs_group(netwo
     until(lambda: first.succeeds(f"{USER} primacy status"), "a healthy status inside a pod")
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_guide_restores_an_archive_on_kubernetes(network, engine):
+    """A directory stands in for the bucket, and a shell function for `kubectl exec`."""
+    servers.directory("postgresql")
+    archived_compose(network, engine)
+    admin = network.host("operator", 100)
+    admin.boot("sleep", "infinity")
+    claim, helper = yaml.safe_load_all((ROOT / "deploy/kubernetes-restore.yaml").read_text())
+    (template,) = STATEFUL_SET["spec"]["volumeClaimTemplates"]
+    assert claim["metadata"]["name"] == f"{template['metadata']['name']}-{NAMES[-1]}"
+    assert helper["spec"]["securityContext"] == POD["securityContext"]
+
+    def restore(pod):
+        pod.sh(f"""
+            (umask 077; echo AWS_ACCESS_KEY_ID=a >s3.env; echo AWS_SECRET_ACCESS_KEY=b >>s3.env
+                echo chosen >old.password)
+            kubectl() {{
+                [ $1 = exec ] || return 0
+                while [ $1 != -- ]; do shift; done
+                shift
+                {USER} "$@"
+            }}
+            {READ_ONLY}
+            {steps_with("kubernetes-restore").replace("s3://example-backups", "/mnt/archive")}
+        """)
+        pod.sh(READ_ONLY.replace(",ro", ",rw"))
+        shutil.copytree(pod.home, admin.home, dirs_exist_ok=True)
+
+    pods = list(create_pods(network, admin, engine, prepare=restore).values())
+    for pod in pods:
+        start(pod)
+    wait_until_ready(admin, *pods)
+    stop(pods[-1])
+    assert "yes" in admin.sh("primacy kv get kept")
+    assert "first" in sql(admin, "SELECT a FROM t")
+
+
 class Compose:
     """The services of the Compose file, as Compose resolves them. All hosts share /mnt."""
 
     def __init__(self, network, **variables):
         self.services = compose_services(network.root, **variables)
-        hosts = {name: network.host(name, number) for number, name in enumerate(self.services, 1)}
+        hosts = {name: network.host(name, number) for number, name in enumerate(self.services, 11)}
         names = "".join(f"{host.address} {name}\n" for name, host in hosts.items())
         for host in hosts.values():
             install_image(host, names)
@@ -135,10 +182,11 @@ class Compose:
         self.admin_host.sh(READ_ONLY)
         self.nodes = hosts
 
-    def admin_line(self, *arguments):
+    def admin_line(self, *arguments, entrypoint=None):
         service = self.services["admin"]
         variables = [f"{name}={value}" for name, value in service["environment"].items()]
-        words = ["env", "-C", service["working_dir"], *variables, *service["entrypoint"]]
+        words = ["env", "-C", service["working_dir"], *variables]
+        words += [entrypoint] if entrypoint else service["entrypoint"]
         words += arguments or service["command"]
         return f"{USER} {shlex.join(word.replace('$$', '$') for word in words)}"
 
@@ -153,6 +201,16 @@ class Compose:
         assert service["read_only"]
         command = f"exec {USER} primacy-node {shlex.join(service['command'])}"
         self.nodes[name].boot("sh", "-ec", f"{READ_ONLY} {command}")
+
+    def empty(self, volume):
+        if volume in self.nodes:
+            for each in (self.nodes[volume].disk / "data").iterdir():
+                shutil.rmtree(each)
+        else:
+            place = {"admin": "/mnt/admin", "bundles": "/mnt/admin/bundles"}[volume]
+            self.admin_host.sh(
+                f"find {place} -mindepth 1 -maxdepth 1 ! -name bundles -exec rm -r {{}} +"
+            )
 
     def is_healthy(self, name):
         node = self.nodes[name]
@@ -207,3 +265,54 @@ def test_compose_services_take_backups_and_replace_a_lost_volume(network, engine
     assert not re.search("switchover failed: the request (timed out|was accepted)", output(*nodes))
     compose.up()
     assert "first" in compose.sql("SELECT a FROM t")
+
+
+def archived_compose(network, engine):
+    """Return a stopped cluster whose archive has a row and a key of the store."""
+    compose = Compose(network, PRIMACY_ENGINE=engine, PRIMACY_PASSWORD="chosen")
+    compose.up()
+    compose.sql("CREATE TABLE t (a text); INSERT INTO t VALUES ('first')")
+    compose.admin("kv", "put", "kept", "yes")
+    compose.admin("backup", "create")
+    stop(*compose.nodes.values())
+    return compose
+
+
+@pytest.mark.release_on("postgresql")
+@pytest.mark.parametrize("engine", ENGINES)
+def test_guide_restores_an_archive_with_compose(network, engine):
+    servers.directory("postgresql")
+    compose = archived_compose(network, engine)
+    variables = {"PRIMACY_ENGINE": engine, "PRIMACY_PASSWORD": "chosen"}
+    for line in (steps_with("compose down") + "\n" + steps_with("volume rm")).splitlines():
+        match shlex.split(line):
+            case [] | ["docker", "compose", "down"]:
+                pass
+            case ["docker", "compose", "run", "--rm", "--entrypoint", program, "admin", *words]:
+                compose.admin_host.sh(compose.admin_line(*words, entrypoint=program))
+            case ["docker", "compose", "run", "--rm", "admin", *words]:
+                compose.admin(*words)
+            case ["docker", "volume", "rm", "--force", *volumes]:
+                for volume in volumes:
+                    compose.empty(volume.removeprefix("primacy_"))
+            case ["echo", assignment, ">>.env"]:
+                variables.update([assignment.split("=")])
+                compose.services = compose_services(network.root, **variables)
+            case words:
+                assert words == ["docker", "compose", "up", "--wait"]
+                compose.up()
+    stop(compose.nodes["c"])
+    assert "first" in compose.sql("SELECT a FROM t")
+    assert "yes" in compose.admin("kv", "get", "kept")
+    compose.start("c")
+    until(lambda: compose.admin_host.succeeds(compose.admin_line("status")), "a healthy status")
+
+
+def test_containers_have_bounded_logs_the_usual_locale_and_enough_shared_memory(tmp_path):
+    services = compose_services(tmp_path)
+    assert all({"max-size", "max-file"} <= {*it["logging"]["options"]} for it in services.values())
+    assert services["a"]["build"]["args"]["LOCALES"] == "en_US.UTF-8"
+    (mount,) = [each for each in CONTAINER["volumeMounts"] if each["mountPath"] == "/dev/shm"]
+    (volume,) = [each for each in POD["volumes"] if each["name"] == mount["name"]]
+    size = f"{int(services['a']['shm_size']) >> 20}Mi"
+    assert volume["emptyDir"] == {"medium": "Memory", "sizeLimit": size}

@@ -2,7 +2,9 @@
 
 import json
 import random
+import sqlite3
 import stat
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -39,6 +41,15 @@ def test_generated_file_can_be_loaded(tmp_path: Path, capfd: pytest.CaptureFixtu
     _, step = said.out.splitlines()
     assert f"`primacy deploy --config {tmp_path}/primacy.toml`" in step
     assert "not encrypted" in said.err
+
+
+def test_containers_are_told_which_bundle_needs_the_initial_data(tmp_path, capfd):
+    with closing(sqlite3.connect(source := tmp_path / "old.db")) as database:
+        database.execute("CREATE TABLE t (a)")
+    assert init(tmp_path, *THREE, "--listen", "0.0.0.0", "--from", str(source)) == 0
+    assert "bundles/c/ also needs primacy.seed*" in capfd.readouterr().out
+    compose = Path(__file__).parents[3] / "deploy/compose.yaml"
+    assert "primacy.seed* bundles/c/" in compose.read_text()
 
 
 def test_a_token_for_http_is_written_where_it_is_asked_for(
