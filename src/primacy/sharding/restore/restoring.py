@@ -146,8 +146,9 @@ class DatabaseRestore:
         output = self._output
         if (output / _STARTED).is_file() and not (output / MANIFEST).exists():
             archive_id, _, name = (output / _STARTED).read_text().partition(" ")
-            at_s = list_points(self._points.storage).get(name, math.inf)
-            if archive_id == self._points.label.id and at_s < (time_s or math.inf):
+            at_s = list_points(self._points.storage).get(name)
+            is_in_time = at_s is not None and at_s <= (time_s or math.inf)
+            if archive_id == self._points.label.id and is_in_time:
                 return name
             raise Rejected(f"{output} holds another unfinished restore", hint="Remove it first.")
         restoring.check_output(output)
