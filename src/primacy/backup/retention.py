@@ -1,7 +1,7 @@
 """Removes what no retained restore point needs, and merges small log objects.
 
 The *cutoff* is the start of the retention period. A restore to it needs the last base backup from
-before it, so pruning keeps that backup and everything after it. Only a backup that counts
+before it, so pruning keeps that backup and everything after it. Only a complete, trusted backup
 (`Catalog.sound_bases`) can have this role.
 
 1. `period` measures the cutoff by the log's own running time, so that neither a wrong clock nor an
@@ -12,7 +12,10 @@ before it, so pruning keeps that backup and everything after it. Only a backup t
 4. Manifests are deleted before their data, so an interruption leaves no backup that is listed but
    incomplete. Blocks that backups can share are left to `pins.collect`.
 
-`catalog.py` explains the kinds of objects.
+A base backup has a *manifest* and its data in *parts*. A *pin* protects shared blocks from
+collection. Each primary writes a *head*, which says how far the log counts, and the *writer* of an
+object is that primary's epoch. A restore in place ends one *history* and begins another in the same
+archive. `catalog.py` has the details.
 """
 
 import re
@@ -114,6 +117,7 @@ def expired(
         name
         for name, stored in catalog.objects.items()
         if name.startswith(HEADS)
+        # The heads of this history's earlier primaries.
         and max(1, catalog.head.first_epoch) <= writer_of(name) < catalog.head.epoch
         and stored.modified_s < stale_s
     ]
@@ -133,6 +137,7 @@ def _older_than(catalog: Catalog, oldest: Base) -> list[str]:
 def _log_without_base(catalog: Catalog, stale_s: float) -> list[str]:
     """Old log that nothing can be applied to, unless an upload in progress will need it."""
     limit_s = min([stale_s, *(at - DAY_S for at in map(started_s, catalog.uploads) if at)])
+    # A log object covers the positions above `after` up to `last`. The newest one is kept.
     last = catalog.logs[-1].after.sequence if catalog.logs else 0
     return [
         each.name
@@ -171,6 +176,7 @@ def _orphaned_notes(catalog: Catalog, removed: set[str]) -> list[str]:
         return subject in catalog.objects and subject not in removed
 
     notes = (name for name in catalog.objects if name.startswith((VERIFIED, DAMAGED)))
+    # Each note with the name that identifies the object or backup which it describes.
     subjects = {name: name.removeprefix(DAMAGED) for name in notes}
     return [k for k, v in subjects.items() if (base_id_of(v) or writer_of(v)) and not is_kept(v)]
 
@@ -202,7 +208,10 @@ def _key_copies(catalog: Catalog, oldest_s: float, now_s: float) -> Iterator[str
 def unneeded(
     archive: Archive, catalog: Catalog, cutoff_s: float, now_s: float
 ) -> dict[str, Stored]:
-    """All that `prune` would delete."""
+    """All that `prune` would delete.
+
+    The result maps names to objects, and includes the shared blocks that would become unused.
+    """
     found = _unshared(archive, catalog, cutoff_s, now_s)
     return found | (pins.forecast(archive, found) if _frees_blocks(catalog, found) else {})
 
@@ -246,6 +255,7 @@ def prune(
     """
     found = _unshared(archive, catalog, cutoff_s, now_s)
     oldest = oldest_needed(catalog, cutoff_s)
+    # The backups of other histories.
     superseded = [each for each in catalog.all_manifests if each not in catalog.manifests]
     expiring = [each for each in (*superseded, *catalog.bases) if each.name in found]
     if oldest is not None and expiring:
@@ -261,6 +271,7 @@ def prune(
                 lost = catalog.lost_parts | {name, oldest.part_name(0)}
                 prune(archive, replace(catalog, lost_parts=lost), cutoff_s, now_s, report)
                 raise damage
+    # Collecting blocks is a separate pass, which is needed only if a holder of blocks goes.
     if not _frees_blocks(catalog, found):
         _delete(archive, list(found), report)
         return found

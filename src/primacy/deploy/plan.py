@@ -9,6 +9,9 @@ restart it from another installation. A *series* is a major version of the datab
 
 Each `_plan_` function adds its steps to the host's plan, and yields what only the administrator can
 remedy.
+
+A node's *service* is its pair of systemd units, for the agent and the guard. Its *bundle* is its
+configuration and keys, and the *seed* is the initial data from `primacy init --from`.
 """
 
 import statistics
@@ -49,10 +52,14 @@ class Goal:
     """What the administrator's machine knows and asks for."""
 
     config: Config
+    # The contents of the configuration file.
     text: str
     secret_digest: str
+    # The release that runs this command.
     installation: Installation
+    # The programs, packages and system user that the host of a data node must have.
     needs: Needs
+    # The distribution's own systemd units of the database.
     server_units: tuple[str, ...] = ()
     mode: Mode = "deploy"
     only: frozenset[str] = frozenset()
@@ -60,6 +67,7 @@ class Goal:
     may_install_packages: bool = False
     seed_bytes: int | None = None
     """The size of the data from `init --from`, if this machine has it."""
+    # The files to which the configuration refers.
     named_files: Sequence[NamedFile] = ()
     files: Mapping[str, FileState] = field(default_factory=dict)
     """Those of them that this machine has, and the configuration file."""
@@ -68,9 +76,11 @@ class Goal:
         return [name for name in self.config.members if self.config.node(name).host == host]
 
     def wanted_on(self, host: str) -> list[str]:
+        """Return the host's nodes that this command sets up."""
         return [name for name in self.nodes_on(host) if name in self.only or not self.only]
 
     def installation_on(self, facts: Facts) -> Installation:
+        """Return this release's installation, with the path that it has or will have on a host."""
         if not facts.release_name:
             return self.installation
         python = str(RELEASES / facts.release_name / "bin/python")
@@ -109,6 +119,7 @@ class HostPlan:
     removes_program: bool = False
 
     def steps(self, goal: Goal) -> list[str]:
+        """Describe the plan for the administrator, one phrase for each step."""
         verb = "upgrade" if goal.mode == "deploy" else "return"
         outage = ", which stops the database briefly" if len(goal.config.data_nodes) < 2 else ""
         steps = [
@@ -160,6 +171,7 @@ def plan_hosts(
                 problems += _check_disk_space(goal, host_facts, plan)
                 problems += _check_config_file(goal, host_facts, facts)
         obstacles += [Obstacle(host, *each) for each in problems]
+    # `sections` is empty if a host's differing file cannot be replaced by the administrator's.
     if not all(plans[host].sections for host in with_other_file(goal, facts)):
         for plan in plans.values():
             plan.sections = []  # The hosts' files must stay equal.
@@ -232,6 +244,7 @@ def _check_no_downgrade(goal: Goal, host: str, facts: Facts) -> _Problems:
     for node in goal.nodes_on(host):
         service = _service(goal, facts, node)
         theirs = service and service.installation
+        # `age` is a sort key, which is greater for the newer release.
         if (theirs and theirs.age > ours.age) or facts.disks[node].level > ours.level:
             newer = f"release {theirs.release}" if theirs else "a newer release"
             yield (
@@ -302,9 +315,11 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
     if needs_server and facts.server is not None:
         programs += facts.server.lacks
         series = needs.series_of(facts.server.version)
+        # An empty series is unknown, or the cluster has no data yet, so there is no conflict.
         if not (needs.series and series) or series == needs.series:
             yield from _unusable_server(needs, facts.server)
         elif needs.has_versioned_packages:
+            # The first program is the server. Its package brings the right version.
             programs.append(next(iter(needs.programs)))
         else:
             yield (
@@ -333,6 +348,7 @@ def _unusable_server(needs: Needs, server: ServerProgram) -> _Problems:
 def _plan_packages(
     goal: Goal, facts: Facts, plan: HostPlan, lacking: list[tuple[str, Sequence[str]]]
 ) -> _Problems:
+    """Plan or request the installation of what is lacking. Each entry lists its packages."""
     for what, packages in lacking:
         if not packages:
             yield f"not installed: {what}", "Install it on this host."
@@ -434,6 +450,7 @@ def _plan_uninstall(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Pro
 
 
 def has_run(facts: Mapping[str, Facts]) -> bool:
+    """Whether any node has files in its state directory."""
     return any(disk.has_state for each in facts.values() for disk in each.disks.values())
 
 
@@ -472,7 +489,10 @@ def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
 
 
 def needs_comparison(goal: Goal, facts: Facts, node: str) -> bool:
-    """Whether the node may be leaving a release in which a restarted replica could skip rows."""
+    """Whether the node may be leaving a release in which a restarted replica could skip rows.
+
+    Its data should then be compared with the other copies.
+    """
     if goal.mode != "deploy" or goal.config.cluster.engine != "mariadb":
         return False
     service = _service(goal, facts, node)

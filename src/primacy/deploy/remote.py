@@ -7,6 +7,9 @@ be repeated, and one that has begun continues if the connection is lost.
 Each release is installed as a virtual environment under `RELEASES`, and a node's systemd units name
 the one that it runs. `READS` and `LOCKED`, at the end, list the operations that a request may name.
 `ssh.py` is the other end.
+
+A `service` is the name `primacy-CLUSTER-NODE`, which stands for the units of a node's agent and
+guard. Only the agent's command has the option `--launcher`.
 """
 
 import csv
@@ -236,6 +239,7 @@ def _place_for(release: str) -> tuple[Path, bool]:
     A broken installation that a node still uses is rebuilt beside it, as NAME.2 and so on.
     """
     mentions = "".join([*_texts(f"{UNIT_DIR}/primacy-*"), *_texts("/proc/[0-9]*/cmdline")])
+    # A directory that a unit or a process uses sorts first.
     existing = sorted(RELEASES.glob(f"{release}*"), key=lambda each: f"{each}/" not in mentions)
     if complete := next(filter(_is_complete, existing), None):
         return complete, True
@@ -278,6 +282,7 @@ def server(*, patterns: list[str], beside: list[str], user: str) -> dict[str, ob
         loaded = [line.rpartition(" (")[0] for line in text_of(APPARMOR_PROFILES).splitlines()]
         fields["profile"] = next((name for name in loaded if name in (str(path), path.name)), "")
     uid, gid = pwd.getpwnam(user)[2:4] if _has_user(user) else (NOBODY, NOBODY)
+    # Only root, whose ID is 0, can run a program as another user.
     ids: dict[str, Any] = {} if os.geteuid() else {"user": uid, "group": gid, "extra_groups": []}
     try:  # Another user may be able to change the program, so root does not run it.
         version = run(path, "--version", timeout_s=VERSION_WITHIN_S, **ids)
@@ -408,6 +413,7 @@ def _remove_unused_releases() -> None:
 
 def start(*, python: str, config: str, node: str, service: str) -> None:
     """Write the node's units for an installation, and start them."""
+    # Stop the units if they exist and name another interpreter.
     if _start_command(UNIT_DIR / _units(service)[0])[:1] not in ([], [python]):
         run("systemctl", "stop", *_units(service))
     run(python, "-I", "-m", "primacy.cli.main", "service", "install", "-c", config, "-n", node)
@@ -530,6 +536,7 @@ def main() -> None:
 
 
 def _take(lock: int) -> None:
+    """Wait for the host's lock. Child processes inherit it, and hold it if this process dies."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

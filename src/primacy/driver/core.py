@@ -18,6 +18,10 @@ After a write has lost its response, the next request outside a transaction is p
 - the `token` of the newest transaction that it has seen, for which later reads wait;
 - whether a transaction was *aborted*, that is, rolled back against the caller's will. Further
   writes are then refused until `rollback`, so that half a transaction cannot commit.
+
+A request's *key* is an idempotency key, by which the server applies it only once. `Settle` has the
+primary end the sessions whose writes lost their response, so that those cannot commit later. A
+transport failure is `Lost`, or its subclass `NotSent` if the request cannot have arrived.
 """
 
 from collections.abc import Callable, Sequence
@@ -97,6 +101,7 @@ class RunRequest(msgspec.Struct, frozen=True, gc=False):
     """The statements and options of one request."""
 
     statements: Sequence[Statement]
+    # The kind of transaction that this request begins, or `NONE` if it begins none.
     begin: Access = Access.NONE
     is_read: bool = False
     key: str = ""
@@ -146,6 +151,7 @@ class Core:
         """The transaction was aborted by an interruption, and the caller has not been told yet."""
         # The error of a COMMIT with an unknown outcome, which a repeated commit raises again.
         self._unknown_commit: OutcomeUnknown | None = None
+        # The writes whose response will never be read, and which have yet to be settled.
         self.abandoned = AbandonedWrites(target)
         self.state = ConnectionState()
         self._state_generation = 1
@@ -163,6 +169,7 @@ class Core:
         """Set by a local read, which finds out how far it has read only when that matters."""
 
     def newest_token(self) -> str:
+        """Return `token`, after bringing it up to date with any local read."""
         if (update := self.update_token) is not None:
             self.update_token = None
             update()
@@ -182,6 +189,7 @@ class Core:
         yield from self._drop()
 
     def adopt_state(self, state: ConnectionState) -> None:
+        """Replace the connection's state. The server gets it with the next request."""
         if state != self.state:
             self.state = state
             self._state_generation = 0
@@ -207,6 +215,7 @@ class Core:
         self.is_deferred = False
         self.access = Access.WRITE
         self._abort(error.what if isinstance(error, Error) else "")
+        # Any other exception, such as KeyboardInterrupt, does not tell the caller of the abort.
         self._is_cut_short = not isinstance(error, Error)
 
     def _run_with_key(self, asked: RunRequest) -> Steps[Done]:
@@ -371,6 +380,7 @@ class Core:
         """After an abort, allow only what cannot be the rest of the lost transaction."""
         self.check_open()
         if self.is_aborted:
+            # A request with a key is a transaction of its own, and a read cannot commit anything.
             is_harmless = asked.key or (asked.is_read and self.access is Access.WRITE)
             if self._is_cut_short or not is_harmless:
                 self.check_not_aborted()
@@ -389,6 +399,7 @@ class Core:
         try:
             return (yield from self.abandoned.settle(channel.greeting, ask))
         except Lost as lost:
+            # The caller's own request has not been sent yet.
             raise NotSent(str(lost)) from lost
 
     def _restore_state(self, channel: Channel, deadline_s: float) -> Steps[None]:
@@ -511,6 +522,7 @@ class Core:
         self.abandoned.note(request, self.greeting, is_in_transaction=self.is_in_transaction)
         self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
         self._forget()  # A response may still arrive, so the connection cannot be reused.
+        # After an interrupted COMMIT or ROLLBACK, no rest of the transaction can follow.
         self.is_aborted &= not isinstance(request, End)
         if isinstance(request, End) and request.is_commit:
             hint = self.abandoned.hint
@@ -535,12 +547,14 @@ class Core:
             yield Close(resets)
 
     def _forget(self) -> None:
+        """Give up the channel without closing it, and abort any open transaction."""
         self._channel = None
         if self.is_in_transaction:
             self._abort("its connection was lost")
             self.state = after_transaction(self.state)
 
     def _abort(self, reason: str) -> None:
+        """Note that the server's transaction is gone. A deferred one only counts the loss."""
         self.is_in_transaction = False
         if self.is_deferred:
             self.deferred_loss_count += 1

@@ -61,6 +61,8 @@ from primacy.runtime.features import Level
 from primacy.security.redaction import secret_lines
 
 TEXT_BYTES_MAX = 1 << 18
+# The limits for the hosts to write the file, for delayed replicas to take their new delay, and for
+# the routers to listen.
 WRITTEN_WITHIN_S = 30.0
 DELAYED_WITHIN_S = 20.0
 LISTENING_WITHIN_S = 60.0
@@ -96,6 +98,8 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
+    """The result of `apply_plan`, whose docstring lists the values of `detail`."""
+
     detail: str
     warnings: list[str]
 
@@ -174,7 +178,10 @@ async def apply_plan(
 async def _nodes_with_pending_router(
     plan: Plan, absent: Sequence[NodeId], report: Report
 ) -> list[NodeId]:
-    """Wait until every agent reports that its router listens with the new file."""
+    """Wait until every agent reports that its router listens with the new file.
+
+    Returns the nodes that have not done so within `LISTENING_WITHIN_S`.
+    """
     pending = [node for node in plan.after.members if node not in absent]
     wanted, announced = digest(plan.change.text), None
     with suppress(TimeoutError):
@@ -194,7 +201,10 @@ async def _nodes_with_pending_router(
 
 
 async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[NodeId]:
-    """Wait until the replicas whose delay has changed report the new one."""
+    """Wait until the replicas whose delay has changed report the new one.
+
+    Returns the nodes that have not done so in time. Absent nodes are not waited for.
+    """
     if not (late := changed_delays(plan.before, plan.after)):
         return []
     with suppress(TimeoutError, Unavailable):
@@ -211,7 +221,10 @@ async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[No
 
 
 async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, list[NodeId]]:
-    """Return the processes that have yet to be restarted, and the nodes that cannot be reached."""
+    """Have the nodes check the file, and distribute it if it differs.
+
+    Returns the processes that have yet to be restarted, and the nodes that cannot be reached.
+    """
     before, change = plan.before, plan.change
     changed = changes(before, plan.after)
     async with store_of(before) as store:
@@ -220,6 +233,7 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
         if not changed:
             path = change.path or Path()
             return await unfinished(store, before, path, change.base, absent, report=report), absent
+        # A cluster that is linked with other sites has further requirements.
         if await is_site(store, before):
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
         await distribute(store, present, change, SystemClock(), report=report, warn=warn)
@@ -251,6 +265,7 @@ _LEVELS_OF_KEYS = {
 
 
 async def _require_levels(store: Store, plan: Plan) -> None:
+    """Refuse a file with a setting that the cluster's feature level does not allow yet."""
     if plan.after.router.mode == "session":
         await require_level(store, Level.V4, 'router.mode = "session"')
     if plan.after.router.allow is not None:
@@ -327,6 +342,7 @@ async def distribute(  # noqa: PLR0913 - the last three are options.
 
 
 def _update_own_file(path: Path, record: ConfigRecord, warn: Report) -> None:
+    """Replace the file that this command has read. A failure is only a warning."""
     try:
         _, problem = take_over(path.absolute(), record)
     except OSError as error:
@@ -447,7 +463,8 @@ async def _restart(
     plan: Plan, parts: Parts, progress: Progress, timeout_s: float, report: Report
 ) -> None:
     config = plan.after
-    # A shorter lease would expire while the primary's agent restarts.
+    # With `in_place`, the primary keeps its role while its agent restarts. A lease shorter than the
+    # default would expire meanwhile.
     in_place = is_reload(changes(plan.before, config)) and config.lease_ttl_s >= PROFILES["default"]
     async with store_of(config) as store, singles_of(config) as singles:
         await rolling_restart.restart(

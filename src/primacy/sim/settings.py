@@ -10,6 +10,9 @@ hide rare combinations.
 - The ranges `X_SEEDS` add features such as restores, upgrades and damaged disks.
 
 Tests record seeds that once found a bug, so a new feature must not change what those seeds draw.
+
+*Shrinking* reduces a failing run to a smaller one. Its `Choices` name the nodes to keep and, in
+`quiet`, the *misfortunes* to remove: rates of network and disk trouble, and clock skew.
 """
 
 import random
@@ -43,6 +46,7 @@ CLOCK_RATES = "clock_rates"
 SWARM_FACTORS = (0.0, 1.0, 1.0, 3.0)
 """On average, a quarter of the faults are absent from a run and a quarter are frequent."""
 
+# The frequent faults, each of which gets some seeds to itself.
 FOCUSED = tuple(
     "restart-agents" if name == "crash-agent" else name  # Mixed runs already crash single agents.
     for name, weight in FAULTS.items()
@@ -57,6 +61,7 @@ SPECIAL_EVERY, STORE_PLACE, MOMENT_PLACE, SERVER_PLACE = 18, 13, 12, 6
 These too avoid the recorded regression seeds.
 """
 
+# Faults by name, each with the fields of the policy that it overrides.
 Kinds = tuple[tuple[str, Mapping[str, object]], ...]
 
 MOMENTS: Kinds = (
@@ -222,6 +227,7 @@ def _of_partial_failures(seed: int, engine: EngineName) -> Setup:
 
 
 def _with_operations(setup: Setup, engine: EngineName) -> Setup:
+    """Add locations, upgrades or restores if the seed calls for them."""
     seed = setup.seed
     if seed in REGION_SEEDS:
         return _with_sites(setup)
@@ -308,6 +314,7 @@ def _cascade(seed: int, data_nodes: tuple[NodeId, ...]) -> Mapping[NodeId, NodeI
 
 
 def _drawn(seed: int) -> Setup:
+    """Return the random mixture, specialized to the store or to one of `MOMENTS` for some seeds."""
     setup = _mixed(seed)
     if seed % SPECIAL_EVERY == STORE_PLACE:
         return _of_the_store(setup)
@@ -359,6 +366,7 @@ def _of_the_store(setup: Setup) -> Setup:
 
 
 def _mixed(seed: int) -> Setup:
+    """Draw the general setup, in which all kinds of fault occur with random weights."""
     rng = random.Random(f"{seed}/setup")
     shape = rng.choices(["three", "witness", "five"], [6, 2, 2])[0]
     shape = "five" if seed in REGION_SEEDS else shape
@@ -494,6 +502,7 @@ def _restricted(policy: Policy, data_nodes: tuple[NodeId, ...]) -> Policy:
 
 
 def _without(setup: Setup, name: str) -> Setup:
+    """Reset one of the `misfortunes` to its default."""
     if name == CLOCK_RATES:
         return replace(setup, clock_rates=(1.0,) * len(setup.nodes))
     part, rate = name.split(".")

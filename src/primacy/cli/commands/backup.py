@@ -50,8 +50,10 @@ from primacy.operations.backup.request import create_backup
 from primacy.runtime.temporary import large_files_directory, large_files_in
 
 ANNOUNCE_WITHIN_S = 2.0
+# How long `create` waits for a restore point of all shards.
 POINT_WITHIN_S = 90.0
 STATEMENT_WIDTH = 200
+# How many of the latest steps of the primary's clock `list` mentions.
 STEPS_SHOWN = 20
 
 app = typer.Typer(
@@ -151,6 +153,7 @@ def list_backups(
 
 
 def _complete_catalog(archive: Archive) -> Catalog:
+    """Return the catalog after also looking for missing parts of its base backups."""
     catalog = archive.catalog()
     return archive.with_parts(catalog, catalog.bases)
 
@@ -185,6 +188,7 @@ def _contents(catalog: Catalog) -> dict[str, Any]:
         }
         for each in catalog.bases
     ]
+    # A range that stops before the archive's end is followed by a gap.
     ends = [each.last for each in catalog.ranges if each.last.sequence < catalog.end.sequence]
     return {
         "stored_bytes": catalog.stored_bytes,
@@ -279,6 +283,7 @@ def find(  # noqa: PLR0913 - one parameter per option.
     all_matches = chain.from_iterable(
         inspection.find(archive, each, engine, text, since_s, report) for each in histories
     )
+    # Only the last matches are kept. They are numbered, so the last number is the total.
     newest_matches = deque(enumerate(all_matches, 1), maxlen=limit)
     total = newest_matches[-1][0] if newest_matches else 0
     matches: list[Any] = [
@@ -351,7 +356,7 @@ def prune(  # noqa: PLR0913 - one parameter per option.
 
 
 async def _announce(access: Opened) -> None:
-    """Notify the cluster, if it is running. Otherwise it notices the change by itself later."""
+    """Tell a running cluster that its archive has changed. Otherwise it notices that later."""
     if access.config is not None and access.is_configured:
         with suppress(PrimacyError, OSError):
             async with asyncio.timeout(ANNOUNCE_WITHIN_S), store_of(access.config) as store:

@@ -10,6 +10,14 @@ acknowledge would wait forever.
 
 The *marker* is a write of the primary's own. A replica that has it has every write that was
 acknowledged before it.
+
+Three values are called `acks`: `policy.acks` is what the configuration asks for, `record.acks` what
+the store promises, and `view.engine.sending.acks` what the server now waits for. To *degrade* is to
+lower the record's count because members do not respond.
+
+An *excluded* node is blocked from connecting to the primary. A member is *starved* if the log has
+stopped reaching it, and a *donor* if another node is copying its data. A `Transition` is a change
+whose marker has been written.
 """
 
 from dataclasses import dataclass
@@ -63,7 +71,13 @@ class Goal:
 
 
 def plan_sync_set(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
-    """The next change that the sync set needs, or none."""
+    """Return the first of these steps that is needed, or else wait.
+
+    1. Disconnect a client that acknowledges from outside the sync set.
+    2. Work toward a new durability record.
+    3. Lower the server's count to the record's.
+    4. Admit an excluded node again.
+    """
     unexpected = _cut_unexpected(view, policy, record)
     if unexpected is not None:
         return unexpected
@@ -240,6 +254,7 @@ def _members_to_remove(view: View, policy: Policy, record: DurabilityRecord) -> 
     """
     leaving = [each for each in record.members if _must_leave(view, policy, each)]
     for each in record.members:
+        # The member is wanted for a copy, as its receiver or its source.
         is_wanted = _awaits_copy(view, each.node) or is_donor(view, policy, each.node)
         if each in leaving or not is_wanted:
             continue
@@ -251,6 +266,7 @@ def _members_to_remove(view: View, policy: Policy, record: DurabilityRecord) -> 
             and acknowledges(view, record, other)
             and not has_earlier_task(view, other.node, each.node)
         ]
+        # A member with wrong data leaves only if the policy can be met without it.
         is_replaced = view.store.is_wrong(each.node)
         if len(others) >= (max(record.acks, policy.acks) if is_replaced else record.acks):
             leaving.append(each)
@@ -267,6 +283,7 @@ def _why_leaving(view: View, policy: Policy, member: Member) -> str:
 
 def _awaits_copy(view: View, node: NodeId) -> bool:
     """Whether the node is to be cloned, on request or because its data is known to be wrong."""
+    # Wrong data is not replaced during a pause, or while the primary's own data is suspected.
     is_replaceable = view.store.pause is None and not view.store.is_doubted(view.node)
     return has_pending_reinit(view, node) or (is_replaceable and view.store.is_wrong(node))
 
@@ -283,6 +300,7 @@ def _must_leave(view: View, policy: Policy, member: Member) -> bool:
     # This is how long the member has not been a healthy, direct replica of the primary.
     unfit_s = view.store.unfit_for_s.get(member.node, 0.0)
     # Joining disconnects a member. If that removed it again, it would never stay.
+    # `durability_for_s` is the age of the record, so the member became unfit after a recent change.
     is_recent = unfit_s <= view.store.durability_for_s < policy.member_join_s
     may_be_joining = is_recent and status.state == "running"
     is_overdue = unfit_s >= policy.member_out_after_s and not may_be_joining
@@ -290,6 +308,7 @@ def _must_leave(view: View, policy: Policy, member: Member) -> bool:
 
 
 def _may_join(view: View, policy: Policy, record: DurabilityRecord, node: NodeId) -> bool:
+    """Whether a node is a healthy replica of this epoch that has caught up and can stay."""
     status = view.store.nodes.get(node)
     if node == view.node or status is None or status.incarnation is None:
         return False
@@ -360,6 +379,7 @@ def _changed(
     is_lossy: bool = False,
     is_degraded: bool = False,
 ) -> DurabilityRecord:
+    """Return a record of the same epoch and primary, with only the flags that are given."""
     return DurabilityRecord(
         epoch=record.epoch,
         primary=record.primary,

@@ -5,6 +5,9 @@ A write is resent under the same session and sequence number, so it takes effect
 renewal is never resent. Watches move between members without gaps or repeats.
 
 Use a client from one event loop.
+
+A *member* is a node that keeps a copy of the store. A *serializable* read is answered by any member
+from its own copy, and so may be outdated.
 """
 
 import asyncio
@@ -169,6 +172,7 @@ class StoreClient:
         self._attempt_s = attempt_s
         self._renewal_s = max(renewal_s, attempt_s)
         self._near = near
+        # The member to which requests go. It is only a guess until a member names the leader.
         self._leader = chance.choice(self._nodes)
         self._connections: dict[NodeId, Connection] = {}
         self._connecting: dict[NodeId, InTurn] = defaultdict(InTurn)
@@ -365,6 +369,7 @@ class StoreClient:
         raise self._gave_up(last)
 
     async def _opened(self) -> _Session:
+        """Return the session, which only one of the waiting writes opens."""
         async with self._opening.turn():
             if self._session is None:
                 answer = await self._ask_leader(OpenSession(self._cluster_id))
@@ -420,6 +425,11 @@ class StoreClient:
     # ---- members ---------------------------------------------------------------------------
 
     async def _ask(self, node: NodeId, body: RequestBody) -> Answer:
+        """Send a request to one member once. The answer may be a `Failure`.
+
+        Raises `Unavailable` if the request had no effect, and `OutcomeUnknown` if it may have had
+        one.
+        """
         try:
             connection = self._connections.get(node)
             if connection is None or connection.is_lost:

@@ -7,6 +7,9 @@ example because its port is taken, is logged and retried; it never stops the age
 
 A command line ends with the service's name and a digest of its settings and release. A process is
 *current* if it has the digest that this agent would give it, and *outdated* otherwise.
+
+A service with `keys` starts only once the store has one of them. A service *on demand* starts only
+when a client connects to its port. A process is *serving* if it still lends its listening socket.
 """
 
 import asyncio
@@ -48,8 +51,10 @@ RESTART_MIN_S = 0.25
 RESTART_MAX_S = 30.0
 STOP_WITHIN_S = 10.0
 SETTINGS_POLL_S = 1.0
+# The sections of the configuration that change without a restart of the agent.
 LIVE_SECTIONS = {"backup", "notify"}
 SERVING_POLL_S = 0.05
+# When a process counts as hung: `SERVING` for a service with a port, and `BACKGROUND` for others.
 SERVING = HangLimits(blocked_checks=8, cpu_s=30.0)
 BACKGROUND = HangLimits(blocked_checks=60, cpu_s=120.0)
 """No client waits for a service without a port, and killing it may discard long work."""
@@ -145,6 +150,7 @@ class _Supervisor:
             await self._keep_running(store)
 
     async def _keep_running(self, store: Store | None) -> None:
+        """Start the service whenever it is needed and has exited, with growing pauses."""
         clock = self._parts.clock
         delay_s = RESTART_MIN_S
         reported = ""
@@ -223,6 +229,7 @@ class _Supervisor:
         if _send(process, 0):
             for previous in self._previous:
                 if await self._is_serving(previous):
+                    # This signal tells it that another process has taken over its port.
                     _send(previous, REPLACED)
             self._previous = []
         await self._wait(process)
@@ -232,6 +239,7 @@ class _Supervisor:
             await self._wait(self._previous.pop(), stop=True)
 
     async def _listen(self, address: Address) -> socket.socket:
+        """Return the socket that was kept across the agent's restart, or else a new one."""
         if (listener := kept_listeners.take(self._name)) is not None:
             if await asyncio.to_thread(listens_on, listener, address):
                 return listener

@@ -11,6 +11,9 @@ dies, its watchdog kills the database.
 
 The guard must share its time and PID namespaces with the readers of the page. When it runs the
 database as another user it needs CAP_KILL, or the parent-death signal is not delivered.
+
+The *trap* kills a primary's database that begins to shut down by itself. The agent removes it with
+`allow_shutdown` before a planned stop.
 """
 
 import ctypes
@@ -271,6 +274,7 @@ class Guard:
         self._page_operation(operation, message)
 
     def _page_operation(self, operation: str, message: dict[str, Any]) -> None:
+        """Arm, extend, open or close an epoch on the deadline page."""
         epoch = int(message["epoch"])
         if self._kill_reason:
             raise Conflict(f"the database is being killed: {self._kill_reason}", hint="Wait.")
@@ -285,6 +289,7 @@ class Guard:
                 self._page.open(epoch, now_ns=boottime_ns())
             case "close":
                 self._page.close(epoch, keep_deadline=bool(message.get("keep_deadline")))
+                # Without a deadline, no commit can be waiting for replicas.
                 if not self._page.page.deadline_ns:
                     self._remove_trap()
             case _:

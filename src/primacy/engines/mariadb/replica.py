@@ -19,6 +19,11 @@ A thread that finds the disk full sleeps for a minute, even if space is freed so
 To *seal* is to stop receiving and to report the final position for an election. A replica's own
 writes are *errant*. A `creation` is a `CREATE TABLE ... SELECT`, whose table a rollback does not
 remove.
+
+The *backlog* is the relay log's unapplied transactions. Its `last` is empty if none of them is
+complete. A *false entry* is one that a crash or a rollback has left in the server's own binary log,
+and a restart corrects it. A `_text` is a GTID position: `logged_text` is the end of the binary log,
+and `replicated_text` what the applier has recorded as applied.
 """
 
 import asyncio

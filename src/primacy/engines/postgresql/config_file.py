@@ -2,6 +2,9 @@
 
 Every role change is a rewrite of these two files and a reload. The role itself is stored in the
 parameter `primacy.role`, so reading that parameter shows what the server has actually loaded.
+
+`Role` is the server's part in replication, and not a database role. A primary is *closed* until it
+may admit clients, and then *open*.
 """
 
 import os
@@ -44,6 +47,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     ack_on: AckOn = "received"
     holds_commits: bool = False
     """Makes all commits wait, while synchronous replication is being turned on."""
+    # The nodes, and the database roles of unknown replication clients, that may not connect.
     excluded: frozenset[NodeId] = frozenset()
     locked_roles: frozenset[str] = frozenset()
     slots: frozenset[str] = frozenset()
@@ -278,6 +282,7 @@ def overrides(pgdata: Path) -> dict[str, str]:
 
 
 def is_managed(settings: PostgresSettings, name: str) -> bool:
+    """Whether primacy or the configuration file sets a parameter, so that ALTER SYSTEM may not."""
     return bool(RESERVED.fullmatch(name)) or name in settings.parameters
 
 

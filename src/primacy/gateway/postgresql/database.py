@@ -7,6 +7,10 @@ outlast a switchover.
 itself, and gives all others to the `Runner`. A cursor is a *portal*, as in PostgreSQL's protocol: a
 statement whose rows are handed out in parts. Throughout, `found` is the statement's top-level
 tokens, and `bind` has its parameters and result formats.
+
+A token of the kind `group` is a whole parenthesized part. The `executor` has the client's sessions
+with the shards. A *held* cursor is one declared WITH HOLD, and an `Output` begins with the
+command's tag.
 """
 
 import re
@@ -37,6 +41,7 @@ class Database:
     def __init__(
         self, connect: Callable[[str | None], GatewayExecutor], send: Callable[[bytes], None]
     ) -> None:
+        """`connect` takes a password, or None at first. `send` writes to the client."""
         # The codes are the SQLSTATEs for a missing name and for a duplicate one.
         self.statements = Named[Statement]("prepared statement", "26000", "42P05")
         self.portals = Named[Portal]("cursor", "34000", "42P03")
@@ -71,7 +76,7 @@ class Database:
             self.discard_unwanted_rows()
 
     def end_portals(self, *, is_rollback: bool) -> None:
-        """Close those that do not outlast the transaction."""
+        """Close the cursors at the end of a transaction, except held ones that have committed."""
         for name, portal in list(self.portals.items.items()):
             portal.is_committed |= portal.is_held and not is_rollback
             if not portal.is_committed:
@@ -83,6 +88,7 @@ class Database:
         self.executor.end_query()
 
     def describe(self, statement: Statement) -> Signature:
+        """Find a statement's parameter types and result columns, and keep them in it."""
         verb = statement.verb
         if verb not in ENDING_WORDS:
             self.blocks.check_not_failed()
@@ -181,9 +187,11 @@ class Database:
 
     def _deallocate(self, _: Statement, found: list[Token], _bind: Bind | None) -> Output:
         if found[-1].keyword == "ALL":
+            # The unnamed statement stays.
             for name in list(filter(None, self.statements.items)):
                 self.statements.remove(name)
             return Output(b"DEALLOCATE ALL")
+        # This raises the error for an unknown name.
         self.statements.find(name := _name(found, -1))
         self.statements.remove(name)
         return Output(b"DEALLOCATE")
@@ -246,6 +254,7 @@ class Database:
 
 
 def _name(found: list[Token], index: int) -> bytes:
+    """Return the name at `index`, as in `EXECUTE name` (1) or `FETCH ... name` (-1)."""
     if len(found) < 2 or found[index].kind not in ("word", "quoted"):
         raise syntax_error("a name is missing")
     return identifier(found[index], ENGINE).encode()
@@ -288,6 +297,7 @@ def fetched_count(found: list[Token]) -> int:
 
 
 def discarded(found: list[Token]) -> str:
+    """Return what a DISCARD names, or refuse it."""
     what = outline(found[1:]).strip()
     if what not in ("ALL", "PLANS", "TEMP", "TEMPORARY"):
         raise refused(f"DISCARD {what} is not supported on a sharded database", "Use DISCARD ALL.")

@@ -13,6 +13,10 @@ sides can use one name for different people, so these rules keep any role from g
   that the source's login is in.
 
 The *ledger*, a comment on the loader, lists the new roles.
+
+`source` is a connection to the server that is imported, and `admin` a superuser's connection to the
+cluster. In the rows of settings and grants, an empty role stands for all roles. A setting is
+*local* if it applies only in the imported database.
 """
 
 import re
@@ -127,6 +131,7 @@ class Roles:
 
     @property
     def digest(self) -> str:
+        """A hash of what was read from the source, which shows whether that has changed."""
         facts = (self._roles, self._members, self._settings, self._grants, self._owner)
         return sha256(ascii((facts, self._database)).encode()).hexdigest()
 
@@ -147,15 +152,21 @@ class Roles:
         return bool(reaches_host or _RESERVED.fullmatch(name))
 
     def names(self, *, exist: bool) -> list[str]:
+        """Return the source's unreserved roles that are existing, or else those that are new."""
         usable = (row[0] for row in self._roles if not self.is_reserved(row[0]))
         return [name for name in usable if (name in self._existing) == exist]
 
     def having(self, attribute: str) -> list[str]:
+        """Return the source's unreserved roles that have one of the `_ATTRIBUTES`."""
         names = (row[0] for row in self._roles if row[3 + _ATTRIBUTES.index(attribute)])
         return [name for name in names if not self.is_reserved(name)]
 
     def withheld_memberships(self, *, of_existing: bool) -> list[str]:
-        """Describe the source's memberships that the cluster lacks, and will not be given."""
+        """Describe the source's memberships that the cluster lacks, and will not be given.
+
+        With `of_existing`, these are the memberships of existing roles in unreserved ones. Without
+        it, they are all the others.
+        """
         return [
             f"{member} in {role}"
             for role, member, *_ in self._members
@@ -172,6 +183,7 @@ class Roles:
         ]
 
     def left_out(self) -> Iterator[str]:
+        """Describe the attributes and settings that are not copied."""
         if self._withholds_createrole:
             for name in sorted({*self.having("CREATEROLE")} - self._existing):
                 yield f"the attribute CREATEROLE of {name}"
@@ -180,6 +192,7 @@ class Roles:
                 yield f"the setting {name} of {role or 'the database'}"
 
     def _can_grant(self, role: str, member: str) -> bool:
+        """Whether `member` is new and `role` is new or predefined, and neither is reserved."""
         if member in self._existing or self.is_reserved(member) or self.is_reserved(role):
             return False
         return role in self._existing if role.startswith("pg_") else role not in self._existing
@@ -230,6 +243,7 @@ class Roles:
     def equip_loader(self) -> None:
         """Give the loader its memberships, and the rights that it needs to copy rows."""
         admin = self._admin
+        # `READERS` has no rights. `pg_hba.conf` admits its members only over the local socket.
         if not value(admin, "SELECT true FROM pg_roles WHERE rolname = %s", READERS):
             admin.execute(composed("CREATE ROLE {}", READERS))
         for name in (READERS, *self.owners):

@@ -7,6 +7,10 @@ Rows are compared whole, so that a property which a later version adds is compar
 shard's URL. Its name and that of the database can differ between shards, so `entries` takes the
 names to use. A role is *used* if it is an ordinary role that may connect to the database, if an
 object there refers to it, or if a used role is a member of it.
+
+The arguments of an `Entry` are its label, the text by which shards are compared, its statements,
+and the phase in which they run. Those that follow say to which role it belongs and of what kind it
+is.
 """
 
 import json
@@ -40,10 +44,13 @@ _MEMBERS = """
 SELECT pg_get_userbyid(member), pg_get_userbyid(roleid), bool_or(admin_option),
   bool_or((to_jsonb(m) -> 'inherit_option')::bool), bool_or((to_jsonb(m) -> 'set_option')::bool)
 FROM pg_auth_members m GROUP BY 1, 2 ORDER BY 1, 2"""
+# For each setting: its role or '' for all, whether it is for this database only, and `name=value`.
 _SETTINGS = f"""
 SELECT CASE WHEN setrole = 0 THEN '' ELSE pg_get_userbyid(setrole) END, setdatabase <> 0,
   unnest(setconfig)
 FROM pg_db_role_setting WHERE setdatabase IN (0, {_DATABASE}) ORDER BY 1, 2, 3"""
+# The database's name, owner and properties, the server's version, whether this user can read
+# passwords, and the owner of the schema `public`.
 _PROPERTIES = """
 SELECT datname, pg_get_userbyid(datdba), jsonb_strip_nulls(to_jsonb(d) - '{oid,datname,datdba,
   datacl,datfrozenxid,datminmxid,dattablespace,datlastsysoid,datcollversion,datconnlimit,
@@ -51,6 +58,8 @@ SELECT datname, pg_get_userbyid(datdba), jsonb_strip_nulls(to_jsonb(d) - '{oid,d
   has_table_privilege('pg_authid', 'SELECT'),
   (SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'public')
 FROM pg_database d WHERE datname = current_database()"""
+# For each privilege: the object's kind and name, the grantee or '' for PUBLIC, the privilege, and
+# whether it can be passed on. `{}` is the place for `_PARAMETERS`.
 _PRIVILEGES = f"""
 SELECT kind, name, CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END,
   privilege_type, bool_or(is_grantable)
@@ -136,6 +145,8 @@ class Globals:
         attributes = {key: value for key, value in attributes.items() if value != "infinity"}
         sql = f"CREATE ROLE {_name(name)} {_options(attributes, _DEFAULTS)}".rstrip()
         verifier = (self._passwords or {}).get(name)
+        # `PASSWORD` is a placeholder. If passwords cannot be read, any role that logs in may have
+        # one.
         if verifier or (self._passwords is None and attributes.get("rolcanlogin")):
             sql += f" PASSWORD {PASSWORD}"
         text = json.dumps(attributes, sort_keys=True)
@@ -182,7 +193,11 @@ def _options(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> str:
 
 
 def _member(names: Names, first_user: str, member: str, *grant: Any) -> Entry | None:
-    """Return the entry of a membership, or None if it only results from creating the role."""
+    """Return the entry of a membership, or None if it only results from creating the role.
+
+    `first_user` is the registered user on the server that was read. `grant` is the rest of a row of
+    `_MEMBERS`: the role and its ADMIN, INHERIT and SET options.
+    """
     role, is_admin, inherits, may_set = grant
     role = names.user if role == first_user else role
     if member == names.user:  # From version 16 on, the creator of a role becomes its admin.

@@ -7,6 +7,8 @@ A reference table has a full copy on every shard, and the first shard's is the *
 module has the SQL, and `writes/copier.py` decides when to run it. `checksums` finds the keys that
 differ, `read` fetches their rows from both sides, `compare` turns these into `Changes`, and `send`
 applies them. A row starts with its key's columns.
+
+A `Run` sends statements to the shards. Its `bind` takes a value and returns its placeholder.
 """
 
 import re
@@ -118,6 +120,7 @@ class CopiedTable:
         return sums
 
     def compare(self, original: Rows, copy: Rows) -> Changes:
+        """Return what turns the rows of `copy` into those of `original`."""
         changes = Changes()
         for key in original | copy:
             wanted = original.get(key, [])
@@ -146,6 +149,7 @@ class CopiedTable:
         return run.shards.read([run.request(shard, sql)], stream=True)[0].rows
 
     def lock_rows(self, shard: str, keys: Sequence[Row], clause: str) -> None:
+        """Lock rows in the order of their keys, with a `clause` such as FOR UPDATE."""
         order = ", ".join(self.quote(each.name) for each in self.key)
         for batch in _batches(sorted(keys, key=repr)):
             run = self._fresh()
@@ -180,6 +184,7 @@ class CopiedTable:
         return " AND ".join(map(partial(self._equals, run), self.key, row))
 
     def _among(self, run: Run, rows: Sequence[Row]) -> str:
+        """Return the condition that selects the keys of these rows."""
         if len(self.relation.primary_key) != 1 or any(row[0] is None for row in rows):
             return " OR ".join(self._matches(run, row) for row in rows)
         values = (self.typed(run.bind(row[0]), self.key[0]) for row in rows)
@@ -188,6 +193,7 @@ class CopiedTable:
     # Writing. Each method returns the text of a statement.
 
     def delete(self, run: Run, keys: Sequence[Row], *, only_unused: bool = False) -> str:
+        """Return a DELETE. With `only_unused`, it spares the rows to which others refer."""
         unused = [self._is_unused(*each) for each in self.children] if only_unused else []
         where = " AND ".join([f"({self._among(run, keys)})", *unused])
         return f"DELETE FROM {self.name} WHERE {where}"

@@ -8,6 +8,14 @@ The schema fence is a second row, which is read without a lock and before the tr
 `base.py` explains the two fences. In the check, `~0` is the largest unsigned integer, so adding a
 true comparison to it is an error. Outside a transaction, a write or a streamed query is *wrapped*
 in one, which holds the lock until it ends.
+
+The *fence* (row 1) is the lowest map version that the shard serves, and raising it waits for open
+transactions. Raising the *schema fence* (row 2) waits for nothing. A `version` argument is the map
+version by which a statement was routed, or 0 for no check.
+
+A `Branch` is this shard's part of a two-phase commit, and runs as an XA transaction.
+`in_transaction` means that the caller has opened a transaction, and `has_begun` that the server has
+been told, which happens with the first statement.
 """
 
 import math
@@ -77,6 +85,7 @@ class MySqlSession(ServerSession):
         """XA ids are shared by the whole server, so their format number names the database."""
         self._locks: set[str] = set()
         """The SQL for the names of the user locks that this connection has taken."""
+        # The lock timeout that the server has been given, where 0 is its default.
         self._lock_timeout_set_s = 0.0
         self._arriving: Any = None
         """The cursor of a result that is being streamed."""
@@ -94,6 +103,7 @@ class MySqlSession(ServerSession):
             self._lock_timeout_set_s = -1.0
 
     def _connect(self) -> None:
+        """Connect to the first host. After a failure, the next host becomes the first."""
         try:
             self._connection = self._new_connection(*self._hosts[0])
         except Disconnected:
@@ -138,6 +148,7 @@ class MySqlSession(ServerSession):
         return Address(*self._hosts[0])
 
     def _can_log_in(self) -> bool:
+        """Whether one of the shard's other addresses accepts a login."""
         for host, port in self._hosts[1:]:
             with suppress(Error), self._new_connection(host, port):
                 return True
@@ -152,6 +163,7 @@ class MySqlSession(ServerSession):
             self._connection.close()
 
     def _was_closed(self) -> bool:
+        """Whether the server has closed the idle connection, which makes its socket readable."""
         return not self._connection.open or is_readable(_socket(self._connection).fileno())
 
     def _translate(self, error: Exception) -> Exception:
@@ -172,6 +184,7 @@ class MySqlSession(ServerSession):
     def _execute(
         self, sql: str, parameters: Parameters, version: int, *, write: bool, stream: bool
     ) -> Result:
+        """Run a statement with its fence checks. Raises `StaleMap` if `version` is outdated."""
         cursor = self._connection.cursor(SSCursor if stream else Cursor)
         accept_any_text(self._connection, is_on=sql.startswith("SHOW CREATE "))
         text = without_terminator(cursor.mogrify(sql, parameters))
@@ -292,6 +305,7 @@ class MySqlSession(ServerSession):
         return f"'primacy:{branch.id}:', '{branch.decider}', {self._format}"
 
     def _commit(self, last_statement: str) -> Result:
+        """Commit in one phase, after running `last_statement` unless that is empty."""
         if self._branch is None:
             return self._run(last_statement, "COMMIT")
         xid = self._xid(self._branch)
@@ -340,6 +354,10 @@ class MySqlSession(ServerSession):
         )
 
     def _raise_fence(self, version: int) -> None:
+        """Raise the fence once the transactions that have passed it have ended.
+
+        Raises `LockTimeout` if they take longer than `lock_timeout_s`.
+        """
         limit_s = self.lock_timeout_s
         table = self._fence_table
         deadline_s = monotonic_s() + limit_s
@@ -403,6 +421,7 @@ class MySqlSession(ServerSession):
         self.prepared()  # On MySQL this needs XA_RECOVER_ADMIN.
 
     def is_synchronous(self) -> bool:
+        """Whether commits currently wait for a replica."""
         names = "'Rpl_semi_sync_master_status', 'Rpl_semi_sync_source_status'"
         rows = self.query(f"SHOW GLOBAL STATUS WHERE Variable_name IN ({names})")
         return any(value == "ON" for _, value in rows)
@@ -415,6 +434,7 @@ class MySqlSession(ServerSession):
         return [Branch(*each.groups()) for each in matches if each]
 
     def decide(self, transaction: str) -> bool:
+        """Record an abort unless there is a decision. Returns True if the decision is to commit."""
         # It writes in either case, so its commit waits until a replica has the decision.
         self.query(
             f"INSERT INTO {self.decisions_table} VALUES (%s, 0, {self._now})"
@@ -426,6 +446,7 @@ class MySqlSession(ServerSession):
         return committed
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
+        """Commit or roll back a prepared branch. Does nothing if it is already finished."""
         sql = f"XA {'COMMIT' if commit else 'ROLLBACK'} {self._xid(branch)}"
         try:
             self._call(lambda: self._run(sql), commits=False)

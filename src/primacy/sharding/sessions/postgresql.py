@@ -6,6 +6,10 @@ an outdated map. `_fenced` checks it in one of three ways:
 - A transaction checks it once, in the request that has its BEGIN.
 - A single statement gets the check as a WITH query, which saves a round trip.
 - A statement that cannot have a WITH clause is wrapped in a transaction.
+
+A `version` argument is the map version by which a statement was routed, or 0 for no check.
+`in_transaction` means that the caller has opened a transaction, and `has_begun` that the server has
+been sent its BEGIN. A `Branch` is this shard's part of a two-phase commit.
 """
 
 import math
@@ -99,6 +103,7 @@ class PostgresSession(ServerSession):
         """The map version that has passed `_fences`, or 0 if they have to be read again."""
         self._lock_timeout_set_s = 0.0
         """The lock timeout that the server has for this transaction, or -1 if that is unknown."""
+        # The rows of a result that is being streamed.
         self._arriving: Iterator[Row] | None = None
         self._was_unreplicated = False
 
@@ -122,6 +127,7 @@ class PostgresSession(ServerSession):
         self._was_unreplicated = False
 
     def _resolved_options(self) -> dict[str, Any]:
+        """Return the connection options with the hosts' addresses, so libpq looks up no names."""
         hosts, ports = self._options.get("host", ""), self._options.get("port", "")
         has_socket = any(each[:1] in "/@" for each in hosts.split(","))
         if has_socket or "hostaddr" in self._options:
@@ -155,6 +161,7 @@ class PostgresSession(ServerSession):
         self._arriving = None  # Dropped earlier, psycopg would wait to cancel the query.
 
     def _was_closed(self) -> bool:
+        """Whether the server has closed the idle connection, found without a round trip."""
         server = self._connection.pgconn
         try:
             while is_readable(server.socket):
@@ -197,6 +204,10 @@ class PostgresSession(ServerSession):
         self._watched_s = timeout_s
 
     def _call(self, run: Callable[[], T], *, commits: bool) -> T:
+        """Run a request, and raise `LockTimeout` if it is cancelled for waiting too long.
+
+        `commits` says that the request may commit something.
+        """
         if not self._watched_s:
             return super()._call(run, commits=commits)
         watch = RequestWatch(
@@ -221,6 +232,8 @@ class PostgresSession(ServerSession):
                 if self._pid:
                     with suppress(Error):
                         [(locks, waited_s)] = other.query(_WAITED.format(self._pid))
+                    # A process without any lock may not be this session's, so its ID is asked
+                    # again.
                     self._pid = self._pid if locks else 0
                 yield waited_s if locks or commits or not self.has_begun else math.inf
 
@@ -356,6 +369,7 @@ class PostgresSession(ServerSession):
         )
 
     def _commit(self, last_statement: str) -> Result:
+        """Commit, after running `last_statement` unless that is empty."""
         return self._run(f"{_DURABLY}; {last_statement}; COMMIT" if last_statement else "COMMIT")
 
     def _prepare(self, branch: Branch) -> Result:
@@ -375,6 +389,7 @@ class PostgresSession(ServerSession):
         return bool(self.query(fence_sql.MAY_RAISE)[0][0])
 
     def obstacle_to_gateway(self) -> str:
+        """Why the gateway, which passes on only a password, could not log in like this, or ""."""
         # An empty query, to log in.
         self.query("SELECT")
         if not self._connection.pgconn.used_password:
@@ -411,6 +426,7 @@ class PostgresSession(ServerSession):
         return [Branch(*each.groups()) for each in matches if each]
 
     def decide(self, transaction: str) -> bool:
+        """Record an abort unless there is a decision. Returns True if the decision is to commit."""
         # It writes in either case, so its commit waits until replicas have the decision.
         # The lock timeout keeps connections from piling up behind a commit that lacks replicas.
         sql = (
@@ -422,6 +438,7 @@ class PostgresSession(ServerSession):
         return bool(self.query(sql, (transaction,))[0][0])
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
+        """Commit or roll back a prepared branch. Does nothing if it is already finished."""
         self._call(
             partial(self._resolve, branch, "COMMIT" if commit else "ROLLBACK"), commits=False
         )

@@ -9,6 +9,11 @@ the report on coverage.
 
 `engines/api.py` says what each method must do. `files` is the disk (`engine_log.py`), `fleet` has
 the servers of all nodes, and `witnesses` are the checks of the invariants.
+
+`epoch` is the epoch in which this server is the primary, and `following_epoch` the one that it
+follows. Each is 0 for none. `files.led_epoch` is the last epoch that was begun here, until the node
+follows again, and `files.led_from` the sequence of its row. `files.published` is the last position
+that a seal has reported. `commits` are those that wait for acknowledgements.
 """
 
 import asyncio
@@ -61,6 +66,7 @@ class ModelEngine(ModelServer):
         return guard
 
     async def attach(self) -> bool:
+        """Take over a running server for a new agent. Returns whether there is one."""
         if self.guard is not None and self.process.is_up:
             self.guard.greet()
         else:
@@ -84,7 +90,10 @@ class ModelEngine(ModelServer):
             self.files.incarnation = self._new_incarnation()
 
     async def reseed(self, seed: Path, epoch: Epoch) -> None:
-        """A crash can use up the seed without installing it, or install it without the seal."""
+        """Replace the data with a restored `seed`, and seal the node for `epoch`.
+
+        A crash can use up the seed without installing it, or install it without the seal.
+        """
         await self.kill()
         if seed.parent.name not in self.seeds:
             raise NotFound("the restored data is gone", hint="Restore it again.")
@@ -105,7 +114,10 @@ class ModelEngine(ModelServer):
         self.cannot_start = None
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
-        """The old server runs, and acknowledges, until the backup has arrived."""
+        """Replace the data with a copy of the donor's.
+
+        The old server runs, and acknowledges, until the backup has arrived.
+        """
         del progress
         source = self.fleet[donor]
         await self._pass(self._copying.uniform(CLONE_MIN_S, CLONE_MAX_S))
@@ -195,6 +207,7 @@ class ModelEngine(ModelServer):
         self.world.trace.sometimes("relay log salvaged")
 
     async def seal(self, epoch: Epoch) -> Observation:
+        """Durably refuse epochs below `epoch`, stop receiving, and report the log's end."""
         files = self.files
         if epoch < files.sealed_epoch or epoch <= max(self.following_epoch, files.led_epoch):
             raise Conflict(f"a seal for epoch {epoch} comes too late", hint="Read it again.")
@@ -299,6 +312,7 @@ class ModelEngine(ModelServer):
     # ---- as a primary
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """Stop replicating, durably write the epoch row, and return its sequence."""
         del primary
         self._require_running()
         self.receiver.stop()
@@ -356,6 +370,7 @@ class ModelEngine(ModelServer):
         self.witnesses.on_open(self)
 
     async def disable_writes(self) -> int:
+        """Refuse new writes, wait for the commits in flight, and return the log's last sequence."""
         self._require_running()
         was_read_only, self.is_read_only = self.is_read_only, True
         waited_s = 0.0
@@ -370,6 +385,7 @@ class ModelEngine(ModelServer):
         return self._closed_at
 
     async def write_marker(self) -> int:
+        """Append a marker and return its sequence, or the log's end if waiting commits block it."""
         self._require_running()
         await self._pass(POLL_S)
         self._require_running()

@@ -8,6 +8,10 @@ belongs to one epoch and ends with it. An accepted replica can serve that epoch 
 The classes extend those of `replication.py`. A message is a call of a method at the other end, with
 the number of its connection. A session begins with `login`, `on_let_in`, `prove` and `on_attached`,
 in that order.
+
+A record's *chain* is a checksum of the log up to it, so equal records prove equal logs before them.
+`files.first` is the sequence up to which a log has been purged. `witnesses` are the checks of the
+invariants, and `fleet` has the servers of all nodes.
 """
 
 from collections.abc import Mapping
@@ -156,6 +160,7 @@ class PullSource(Sender):
     # ---- acknowledgements
 
     def report(self, node: NodeId, connection: int, report: Report) -> None:
+        """Take a receiver's report, and release the commits that it acknowledges."""
         engine = self._engine
         session = self._sessions.get(node)
         if session is None or session.connection != connection:
@@ -179,6 +184,7 @@ class PullSource(Sender):
         engine.release()
 
     def acknowledged_by(self, count: int) -> int:
+        """Return the highest sequence that `count` replicas have acknowledged."""
         self._acks.persisted(len(self._engine.files.log))  # The pipeline checks the local disk.
         return self._acks.held(Requirement(acks=count, ack_on=self._engine.ack_on))
 
@@ -284,6 +290,7 @@ class PullReceiver(Receiver):
         if connection != self._connection:
             return
         files = cast(SqliteFiles, self._engine.files)
+        # This log has been purged beyond the source's end, so the two cannot be compared.
         is_unknown = source_end is not None and source_end.sequence <= files.first
         if is_unknown or files.contains(source_end):
             self._engine.world.trace.sometimes("ahead of its source")

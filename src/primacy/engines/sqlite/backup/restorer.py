@@ -5,6 +5,10 @@ The records pass through a short scratch log, so they get the same checks as on 
 A restore calls `unpack` to copy the base backup, `replay` to apply the archived chunks up to the
 target, and `check`. At the end of the replay, primacy's own tables are removed, unless the restore
 serves as a proof of the backup. `commits` and `transactions` only list what the archive holds.
+
+A *proof* is a trial restore that is compared with the live data. A record's *chain* is a checksum
+of the log up to it. A record of the kind `PART` is a piece of a large transaction, and does not end
+one.
 """
 
 import io
@@ -84,6 +88,7 @@ class SqliteRestorer:
     def replay(
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
+        """Apply the log up to `target`, make the file plain, and return the point reached."""
         reached = LogPoint(info.position)
         if any(each.libraries for each in info.settings):
             self._hint = library_hint(info.settings, "sqlite.functions or sqlite.extensions")
@@ -92,6 +97,7 @@ class SqliteRestorer:
                 _scratch_log(info, output.parent) as log,
                 closing(Applier(output, self._settings)) as applier,
             ):
+                # A file that is behind its base backup's position is reported as corrupt below.
                 if applier.position.index >= info.position.sequence:
                     for batch in _batches(chunks, info.position.sequence, target):
                         log.append_received(batch)
@@ -158,12 +164,14 @@ class SqliteRestorer:
         return kind(what, hint=self._hint)
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:
+        """Yield the position and time of each commit in the chunks."""
         for chunk in chunks:
             for header, _ in decode(chunk.data.read()):
                 if header.kind is not Kind.PART:
                     yield LogPoint(header.point.position, header.commit_time_us / 1e6)
 
     def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        """Yield a summary of each transaction in the chunks, with the position before it."""
         info, chunks = _from_first_record(info, chunks)
         after = info.position.sequence
         with _scratch_log(info, large_files_directory()) as log:

@@ -7,6 +7,9 @@
 One change runs at a time, and completes even if its caller is cancelled. A call that does not fit
 the role raises `Conflict` and changes nothing. Before it asks for a role in an epoch, the agent
 must have recorded durably that the node refuses earlier ones.
+
+An *index* numbers a record of the log, and a `Point` is a place in the log with its epoch and
+index. The *pull server* sends this node's log to other nodes, until it is told to `withdraw`.
 """
 
 import asyncio
@@ -252,7 +255,12 @@ class Roles:
         acknowledge: bool,
         apply_until: int = 0,
     ) -> None:
-        """Start replicating, or change the upstream. Clients are redirected to `leader`."""
+        """Start replicating, or change the upstream. Clients are redirected to `leader`.
+
+        `following` names the epoch and the upstream's node. With `acknowledge`, this replica's
+        reports count as acknowledgements. `apply_until` is the last index to apply, or 0 for no
+        limit.
+        """
         work = self._follow(
             following, address, leader, acknowledge=acknowledge, apply_until=apply_until
         )
@@ -459,6 +467,7 @@ class Roles:
             raise
 
     async def _new_replica(self) -> Replica:
+        """Start a replica. It applies and serves its log once an upstream has confirmed it."""
         pull_server = self.pull_server
 
         def on_source_epoch(served: SourceEpoch) -> None:

@@ -14,6 +14,10 @@ change is logged as its SQL.
 
 All clients share this connection, so each one's `last_insert_rowid()` and `changes()` are put in
 place before its statement and saved afterwards.
+
+A *group* is the SQLite transaction in which the requests of several clients commit together. A
+`mark` is the number of captured changes before a statement, and `client.overrides` has the pragmas
+that the current client has changed.
 """
 
 from itertools import islice
@@ -114,6 +118,7 @@ class Runner:
         self._quick.clear()
 
     def plan(self, sql: str, params: Params) -> Plan:
+        """Return a statement's plan, which is cached. Raises `Rejected` for a forbidden write."""
         plan = self._plans.get(sql)
         if plan is not None:
             return plan
@@ -135,6 +140,7 @@ class Runner:
         return plan
 
     def _new_plan(self, sql: str, params: Params) -> Plan:
+        """Plan a statement. Those that primacy handles itself are recognized from their text."""
         temporary = self.client.temporary
         pragma = pragma_of(sql)
         if pragma and (pragma[0] in PER_CLIENT or asks_for_reported_loss(sql, temporary)):
@@ -295,6 +301,7 @@ class Runner:
         return Result((), rows, changes, self._connection.last_insert_rowid())
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> Result:
+        """Overwrite a part of a stored value. Its complete new value is logged."""
         target = self._recording.schema.tables.get(table)
         if target is None or table.startswith(OWN) or target.is_opaque or target.is_keyed:
             raise Rejected(
@@ -356,6 +363,7 @@ class Runner:
             seed = self._determinism.seed if plan.draws else 0
             step = (sql, plain_parameters(params), now_ms, seed, last, changes, self._digest(mark))
             flags = self._replayed_flags()
+            # Replace the statement's rows with the statement itself.
             capture.cut(mark)
             capture.add(StatementWithPragmas(*step, flags) if flags else Statement(*step))
         if plan.is_counting:
@@ -453,6 +461,7 @@ class Runner:
         return not recording.has_drawn_rowids(mark)
 
     def _ddl_step(self, sql: str) -> Ddl:
+        """Return the log entry for a schema change, with the pragmas that affect its result."""
         flags = self._settings.flags | self.client.overrides
         if "legacy_alter_table" not in flags or first_word(sql) != "ALTER":
             return Ddl(sql)

@@ -9,6 +9,10 @@ back the whole group (`GroupLost`). Other SQLite errors are raised as `apsw.Erro
 Savepoints make that possible: one for each client's transaction, one inside it for a request with
 several statements, and one for each writing statement, which is called a *part*. Each is paired
 with a `Mark` of the recorder, so that a rollback also forgets the captured changes.
+
+A *simple* statement only writes ordinary tables, returns no rows and uses neither time nor
+randomness, so it can take a fast path. `Caller.OWN` lifts the authorizer's rules for primacy's own
+SQL.
 """
 
 import random
@@ -188,6 +192,7 @@ class Writer:
     # Groups
 
     def begin(self) -> None:
+        """Open a group. Raises `ChangedByOthers` if another program has written to the file."""
         if self._is_broken:
             raise Unavailable(
                 "a COMMIT failed after its record was logged, so the file's state is unknown",
@@ -231,6 +236,7 @@ class Writer:
                 f"the group up to {position_reached} is in the log, and its COMMIT failed: {error}",
                 hint="Restart this server: it replays its log. Look for a full or broken disk.",
             ) from error
+        # This is a notification: the recorder notes the commit as this connection's own.
         self._recording.is_committed()
         self.client.end_transaction()
         self.position = position_reached
@@ -482,6 +488,7 @@ class Writer:
         return result
 
     def _back_to(self, mark: Mark) -> None:
+        """Make the recorder and the cached plans forget what a rollback to `mark` has undone."""
         self._runner.rebuilds.roll_back_to(mark.events_count)
         with self._rules.as_caller(Caller.OWN):
             if self._recording.back_to(mark):

@@ -14,6 +14,10 @@ A *payload* begins with the command's code, so `payload[1:]` is its SQL text and
 query. A `Request` is what `sql_text.py` has found in that text, with a *step* for each statement.
 It is *ordinary* if it leaves no lasting state, except through stored code. The `guard`, if there is
 one, refuses statements that would not replicate.
+
+A *drain* is the time before a switchover in which the router holds back new work. A *follow-up* is
+a question about the previous statement, such as SHOW WARNINGS, which only its server can answer. A
+value in `previous.lost` stayed behind on the former server.
 """
 
 from collections import deque
@@ -120,11 +124,13 @@ class Commands:
     def __init__(self, awaited: deque[Awaited]) -> None:
         self._awaited = awaited
         self._last_prepared: Statement | None = None
+        # The ID that the client was given for the statement prepared last.
         self._last_id = 0
         self._unread: tuple[bytes, bytes] | None = None
         """The first word of a long statement, and what has not been read of it."""
         self.facts = Facts(Origin())
         self.previous = Previous(self.facts.origin.engine)
+        # The status flags of the server's latest answer.
         self.status = packets.AUTOCOMMIT
         self.guard: ReplicationGuard | None = None
         self.option = b""
@@ -141,6 +147,7 @@ class Commands:
             self.guard.on_reset()
 
     def on_reset(self) -> None:
+        """Take COM_RESET_CONNECTION, which clears the session's state and keeps its login."""
         self.facts, self._last_prepared = self.facts.after_reset(), None
         self.facts.journal.on_reset()
         if self.guard is not None:
@@ -196,6 +203,7 @@ class Commands:
         return payload
 
     def _on_other(self, kind: int) -> None:
+        """Expect the answer to a rare command. An unknown one makes the session opaque."""
         if kind == Command.FIELD_LIST:
             self._awaited.append(Awaited(Shape.RESULTS, ends_left=1))
         elif kind == Command.STATISTICS:
@@ -232,6 +240,7 @@ class Commands:
             self.on_reset()
         elif kind == Command.SET_OPTION:
             self.option = payload[1:3]
+            # The server counts this as a SET. Only an unexplained count means unseen settings.
             self.facts.explained[b"set_option"] += 1
         if kind == Command.PING and self.previous.has_new_warnings:
             self.previous.follow_ups += 1
@@ -240,6 +249,7 @@ class Commands:
         return payload
 
     def _on_query(self, payload: bytes, *, is_whole: bool) -> bytes | Errand:
+        """Rewrite unsafe SET and KILL statements, and return the payload or an errand."""
         request = self._read(payload, is_whole=is_whole)
         if request.may_bypass_log and self._may_skip_unique_checks(request):
             payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
@@ -275,6 +285,7 @@ class Commands:
     ) -> Errand | None:
         """Return an errand that has to come first, or else record the request as sent."""
         facts, previous = self.facts, self.previous
+        # Resolving replaces each EXECUTE with the statement that it runs.
         resolved_request = request if request.is_ordinary else facts.resolved(request)
         if self.has_moved and (errand := self._errand_before(resolved_request)):
             self._unread = None
@@ -314,8 +325,10 @@ class Commands:
         """Handle a command about a prepared statement, whose ID is in bytes 1 to 4."""
         statements, statement = self.facts.statements, self._statement_of(payload)
         client_id = number(payload, 1, 4)
+        # False while the answer to its PREPARE is outstanding, so that it has no ID to translate.
         is_answered = statement is None or statement.parameter_count is not None
         if self.has_moved and is_answered:
+            # A `server_id` of 0 means that the current server does not have the statement.
             if statement and not statement.server_id and kind != Command.CLOSE:
                 return self._prepare_again(statement, kind)
             server_id = statement.server_id if statement else 0
@@ -329,6 +342,7 @@ class Commands:
         elif (
             statement is None or statement.request is None or kind in (Command.RESET, Command.FETCH)
         ):
+            # The answer to FETCH has rows without a header, and ends with one EOF packet.
             is_fetch = kind == Command.FETCH
             statements.with_long_data -= set() if is_fetch else {statement}
             self._awaited.append(Awaited(Shape.RESULTS, statement=statement, ends_left=is_fetch))
@@ -393,6 +407,7 @@ class Commands:
         return status
 
     def _on_outcome(self, awaited: Awaited, head: bytes) -> None:
+        """Note a change of database, or the ID that an insert has generated."""
         payload, facts = awaited.payload, self.facts
         if payload[0] == Command.INIT_DB:
             facts.on_use(payload[1:])
@@ -411,6 +426,7 @@ class Commands:
         if statement.early_execute:
             statement.with_types(statement.early_execute)
             statement.early_execute = b""
+        # Until the first move the client gets the server's IDs. Afterwards the router counts on.
         self._last_id = self._last_id % (LAST_STATEMENT - 1) + 1
         if not self.has_moved:
             self._last_id = statement.server_id
@@ -421,6 +437,10 @@ class Commands:
 
 
 def _may_affect_preparing(request: Request) -> bool:
+    """Whether the request may change the database or a setting under which SQL is prepared.
+
+    Postponed statements must be prepared before it, so that they keep their meaning.
+    """
     if request.is_block or Trait.SETS_TRANSACTION in request.effects.traits:
         return True
     return any(

@@ -6,6 +6,9 @@ much rather than too little.
 The SQL is not parsed. `code.py` reduces it to *terms*: names and keywords, each with the sign
 before it (`prefix`, such as `@@`) and after it (`follower`, such as `=`). The functions that take a
 set of `traits` add to it.
+
+An argument `words` has each term's keyword, or an empty string for a function call. To *draw* from
+a sequence is to take its next value.
 """
 
 from collections.abc import Iterable, Sequence
@@ -61,6 +64,7 @@ class Name(NamedTuple):
     name: bytes
 
     def within(self, database: bytes) -> "Name":
+        """Return the name with `database` in place of the default one."""
         return Name(self.database or database, self.name)
 
     def __bytes__(self) -> bytes:
@@ -92,6 +96,7 @@ class Effects(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def leaves_state(self) -> bool:
+        """Whether the SQL itself may change the session, beyond writing data."""
         has_names = self.settings or self.variables or self.prepared
         return bool(has_names or self.traits - {Trait.WRITES})
 
@@ -112,6 +117,7 @@ class Possible:
         return len(self.names) > NAMES_MAX or Trait.DYNAMIC in self.traits
 
     def add_names(self, names: frozenset[bytes]) -> None:
+        """Add names until there are more than `NAMES_MAX`, after which they no longer matter."""
         if len(self.names) <= NAMES_MAX:
             self.names |= names if len(names) <= NAMES_MAX else set(islice(names, NAMES_MAX + 1))
 
@@ -233,6 +239,7 @@ def inherited_values(statements: Iterable[Sequence[Term]]) -> frozenset[Value]:
 
 
 def term_at(terms: Sequence[Term], index: int) -> Term:
+    """Return a term, or an empty one if `index` is out of range."""
     return terms[index] if 0 <= index < len(terms) else _NO_TERM
 
 
@@ -252,6 +259,8 @@ def _assigned_variables(
     """
     settings: set[bytes] = set()
     variables = set()
+    # What the terms so far have shown: a verb whose SET is only a clause, a SET statement, and a
+    # place where a user variable receives output.
     has_set_clause = is_in_set = is_output = False
     for index, (term, word) in enumerate(zip(terms, words, strict=True)):
         following = term_at(terms, index + 1)
@@ -294,6 +303,7 @@ def _set_by_keyword(following: Sequence[Term], traits: set[Trait]) -> frozenset[
 def _temporary_tables(
     terms: Sequence[Term], words: list[bytes], traits: set[Trait]
 ) -> Iterable[Name]:
+    """Yield the names in CREATE TEMPORARY, and those to which a table may be renamed."""
     is_renaming = b"rename" in words
     for index, word in enumerate(words):
         if word == b"temporary" and words[index - 1 : index] in ([b"create"], [b"replace"]):

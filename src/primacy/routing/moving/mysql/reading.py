@@ -22,6 +22,9 @@ computed SQL ends a session.
 
 `Facts` is what the session's requests have shown. `Reach` adds what the stored code that it may
 have run can do, and `Trait.DYNAMIC` in it means SQL whose text is computed.
+
+A setting in `catalog.NEUTRAL_VALUES` lets the session move only while it has the value listed
+there. If that entry is None, a session that may have set it cannot move.
 """
 
 from collections import Counter
@@ -71,7 +74,10 @@ _NOT_TEMPORARY = (1044, 1049, 1102, 1103, 1142, 1146, 1205)
 
 
 class Inspection(Protocol):
-    """Asks the router beside the server about this connection. None means that it cannot tell."""
+    """Asks the router beside the server about this connection. None means that it cannot tell.
+
+    `about` builds the question from the connection's ID, and `kind` is the class of the answer.
+    """
 
     async def __call__(
         self, about: Callable[[int], questions.Question], kind: type[A]
@@ -104,7 +110,7 @@ class Reading:
         self.has_unseen_assignments = False
 
     async def run(self) -> State:
-        """Raises `Unmovable` or `ServerError`."""
+        """Return the session's state. Raises `Unmovable` or `ServerError`."""
         server, read = self._server, State(character_sets=self._facts.character_sets)
         query = state.select([b"ROW_COUNT()", b"FOUND_ROWS()", b"@@timestamp"])
         first = await server.query(state.unlimited(query, self._engine))
@@ -136,12 +142,18 @@ class Reading:
         plain = {**_PLAIN, state.time_limit_of(self._engine): b"0"}
         own = await state.read_settings(self._server, [*_ALWAYS, *plain])
         clauses = (b"@@session.%b = %b" % each for each in plain.items())
+        # The router's own SET must not look like an unseen one of the session.
         counted = self._server.set_count
         await self._server.query(b"SET NAMES utf8mb4, " + b", ".join(clauses))
         self._facts.explained[b"set_option"] += self._server.set_count - counted
         return own
 
     async def _read_counters(self) -> None:
+        """Read the `Com_` counters, and narrow `reach` by them.
+
+        Raises `Unmovable` after an unknown kind of statement, or an unseen one that holds a lock or
+        similar state.
+        """
         for name, count in (await self._server.query(_COUNTERS)).rows:
             self._counters[(name or b"").lower().removeprefix(b"com_")] = int(count or 0)
         for counter in self._counters:
@@ -184,6 +196,7 @@ class Reading:
         return b", ".join(clauses)
 
     async def _read_settings(self, overridden: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the system variables to restore. `overridden` is the result of `_make_plain`."""
         if self.has_unseen_assignments:
             await self._find_unseen_assignments(overridden)
         if b"max_join_size" in self.chosen:  # Assigning it changes the other.
@@ -205,6 +218,7 @@ class Reading:
         query = changed % b"', '".join(named) + ALL_ROWS
         listed = {row[0] or b"" for row in (await self._server.query(query)).rows}
         configured = await state.read_settings(self._server, list(overridden), b"global")
+        # The listing shows the router's overrides, so judge those by the session's own values.
         listed -= overridden.keys() - named
         listed |= {name for name, value in overridden.items() if value != configured[name]}
         for name in sorted(listed):
@@ -241,6 +255,7 @@ class Reading:
                 raise Unmovable(Ended.OTHER_STATE, f"it has set {name.decode(errors='replace')}")
 
     async def _check_temporary_tables(self) -> None:
+        """Raise `Unmovable` if the session has a temporary table, or may have one."""
         counters, origin, possible = self._counters, self._facts.origin, self.reach.possible
         if self._engine == "mysql":
             may_have = counters[b"create_table"]
@@ -255,6 +270,8 @@ class Reading:
             if listed:
                 raise Unmovable(Ended.TEMPORARY, "it has a temporary table")
             return
+        # MySQL has no counter for temporary tables alone, so there only computed SQL is an
+        # obstacle.
         is_unseen = origin.engine == "mysql" or self._is_unexplained(b"create_temporary_table")
         is_named = origin.engine == "mysql" or Trait.CREATES_TEMPORARY in possible.traits
         if is_unseen and (Trait.DYNAMIC in possible.traits or not is_named):
@@ -302,6 +319,7 @@ class Reading:
                     raise Unmovable(Ended.STATEMENT, f"stored code has run PREPARE {shown}")
 
     async def _read_variables(self) -> dict[bytes, bytes]:
+        """Return the session's user variables by name."""
         if self._engine == "mariadb":
             query = b"SELECT variable_name FROM information_schema.user_variables" + ALL_ROWS
             names = [row[0] or b"" for row in (await self._server.query(query)).rows]

@@ -12,6 +12,10 @@ into *terms*, which are the names, keywords and variables.
 
 `with_soft_kills` and `with_unique_checks` rewrite two kinds of statement that are unsafe on
 MariaDB.
+
+A *hazard* is something in a statement that may not reach the replicas correctly. *Normalised* text
+has the same length as the original, with the marks of executable comments blanked and ambiguous
+multibyte characters replaced.
 """
 
 import re
@@ -79,9 +83,10 @@ class Step:
     kind: bytes
     """Its first word."""
     effects: Effects
+    # The values of earlier statements that it reads, such as ROW_COUNT().
     asks: frozenset[Value]
     uses_table: bool
-    """Whether it certainly does, which clears the warnings on MariaDB."""
+    """Whether it certainly uses a table, which clears the warnings on MariaDB."""
     terms: Sequence[Term] = ()
     """Empty for an ordinary statement."""
     text: bytes = b""
@@ -103,6 +108,7 @@ class Step:
     """The first step has those of its whole request."""
     target: Name | None = None
     """The first table that a write names."""
+    # It is a SET that may turn `unique_checks` off.
     may_skip_unique_checks: bool = False
 
     @property
@@ -116,6 +122,8 @@ class Step:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Request:
+    """The statements that a client sends at once, with the sum of their effects and `asks`."""
+
     steps: tuple[Step, ...]
     effects: Effects
     asks: frozenset[Value]
@@ -132,6 +140,8 @@ class Request:
 
 
 class _Cache:
+    """Remembers requests, and forgets all of them when it is full."""
+
     def __init__(self) -> None:
         self.requests: dict[tuple[Reader, bytes], Request] = {}
         self._size = 0
@@ -150,6 +160,7 @@ _by_code, _by_text = _Cache(), _Cache()
 
 
 def read(text: bytes, reader: Reader) -> Request:
+    """Return the steps of a complete request, with the marks of what may not replicate."""
     normalised = reader.normalised(text)
     code = reader.code(normalised)
     if request := _by_code.requests.get((reader, code)) or _by_text.requests.get((reader, text)):
@@ -169,6 +180,7 @@ def read(text: bytes, reader: Reader) -> Request:
     if may_have_hazards and (hazards := hazards_in(normalised, reader)):
         first = replace(request.steps[0], hazards=request.steps[0].hazards + hazards)
         request = replace(request, steps=(first, *request.steps[1:]), may_bypass_log=True)
+    # A result that depends on literals is valid only for the same text.
     if request.lock_names or any(it.text or it.is_literal or it.hazards for it in request.steps):
         _by_text.keep(reader, text, request)
     else:
@@ -190,6 +202,7 @@ def _replaces_table_from_query(sql: str, syntax: lexer.Syntax) -> bool:
 def read_beginning(text: bytes, reader: Reader) -> Request:
     """Read the first part of a long request. Its last statement cannot be judged from that."""
     request = read(text, reader)
+    # Otherwise it counts as a block, of which any step may or may not run.
     is_judged = request.is_ordinary or not request.steps[-1].terms
     return request if is_judged else replace(request, is_block=True)
 
@@ -252,6 +265,7 @@ def of_steps(steps: list[Step]) -> Request:
 
 
 def _block(parts: list[list[Term]]) -> Request:
+    """Read a compound statement as one step. `parts` has the terms of each statement in it."""
     effects = merged(effects_of(terms, may_call_by_name=True) for terms in parts)
     if any(term_at(terms, 0).keyword == b"use" for terms in parts):
         effects = structs.replace(effects, traits=effects.traits | {Trait.DYNAMIC})
@@ -307,6 +321,7 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
     if step.kind == b"kill":
         return [replace(step, text=text, number=_kill_number(text, terms, reader))]
     if step.kind == b"prepare":
+        # The form is PREPARE name FROM 'text'.
         source = _literal(text, reader, at=3)
         return [replace(step, text=text, inner=None if source is None else read(source, reader))]
     if step.word(0) == b"execute" and step.word(1) == b"immediate":
@@ -344,6 +359,7 @@ def _unquoted(literal: str, reader: Reader) -> bytes:
 
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
     """Find the literal connection ID of a KILL. MariaDB's `KILL QUERY ID` names none."""
+    # A number is not a term, so these are the tokens after the keywords.
     last = code_of(text, reader.syntax)[len(terms) :]
     if len(last) != 1 or any(term.keyword == b"id" for term in terms):
         return None
@@ -393,12 +409,14 @@ def with_unique_checks(text: bytes, reader: Reader) -> bytes:
 
 
 def _values_turning_checks_off(statement: bytes, reader: Reader) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each value that turns the session's `unique_checks` off."""
     tokens = code_of(statement, reader.syntax) if _CHECKS_OFF.search(statement) else []
     words = [each.text.upper().strip("`") for each in tokens]
     for index in range(len(words) if words[:1] == ["SET"] else 0):
         if words[index] == "FOR":
             return
         before = "".join(words[max(index - 2, 0) : index])
+        # The global setting, or a user variable of the same name.
         is_other = "GLOBAL" in before or (before.endswith("@") and before != "@@")
         if words[index] == "UNIQUE_CHECKS" and not is_other:
             at = tokens[index].start + (tokens[index].kind == "quoted")

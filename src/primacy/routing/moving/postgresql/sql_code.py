@@ -9,6 +9,10 @@ The patterns match a `Skeleton`: the code in lower case, with a number in the pl
 - *Nodes* are the objects that the code uses, each with the way of using it, such as a call or an
   insert. `code_graph.py` follows them to the functions and triggers that may run.
 - *Traits* are what the code itself may do to the session.
+
+A node is a byte string: a prefix for the way, such as `traits.READ`, and then the name. The trait
+`CHANGES` means a change to session state that the server can list. *Unknown code* is code whose
+text cannot be seen. A command's *head* is its first word.
 """
 
 import re
@@ -89,7 +93,9 @@ _RUNS_NOTHING = re.compile(
 _NEW_TABLE = re.compile(rb"\s*create\s+(?:\w+\s+){0,2}table\b")
 _FILLS_TABLE = re.compile(rb"\bas\b[\s(]*(?:select|with|values|table|execute)\b")
 _DEFINING = frozenset(b"create alter drop grant revoke comment security import refresh".split())
+# The commands that are taken to write every object that they name.
 _WRITING_ANY_NAME = _DEFINING | frozenset(b"truncate reindex cluster".split())
+# The commands that change session state which the server can list.
 _LISTED_STATE = frozenset(b"listen unlisten prepare deallocate discard close".split())
 _COPY_IN = re.compile(rb"\s*copy\b\s*%b\s*(?:\([^)]*\)\s*)?from\b" % _QUALIFIED)
 _LOAD = re.compile(rb"\s*load\s*'")
@@ -119,7 +125,10 @@ class Assignment(NamedTuple):
 
 
 class BoundAssignment(NamedTuple):
-    """A call of `set_config` with parameters, which are counted from 0."""
+    """A call of `set_config` with parameters, which are counted from 0.
+
+    An `int` is the number of the parameter that supplies the name or the value.
+    """
 
     name: bytes | int
     value: bytes | int | None
@@ -127,7 +136,11 @@ class BoundAssignment(NamedTuple):
 
 
 class Reader:
-    """Adds the findings of one text. `is_stored` means that `$1` is not a client's parameter."""
+    """Adds the findings of one text. `is_stored` means that `$1` is not a client's parameter.
+
+    Stored code is the body of a function or of a DO block. `depth` counts the strings in which the
+    text is nested.
+    """
 
     def __init__(
         self, text: Skeleton, findings: Findings, *, is_stored: bool, depth: int = 0
@@ -162,7 +175,7 @@ class Reader:
                 self._read_dynamic(dynamic[1])
 
     def _command_in(self, code: bytes) -> bytes:
-        """Return the end of `code` from the first command that is more than its names."""
+        """Return `code` from its first command that needs more than `_read_names`, or nothing."""
         for head in _BLOCK_HEAD.finditer(code):
             is_special = head[1] in _WRITING_ANY_NAME or head[1] in _LISTED_STATE
             if is_special or head[1] in (b"set", b"reset", b"do", b"load", b"copy"):
@@ -170,7 +183,7 @@ class Reader:
         return b""
 
     def _read_head(self, head: bytes, code: bytes) -> bool:
-        """Return whether the command may run the code that it names."""
+        """Note what this kind of command does. Returns whether it may run the code it names."""
         findings = self._findings
         if head in _DEFINING:
             findings.nodes.add(traits.DEFINITION)
@@ -209,6 +222,7 @@ class Reader:
                 findings.nodes.add(node(traits.READ, name_of(word)))
             if parenthesis:
                 calls.add(word)
+        # PostgreSQL truncates names to 63 bytes.
         findings.nodes.update(traits.OPERATOR + each[:63] for each in set(_OPERATORS.findall(code)))
         for name in sorted(map(name_of, calls)):
             findings.add_call(ANY if ANY in name else name.lower())
@@ -237,6 +251,7 @@ class Reader:
             if name == b"set_config":
                 self._read_set_config(operands)
             elif known.FUNCTIONS.get(name) is Effect.RUNS_CODE:
+                # Only with two arguments does `ts_rewrite` run a query, which is the second.
                 if name != b"ts_rewrite" or len(operands) == 2:
                     self._read_dynamic(operands[-1 if name == b"ts_rewrite" else 0])
             elif name in known.TABLE_READERS:
@@ -280,6 +295,7 @@ class Reader:
             self._assign(name, None if value_code == b"null" else value, is_local=is_local)
 
     def _assign(self, name: bytes | None, value: bytes | None, *, is_local: bool) -> None:
+        """Record a setting. A `name` of None is not known, and a `value` of None is the default."""
         self._findings.add_setting(name, value, is_local=is_local)
         if name:
             self.assignments.append(Assignment(name, value, is_local))
@@ -337,6 +353,7 @@ class Reader:
 
 
 def _format_field(field: re.Match[bytes]) -> bytes:
+    """Replace a placeholder with `ANY`, which `%L` puts in quotes. `%%` is a percent sign."""
     return {b"L": b"'%b'" % ANY, b"%": b"%"}.get(field[1], ANY)
 
 

@@ -6,6 +6,11 @@ Others depend on what the server knows about a stored table. Rows that were *gat
 shards are plain values: they have no primary key, an ENUM is only text, and MariaDB no longer knows
 what is JSON. Each rewrite here spells one such fact out in the statement, so that it gives the same
 result over gathered rows. The text is parsed again after each rewrite.
+
+`Names` is a parsed statement with its names resolved, and `Placement` adds which shards have its
+rows. A `Reference` is a column, as the pair of its source and its name. The source has a `relation`
+if it is a stored table, and a `query` if it is a subquery. An `Editor` collects replacements of
+ranges of the text, and `Run` is the statement's execution, through which a shard can be asked.
 """
 
 from contextlib import suppress
@@ -74,9 +79,11 @@ def prepared(run: Run, placement: Placement) -> Placement:
 
 
 def check_distributable(names: Names) -> None:
+    """Refuse a statement with an expression that has a meaning only on one server."""
     for node in names.tree.walk():
         if (name := function_name(node)) in _PER_SERVER_FUNCTIONS:
             raise refused(f"{name}() would have a separate state on each shard")
+        # `PropertyEQ` is the assignment `:=`. A full-text match is allowed as a mere filter.
         if names.context.is_mysql and isinstance(node, exp.PropertyEQ | exp.MatchAgainst):
             is_filter = isinstance(node.parent, exp.Where | exp.And | exp.Or)
             if isinstance(node, exp.PropertyEQ) or not is_filter:

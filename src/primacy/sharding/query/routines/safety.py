@@ -8,6 +8,10 @@ one shard's rows. `_Checker` walks everything that a statement can reach: routin
 policies, defaults and triggers of its tables. A `Site` carries what is known about the place where
 each piece runs. Code is *confined* if it uses only one key, which `confinement.py` proves or the
 user *declares* with `primacy shard function`.
+
+`Uses` is what some code calls, reads and writes. Its `reads` include the written tables, and its
+`unknown` says why it may use more. A declaration's `table` is empty if the code uses no sharded
+table, and its `parameter` is empty if the key is that of the row for which the code runs.
 """
 
 from dataclasses import dataclass, replace
@@ -113,6 +117,7 @@ class _Checker:
         return keyed
 
     def _routine(self, name: str, caller: Site) -> None:
+        """Check a routine that `caller` calls. It starts as confined only if that is declared."""
         site = replace(caller, label=f"the routine {name}", name=name)
         declared = self._catalog.declarations.get(name)
         if declared and declared.parameter and not caller.is_confined:
@@ -194,6 +199,7 @@ class _Checker:
             )
 
     def _check_table(self, relation: Relation, site: Site, *, is_written: bool) -> None:
+        """Refuse a use of a table whose rows, or whose other copies, may be on other shards."""
         table = self._context.table_of(relation)
         if table.is_sharded and not (
             site.is_confined and self._is_colocated(table.name, site.table)
@@ -233,6 +239,7 @@ class _Checker:
                 self._written(each)
 
     def _written(self, relation: Relation) -> None:
+        """Check the defaults, constraints and triggers that a write to a table runs."""
         site = self._site_of(relation)
         table = self._context.table_of(relation)
         self._for_row(relation, relation.expressions, site, is_condition=True)

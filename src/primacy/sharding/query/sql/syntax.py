@@ -72,6 +72,7 @@ def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
 
 @cache
 def _parser(engine: str) -> tuple[Dialect, Any]:
+    """Return an engine's sqlglot dialect, and a parser class for it that records spans."""
     dialect = Dialect.get_or_raise(DIALECTS[engine].sqlglot)
     base: Any = dialect.parser_class
     if not isfunction(base.parse):
@@ -116,6 +117,7 @@ def _without(rules: dict[Any, Any], keys: set[Any]) -> dict[Any, Any]:
 
 
 def parse(text: str, engine: str) -> Node:
+    """Parse a query or a write into a tree with spans. Raises `Unparsable` for anything else."""
     dialect, parser = _parser(engine)
     try:
         tokens = corrected(text, dialect.tokenize(text), engine)
@@ -235,6 +237,7 @@ class Editor:
         self.edits[span(node)] = text
 
     def hides(self, node: Node) -> bool:
+        """Whether the node lies within a replacement."""
         start, end = span(node)
         return any(first <= start and end <= last for first, last in self.edits)
 
@@ -243,6 +246,7 @@ class Editor:
         return " ".join(self.between(*span(node)) for node in nodes)
 
     def between(self, start: int, end: int) -> str:
+        """Return a range of the original text, with the replacements inside it."""
         parts = []
         for first, last in sorted(self.edits, key=lambda each: (each[0], -each[1])):
             if start <= first and last <= end:

@@ -9,6 +9,10 @@ the next comparison.
 
 `reference.py` uses this after each write, and `primacy shard repair` for whole tables. The *table
 of decisions* is where a shard records the outcomes of two-phase commits.
+
+A *reference table* has a full copy on every shard. `CopiedTable` has the SQL for one, and its
+`referenced` are the columns to which sharded tables refer. `run.shards.setting` runs one statement
+before a block and another after it.
 """
 
 import re
@@ -34,6 +38,7 @@ from primacy.sqlwire.shards import DECISIONS_TABLE
 PLAIN_TYPE = re.compile(r"(tiny|small|medium|big)?int(eger)?\b|(var)?char|text|uuid|bool|numeric")
 """The types whose text no setting affects."""
 _REPLICATION_ROLE = "session_replication_role"
+# MariaDB and MySQL cannot suspend triggers, but a trigger can test this variable and do nothing.
 _MOVE_VARIABLE = "@primacy_move"
 _REPAIR = "Run `primacy shard repair`."
 
@@ -62,7 +67,8 @@ def lock(run: Run, tables: Iterable[CopiedTable], shards: Sequence[str]) -> None
     if context.dialect.locks_whole_shard:
         return
     ids = (lock_id(each.relation.name) for each in tables)
-    rows = ", ".join(f"('{each}', 2, 0)" for each in sorted(ids))  # Neither commit nor abort.
+    # The columns are id, committed and decided_s. The value 2 means neither commit nor abort.
+    rows = ", ".join(f"('{each}', 2, 0)" for each in sorted(ids))
     if context.is_mysql:
         sql = f"{DECISIONS_TABLE} VALUES {rows} ON DUPLICATE KEY UPDATE decided_s = decided_s + 1"
     else:
@@ -92,6 +98,7 @@ class Copier:
             code for each in scopes for code in triggers_of(context, each.table.relation)
         ]
         self._timestamp = ""
+        # For each PostgreSQL shard, the result of `_suspend`.
         self._suspension: dict[str, tuple[str, str] | None] = {}
         self.counts = Counter[str]()
         """By table, the largest number of rows that a copy has needed."""
@@ -128,9 +135,11 @@ class Copier:
         return None
 
     def exact_formats(self, shard: str) -> AbstractContextManager[object]:
+        """Use the lossless `formats` on a shard during a block."""
         return self._run.shards.setting(shard, *self.formats) if self.formats else nullcontext()
 
     def fires_triggers(self, shard: str) -> bool:
+        """Whether the tables have triggers that cannot be suspended on this shard."""
         return bool(self._triggers) and self._suspend(shard) is None
 
     def copy(self, shard: str, *, has_run: bool = False) -> None:
@@ -168,6 +177,7 @@ class Copier:
             is_reversed = not is_reversed
 
     def _changes(self, scope: Scope, shard: str) -> Changes:
+        """Compare the scope's known rows with a shard's, or else the whole table by checksums."""
         table = scope.table
         if (rows := scope.rows) is not None:
             return table.compare(rows, table.read(shard, rows))
@@ -206,6 +216,7 @@ class Copier:
     def _apply(
         self, table: CopiedTable, shard: str, changes: Changes, *, is_reversed: bool
     ) -> IntegrityError | None:
+        """Send deletions, updates and insertions. Returns a violation left for a later pass."""
         delete = partial(table.delete, only_unused=self._is_repair)
         # The third item says whether foreign keys must act, in which case triggers stay on.
         steps: list[tuple[Callable[[Run, Sequence[Row]], str], list[Row], bool]] = [
@@ -275,6 +286,7 @@ def triggers_of(context: Context, relation: Relation) -> list[str]:
 
 
 def parents_first(context: Context, relations: list[Relation]) -> list[Relation]:
+    """Sort tables so that each follows those it refers to. A cycle leaves the order as it is."""
     by_name = {each.name: each for each in relations}
     graph = {
         name: {

@@ -6,6 +6,11 @@ before they are compared. So does one whose triggers cannot be suspended.
 
 The writers of a table take turns by locking a row of the table of decisions that is neither a
 commit row nor an abort row. Readers do not wait.
+
+A *reference table* has a full copy on every shard. The *table of decisions* is where a shard
+records the outcomes of two-phase commits. A `CopiedTable` has the SQL for one table: its `children`
+are the foreign keys that refer to it, and `referenced` the columns to which sharded tables refer. A
+`Scope` is the rows of a table that may differ, which the `Copier` makes equal.
 """
 
 import re
@@ -105,6 +110,7 @@ def write_reference(run: Run, write: Write) -> Result:
                     with copier.exact_formats(first):
                         scope.old_keys = set(scope.table.keys(first))
         result = total(run.shards.write([write.request(run, first)]))
+    # The statement selected no row and changed nothing, so the copies are still equal.
     if keys_before == [] and not (changed or result.rowcount):
         return result
     lock(run, tables, others)
@@ -173,7 +179,11 @@ def _runs_on_copy(
 def _changed_rows(
     table: CopiedTable, shard: str, write: Write, before: list[Row] | None, count: int
 ) -> Rows | None:
-    """Read the rows that were expected to change. Returns None if others may have changed."""
+    """Read the rows that were expected to change. Returns None if others may have changed.
+
+    `before` has the keys that `write.source` selected beforehand, or is None if `write.keys` is to
+    be used. `count` is the statement's row count. A deleted key gets an empty list.
+    """
     if not table.relation.primary_key or write.assigned & {c.name.lower() for c in table.key}:
         return None
     if before is not None:
@@ -213,6 +223,7 @@ def _changed_tables(context: Context, target: Relation, *, cascades: bool) -> li
     pending = [target]
     while pending:
         relation = pending.pop()
+        # The first element is the table itself.
         children = catalog.changed_with(relation)[1:] if cascades or changed else []
         reached = [each for each in children if each.parent != relation.name]
         if cascades and any(

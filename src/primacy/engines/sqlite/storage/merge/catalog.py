@@ -56,8 +56,10 @@ class LinkedTable:
         self.name = fold(table.name)
         self.spelling = {fold(each): each for each in table.map.columns}
         info = list(connection.execute("SELECT * FROM pragma_table_xinfo(?)", (table.name,)))
+        # The positions of the key's columns, in the key's order.
         self.key_at = [at for _, at in sorted((row[5], row[0]) for row in info if row[5])]
         self.key_names = [table.map.columns[at] for at in self.key_at]
+        # The folded names of the other ordinary columns, by position.
         self.columns: dict[int, str] = {row[0]: fold(row[1]) for row in info if not any(row[5:])}
         self._affinities = {fold(row[1]): _affinity(row[2]) for row in info}
         self._real_at = [row[0] for row in info if _affinity(row[2]) == "REAL"]
@@ -82,10 +84,12 @@ class LinkedTable:
         """For a row that cannot be inserted: returns the key of a row that is in its way."""
 
     def read(self, query: Query, key: Key) -> Values | None:
+        """Return the values of the row with this key, or None if there is none."""
         rows = list(query(self.select, key))
         return dict(zip(self.columns.values(), rows[0], strict=False)) if rows else None
 
     def update(self, columns: Iterable[str]) -> str:
+        """Return an UPDATE whose parameters are the values of `columns` and then the key."""
         return _update_sql(self.table.name, tuple(columns), self.where)
 
     def split(self, image: Sequence[Cell]) -> tuple[Key, Values]:
@@ -96,6 +100,7 @@ class LinkedTable:
                 if type(image[at]) is int:
                     image[at] = float(image[at])
         values = {name: image[at] for at, name in self.columns.items()}
+        # `alias` is the position of an INTEGER PRIMARY KEY, which needs no check.
         if self.table.map.alias is not None:
             return (image[self.table.map.alias],), values
         for at in self.key_at:
@@ -201,6 +206,7 @@ def has_secondary_key(connection: apsw.Connection, objects: set[SchemaObject]) -
     for table in {each.table for each in objects if each.kind in ("table", "index")}:
         key = {(column, "BINARY") for (column,) in connection.execute(KEY_COLUMNS, (table,))}
         for index, _ in list(connection.execute(_UNIQUE, (table,))):
+            # An index that includes the whole primary key cannot make different keys collide.
             if {table, index} & names and not key.issubset(connection.execute(_INDEXED, (index,))):
                 return True
     return False
