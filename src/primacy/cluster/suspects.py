@@ -12,6 +12,9 @@ A `Member` names one copy of the data. If a dispute is about a change that was n
 marks name in `seen_on` the node on which clients have seen it, and `is_origin` is true for the
 copies that have it. `copies` describes each node's last clone, which has no vote until it has
 earned one.
+
+The copies in a dispute form *sides*, each with equal data. An *author* is a copy that has been
+primary since all copies were last found equal, so it may be the only one with some change.
 """
 
 import math
@@ -107,6 +110,7 @@ async def mark_suspect(
         old_mark = marks.suspects.get(member.node)
         if member not in marks.members or (old_mark is not None and old_mark.is_wrong):
             return
+        # These are the nodes with the data that clients have seen. `seen_on` itself comes first.
         side = origins(old_mark.seen_on, marks.suspects) if old_mark else []
         losers = [member]
         if detail.startswith(BY_OPERATOR) and side[:1] == [member.node]:
@@ -119,7 +123,10 @@ async def mark_suspect(
 
 
 async def inherit_mark(store: Store, clone: Member) -> Revision:
-    """Put a finished clone on its donor's side, and return the revision that records this."""
+    """Put a finished clone on its donor's side, and return the revision that records this.
+
+    Returns 0 if there is no record of the clone any more.
+    """
     level = await cluster_level(store)
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
@@ -179,6 +186,7 @@ async def record_mismatch(
                     for each in judgement.disputed
                     if each in group and each.node not in marks.suspects
                 ]
+            # The majority is against an author, so both sides are marked as disputed.
             elif judgement.author in group:
                 side = [each for each in judgement.disputed if each in group]
                 voted = _marks_of_vote(judgement.author, side, others, detail, wall_s)
@@ -234,6 +242,7 @@ async def record_unreplicated(
         changes = []
         for member in sorted(marks.members, key=str):
             old_mark = marks.suspects.get(member.node)
+            # Keep a mark that is already final, or that is on the seen side of another dispute.
             is_elsewhere = old_mark is not None and origin not in (old_mark.node, old_mark.seen_on)
             if old_mark and (old_mark.is_wrong or (old_mark.is_origin and is_elsewhere)):
                 continue
@@ -252,6 +261,7 @@ async def record_unreplicated(
 
 
 def _joined(details: Sequence[str]) -> str:
+    """Combine the first few distinct details into one text."""
     distinct = list(dict.fromkeys(details))
     more = "; and more" if len(distinct) > DETAILS_KEPT else ""
     return "; ".join(distinct[:DETAILS_KEPT]) + more
@@ -316,6 +326,7 @@ async def _read_marks(store: Store) -> _Marks:
     suspects = (await store.range(SUSPECTS_PREFIX, is_prefix=True)).items
     copies = (await store.range(COPIES_PREFIX, is_prefix=True)).items
     statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
+    # A restore in place or an upgrade begins at `first_epoch`. Earlier clones no longer count.
     first_epoch, _ = await read(store, FIRST_EPOCH_KEY, int)
     marked = [decoded(SuspectRecord, item.value) for item in suspects]
     cloned = [decoded(CopyRecord, item.value) for item in copies]

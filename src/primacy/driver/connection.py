@@ -6,6 +6,9 @@ done with SQL here.
 
 A connection is opened with a URL, a parsed `Target`, or a `Database`. The last comes from
 `primacy.redirect`, or from a `factory` that was written for sqlite3 (see `bases.py`).
+
+A *redirected* path is a file name that `sqlite3.connect` opens on the cluster instead. The *base*
+is sqlite3's own class, from which these classes derive so that `isinstance` checks pass.
 """
 
 import hashlib
@@ -374,10 +377,12 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         """
         if self._owner_thread_id is not None:
             self._check_thread()
+        # A redirected connection waits for another thread's call, as sqlite3 does. Others fail.
         if not self._call_lock.acquire(self._waits_for_threads):
             steps.close()
             raise self._sql_session.core.busy("thread")
         try:
+            # A callback of the running statement is trying to use the connection.
             if self._sql_session.core.callbacks.is_running:
                 raise NestedUse
             return self._step_runner.run(steps)
@@ -446,6 +451,7 @@ class Cursor(CursorAttributes, bases.CursorBase):
         self._run_steps(self._sql_session.execute_script(self._sql_results, script))
         return self
 
+    # Runs the statements of `Connection.batch`, and takes the last one's result.
     def take_batch(self, statements: Sequence[tuple[str, Given]], key: str) -> None:
         done = self._run_steps(self._sql_session.batch(statements, key=key))
         self._sql_session.take(self._sql_results, done)
@@ -470,6 +476,7 @@ class Cursor(CursorAttributes, bases.CursorBase):
         while len(rows) != size:
             if (row := self._run_steps(self._sql_session.row(self._sql_results))) is None:
                 break
+            # This also takes the rows that have already arrived, up to `size`.
             self._take_rows(row, rows, size)
         return rows
 
@@ -506,6 +513,7 @@ bases.refuse_the_rest(Cursor, bases.CursorBase)
 
 
 def _is_sqlite3_class(factory: object) -> bool:
+    """Whether `factory` is a connection class that was written for sqlite3, not for this driver."""
     is_subclass = isinstance(factory, type) and issubclass(factory, bases.ConnectionBase)
     return is_subclass and Connection not in getattr(factory, "__mro__", ())
 
@@ -517,6 +525,7 @@ def connect(
 
     The options are those of the URL and the keyword arguments of `sqlite3.connect`.
     """
+    # The URL's option `target`, the kind of server, is the field `wanted` of a `Target`.
     if "target" in options:
         options["wanted"] = options.pop("target")
     if _is_sqlite3_class(factory):

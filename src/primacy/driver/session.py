@@ -4,6 +4,10 @@ A `Session` decides when a statement begins a transaction, follows savepoints an
 fills each cursor's `Results`. Statements leave through `send`. They pass `ClientFunctions`,
 `RedirectedFile` and `DeferredTransaction`, where those are in use, and end at `Core`.
 
+`Core` speaks the wire protocol. A *deferred* transaction has not written yet and holds no write
+lock, so it can survive a lost connection. An *aborted* one was rolled back against the caller's
+will, and no statement may continue it until `core.forget_abort` is called.
+
 Two things differ from a local file:
 
 - The server keeps one cursor for each connection. Before another statement runs, `_settle` fetches
@@ -100,6 +104,7 @@ class Session:
         self._is_begun_by_savepoint = False
         self._is_implicit = False
         """The latest transaction was begun by a write, not by BEGIN or SAVEPOINT."""
+        # `_depth_at_begin` is 0 if no open block owns the transaction.
         self._depth = self._depth_at_begin = 0
         """The number of open `with` blocks, now and when the latest transaction began."""
         self.local: LocalReads | None = None
@@ -129,6 +134,7 @@ class Session:
         return deferred is not None and deferred.is_implicit and not self._savepoints
 
     def _defer(self, access: Access) -> None:
+        """Open a deferred transaction. `access` is `_NO_BEGIN` if a query has begun it."""
         self.core.check_open()
         self._sender.deferred = DeferredTransaction(
             self.core, self._now_s, self._savepoints, access=access
@@ -164,6 +170,8 @@ class Session:
             return False
         if core.is_in_transaction or core.is_aborted or core.outstanding or self._pending:
             return False
+        # After a failed request or a write whose response was lost, the connection does not know
+        # how recent the file has to be to show its own writes.
         if core.is_beyond_token or core.abandoned.must_settle or core.is_deferred or self.is_manual:
             return False
         if affects_queries(core.state) or core.callbacks.progress_handler is not None:
@@ -181,6 +189,7 @@ class Session:
         return True
 
     def execute(self, results: Results, sql: str, given: Given, *, key: str = "") -> Steps[None]:
+        """Run one statement, on the local file if possible, and put its first rows in `results`."""
         if self._pending:
             yield from self._pending.flush()
         if results.cursor or results.is_closed or self.core.is_closed:
@@ -272,6 +281,7 @@ class Session:
         yield from self._flush()
         words = iter([word])  # As in sqlite3, only the first rows can begin a transaction.
         pending = PendingRows(lambda rows: self._send_rows(sql, rows, next(words, ""), key))
+        # A key covers one request, so rows with a key must not be sent early.
         outer, self._pending = self._pending, None if key else pending
         try:
             for row in given:
@@ -356,6 +366,7 @@ class Session:
         return (yield from self.send(RunRequest(prepared, begin, is_read, key)))
 
     def begin(self, access: Access, *, is_deferred: bool = False) -> Steps[None]:
+        """Begin a transaction, after ending one that a query began or that can no longer write."""
         yield from self._flush()
         if self.is_only_reading or (self.deferred is not None and self.deferred.is_outdated):
             yield from self.end(is_commit=False)
@@ -389,6 +400,7 @@ class Session:
             yield from self.end(is_commit=False)
 
     def end(self, *, is_commit: bool) -> Steps[None]:
+        """Commit or roll back, whatever `is_autocommit` says."""
         try:
             yield from self._settle()
         except Unavailable:
@@ -472,11 +484,14 @@ class Session:
         return weakref.ref(results, lambda _: send_nowait(frame))
 
     def _is_done_with(self, results: Results) -> None:
+        """Forget that the server has a cursor for `results`."""
         if self._open is not None and self._open() is results:
             self._open = None
 
     def _fetch(self, results: Results) -> Steps[None]:
+        """Add the next page of rows to `results`. After a failure, every later fetch fails too."""
         cursor, results.cursor = results.cursor, 0  # The server's cursor is gone after an error.
+        # This error stays in place only if the generator is abandoned during the fetch.
         results.deferred_error = rows_lost("a call that would have fetched them was interrupted")
         try:
             done = yield from self._fetch_or_resume(results, cursor)
@@ -484,6 +499,7 @@ class Session:
             results.deferred_error = error
             raise
         if results.resumable is not None and done.cursor:
+            # Record the rows received so far, with which a repeated query is compared.
             results.resumable[1].add(done.rows, is_last=False)
         results.cursor = done.cursor
         results.deferred_error = None
@@ -503,6 +519,7 @@ class Session:
         try:
             return (yield from self._fetch_page(results, cursor))
         except Unavailable as error:
+            # Without a greeting, there is no connection to a server.
             is_lost = core.greeting is None or (core.is_deferred and error.hint == CURSOR_CLOSED)
             # After a reconnection, later statements have run.
             if results.resumable is None or not is_lost or results.generation != core.generation:
@@ -594,6 +611,7 @@ class Session:
     def _open_savepoint(self, name: bytes, sql: str) -> Steps[None]:
         """Outside a transaction it begins one, which the savepoint's RELEASE commits."""
         if not self.is_in_transaction:
+            # Repeating the savepoint that began an aborted transaction is a retry of all of it.
             if not (self._is_begun_by_savepoint and self._savepoints[:1] == [name]):
                 self.core.check_not_aborted()
             yield from self.begin(self._access, is_deferred=True)
@@ -607,6 +625,7 @@ class Session:
         self._savepoints.append(name)
 
     def _close_savepoint(self, name: str, sql: str, *, is_release: bool) -> Steps[None]:
+        """Run RELEASE or ROLLBACK TO. Releasing the savepoint that began a transaction commits."""
         self.core.check_not_aborted()
         folded = name.encode().lower()  # SQLite ignores the case of ASCII letters only.
         places = [place for place, each in enumerate(self._savepoints) if each == folded]
@@ -621,6 +640,7 @@ class Session:
 
     def _send_savepoint(self, sql: str) -> Steps[None]:
         if self.core.is_deferred:
+            # Nothing is sent yet: the first write creates the savepoints that are open by then.
             self.core.trace_sql(sql)
         elif self.core.access is Access.WRITE:  # A read-only transaction has nothing to undo.
             yield from self._run(sql, [[]], word="", key="")

@@ -7,6 +7,10 @@ passed, the session ends when either side does.
 `BaseSession` finds the server, and is shared with session mode. `Session` copies the bytes in `tcp`
 mode. `found` is always a destination that `route` has chosen: this node's database, or the router
 of another node. It has an `epoch` only if it is the primary.
+
+A session's `Intent` is read-write or read-only. Its `Purpose` tells a plain client from a *movable*
+session, which another router runs in session mode, and from an *auxiliary* connection, which a
+router makes for itself. A `Pacer` limits how many connections wait for one server's first answer.
 """
 
 import asyncio
@@ -156,6 +160,7 @@ class BaseSession(ABC, Generic[ClientT]):
         self._woken = asyncio.Event()
         self._destination: Destination | None = None
         self._cut: str | None = None
+        # The replicas that have failed to answer this session.
         self._avoid: set[NodeId] = set()
         self._last_problem = ""
         self.was_held = False
@@ -286,6 +291,7 @@ class BaseSession(ABC, Generic[ClientT]):
             self._last_problem = f"{found.node} ({address}) cannot be reached: {error}"
 
     async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
+        """Connect `server` and send any PROXY header. Raises `OSError` if that fails."""
         await self._connect(server, found)
         if not server.is_open:
             raise ConnectionRefusedError(self._last_problem)
@@ -336,6 +342,7 @@ class BaseSession(ABC, Generic[ClientT]):
                 assert_never(found)
 
     def _is_permitted(self, found: Destination) -> bool:
+        """Whether replies from `found` may pass now. For a primary, its lease must hold."""
         match found:
             case ToDatabase(_, epoch):
                 return epoch is None or self._context.permits.permits(epoch)
@@ -348,6 +355,7 @@ class BaseSession(ABC, Generic[ClientT]):
                 assert_never(found)
 
     def may_pass(self) -> bool:
+        """Whether the server's replies may be sent to the client at this moment."""
         return self._destination is not None and self._is_permitted(self._destination)
 
     def _is_switching(self) -> bool:
@@ -389,6 +397,7 @@ class Session(BaseSession[ClientSide]):
         super().__init__(client, arrival, context)
         self._answered = asyncio.Event()
         self._server: ServerSide | None = None
+        # Whether a reply was kept from the client because `may_pass` refused it.
         self._is_withheld = False
 
     @property
@@ -440,8 +449,11 @@ class Session(BaseSession[ClientSide]):
         return ServerSide(self)
 
     async def _try(self, found: Destination, deadline_s: float) -> bool:
+        """Connect to `found` and wait for its first byte. Return False to try another server."""
         pacer = self._context.pacers[found.node]
         timeout_s = ANSWER_TIMEOUT_S
+        # `usual_s` is a deadline. The pacer moves it to `timeout_s` after the server's latest
+        # answer to any client.
         usual_s = asyncio.get_running_loop().time() + timeout_s
         if found.epoch is not None:
             usual_s = max(usual_s, deadline_s)
@@ -477,6 +489,7 @@ class Session(BaseSession[ClientSide]):
         return self._client.is_gone
 
     def _must_give_up(self, until_s: float) -> bool:
+        """Whether to stop waiting for this server's first byte. It notes why in `_last_problem`."""
         if self._client.is_gone or self._is_withheld or self._destination is None:
             return True
         if asyncio.get_running_loop().time() >= until_s:
@@ -508,6 +521,7 @@ class Session(BaseSession[ClientSide]):
         await (server.is_over if isinstance(server, LoginWatcher) else self._answered).wait()
 
     def on_connected(self, server: ServerSide) -> None:
+        """Join the client to a server's new socket, unless that attempt has been given up."""
         if self._server is server and self._destination is not None:
             self._client.join(server, self._preface(self._destination))
         else:
@@ -522,6 +536,7 @@ class Session(BaseSession[ClientSide]):
             self._cut = self._cut or f"the connection to {self._destination.node} went silent"
 
     def on_answered(self) -> None:
+        """Note the server's first byte. The client's bytes need no longer be kept for a retry."""
         self.is_passing = True
         self._answered.set()
         if self._destination is not None:
@@ -530,6 +545,7 @@ class Session(BaseSession[ClientSide]):
         self.wake()
 
     def on_withheld(self) -> None:
+        """Note that `may_pass` has refused a reply. An established session then ends."""
         self._is_withheld = True
         if self.is_passing:
             self._cut_now("the deadline page does not permit its epoch any more")

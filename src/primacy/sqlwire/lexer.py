@@ -3,6 +3,9 @@
 A dialect is an engine's name, or a `Syntax` for a session whose settings change how text is read.
 All functions take time in proportion to the text. To read bytes in UTF-8 or in a single-byte
 encoding, decode them as Latin-1, which keeps the offsets.
+
+An *executable comment* is MySQL's `/*! ... */` or MariaDB's `/*M! ... */`. The server runs its
+contents, unless a version number after the `!` is newer than its own.
 """
 
 import re
@@ -83,6 +86,7 @@ class Syntax:
     quoted_name: str
     opening: str
     """The beginning of a string or a quoted name."""
+    # The default pattern never matches.
     executable_mark: str = r"(?!)"
     """The beginning of an executable comment, with its version number."""
     server_version: int | None = None
@@ -206,6 +210,10 @@ def without_data(sql: str, dialect: Dialect) -> str:
 
 @lru_cache(maxsize=200)
 def _pattern(rules: Syntax, *, with_code: bool, is_executable: bool) -> re.Pattern[str]:
+    """Return the pattern of the next token. `is_executable` means inside such a comment.
+
+    The group `nested` is a comment whose end a pattern cannot find, and `_comment_end` must.
+    """
     mark = rf"\*/|{rules.executable_mark}" if is_executable else rules.executable_mark
     pattern = (
         rf"(?P<comment>{rules.comment})|(?P<mark>{mark})|(?P<nested>/\*)|(?P<string>{rules.string})"
@@ -239,6 +247,7 @@ def _scan(sql: str, rules: Syntax, *, with_code: bool) -> Iterator[Token]:
 
 
 def _is_executed(mark: str, rules: Syntax) -> bool:
+    """Whether the server runs the executable comment that begins with `mark`."""
     version = int(mark.partition("!")[2] or 0)
     if rules.engine == "mariadb" and "M" not in mark and version in _VERSIONS_THAT_MARIADB_SKIPS:
         return False
@@ -246,7 +255,10 @@ def _is_executed(mark: str, rules: Syntax) -> bool:
 
 
 def _comment_end(sql: str, start: int, rules: Syntax) -> int | None:
-    """PostgreSQL's comments nest freely. An executable comment that is skipped can hold others."""
+    """Return the offset after a comment's end, or None if it is not closed.
+
+    PostgreSQL's comments nest freely. An executable comment that is skipped can hold others.
+    """
     depth = 1
     while mark := _COMMENT_MARKS.search(sql, start):
         start = mark.end()
@@ -307,11 +319,13 @@ class _Nesting:
     """Follows the tokens of one statement, to tell whether a semicolon would end it."""
 
     def __init__(self, engine: str) -> None:
+        # The statement's first words, with "?" for a token that is no keyword or symbol.
         self.head: list[str] = []
         self.has_code = False
         self._engine = engine
         self._previous = ""
         self._parentheses = 0
+        # This is 1 within the body of a trigger or routine, and otherwise 0.
         self._blocks = 0
         self._is_executable = False
 

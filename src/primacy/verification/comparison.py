@@ -111,6 +111,7 @@ class Comparison:
         self._nodes = nodes
         self._counts = counts
         self._certainty = own.reader.certainty
+        # The name of the snapshot that all copies have open, or "" while they read live data.
         self._snapshot = ""
         self._findings = Findings()
 
@@ -146,6 +147,7 @@ class Comparison:
         return unequal
 
     async def _report_errors(self, part: Range, first: Outcomes, last: Outcomes) -> None:
+        """Report damage that a node has met in both readings, or else leave the range unchecked."""
         damaged = {n: each.error for n, each in last.items() if each.is_damaged and first[n].error}
         if any(self._counts[node, part.table] < DIFFERENCES_PER_TABLE for node in damaged):
             where = self._own.reader.describe(part)
@@ -158,6 +160,7 @@ class Comparison:
         leaves = []
         for start in range(0, len(unequal), 2):  # Two ranges have up to `HASHED_AT_ONCE` parts.
             splits = {part: await self._split(part, each) for part, each in unequal[start:][:2]}
+            # A range that is its own only part is small enough to be listed.
             leaves += [part for part, parts in splits.items() if len(parts) == 1]
             splits = {part: parts for part, parts in splits.items() if len(parts) > 1}
             smaller = [each for parts in splits.values() for each in parts]
@@ -194,6 +197,7 @@ class Comparison:
         return outcome.parts
 
     async def _examine(self, leaves: Sequence[Range]) -> None:
+        """Decide whether the leaves really differ, in the way that `Certainty` names."""
         if self._snapshot or self._certainty is Certainty.VERSIONS:
             await self._list_rows(leaves)
             return
@@ -204,6 +208,7 @@ class Comparison:
             await self._in_snapshots([leaf])
 
     async def _list_rows(self, leaves: Sequence[Range]) -> None:
+        """List the leaves' rows until each is decided. Those that never are count as unchecked."""
         pending = {leaf: _Readings() for leaf in leaves}
         needed = 1 if self._snapshot else READINGS
         for _ in range(needed + ATTEMPTS - 1):
@@ -226,7 +231,10 @@ class Comparison:
             return True
         if min(map(len, rows.values())) < needed:
             return False
-        if len(readings.shapes) > 1:  # Adding and dropping a column makes a hash return.
+
+        if len(readings.shapes) > 1:
+            # The definition has changed between the listings. A column that is added and dropped
+            # again restores a row's hash, so equal hashes no longer prove that it stayed the same.
             readings.rows.clear()
             readings.shapes.clear()
             readings.error = "its definition keeps changing"
@@ -237,6 +245,7 @@ class Comparison:
 
     def _report(self, part: Range, difference: Difference) -> None:
         self._findings.differences.append(difference)
+        # Each group has the nodes that agree with each other, and the largest comes first.
         smaller = (node for group in difference.groups[1:] for node in group)
         self._counts.update((node, part.table) for node in (*smaller, *difference.damaged))
 
@@ -249,7 +258,11 @@ class Comparison:
         }
 
     async def _in_snapshots(self, parts: Sequence[Range]) -> None:
-        """Compare ranges exactly. With `Certainty.LOCK` there must be only one."""
+        """Compare ranges exactly. With `Certainty.LOCK` there must be only one.
+
+        An attempt that leaves anything unchecked is discarded, and repeated for the ranges that
+        still differ.
+        """
         findings = self._findings
         reason = ""
         for _ in range(ATTEMPTS):

@@ -6,6 +6,9 @@ check reads the store's data.
 
 Each private function returns why its condition fails, or an empty string, so `or` gives the first
 reason.
+
+`facts.snapshot` is the agent's latest view, or None before its first. `facts.page` is the deadline
+page: "armed" while a new primary has a lease but no writes yet, and "open" once it accepts them.
 """
 
 from enum import Enum
@@ -107,6 +110,11 @@ def evaluate(
     streaming: bool = False,
     tag: str = "",
 ) -> HealthAnswer:
+    """Run a check with the request's filters, and describe the node.
+
+    `streaming` also requires a replica to receive and apply the log. `tag` selects the replicas
+    that are reserved for that purpose. Readiness ignores such a reservation unless a tag is given.
+    """
     reason = why_not(check, facts, lag=lag, mode=mode)
     if check in REPLICA_CHECKS and (tag or check is not Check.READINESS):
         reason = _wrong_tag(facts, tag) or reason
@@ -178,6 +186,7 @@ def _not_primary(facts: Facts) -> str:
         return "the lease's deadline has passed"
     if facts.page.state == "armed":
         return f"writes are not enabled yet in epoch {facts.page.epoch}"
+    # `holds_record` means that the store names this node as the primary.
     return f"this node is a {facts.role.value}" if not facts.holds_record else "writes are disabled"
 
 
@@ -260,6 +269,7 @@ def _too_far_behind(facts: Facts, lag: LagMax | None, mode: Mode) -> str:
         age_s = facts.heartbeat_age_s
         if age_s is None:
             return "no heartbeat was applied here yet"
+        # An old heartbeat is no sign of lag if the primary has written no newer one.
         is_near = age_s <= lag.seconds or facts.has_newest_heartbeat
         return "" if is_near else f"the newest heartbeat is {age_s:.1f} s old"
     unit = "transactions"

@@ -131,6 +131,7 @@ def up(
     if topology and not sites and not read_group(root):
         raise Rejected("--topology needs --sites", hint="For example: --sites 3 --topology ring.")
     if source is not None and source.is_dir() and shards is None:
+        # A directory of restored shards implies their number.
         from primacy.local.shards import restored_names
 
         shards = len(restored_names(source)) or None
@@ -222,6 +223,7 @@ def _down_cluster(
     try:
         processes = existing(root)
     except Rejected:
+        # Orphans are processes that still run in a directory whose configuration is unusable.
         if node is not None or not orphans(root):
             raise
         run_to_end(kill_all(lambda: orphans(root), SystemClock()))
@@ -230,6 +232,7 @@ def _down_cluster(
             echo_json({"stopped": [], "config": None})
         return
     cluster = Cluster(processes)
+    # `all_of` lists a node's live processes.
     running_nodes = [
         name for name in processes.nodes if node in (None, name) and processes.all_of(name)
     ]
@@ -257,7 +260,10 @@ def _down_cluster(
 
 
 def _directory(given: Path | None) -> Path:
-    """Default to the local cluster that the other commands would use."""
+    """Default to the local cluster that the other commands would use.
+
+    If that cluster belongs to a group, the default is the group's directory.
+    """
     current = path_of(None).parent
     if given is None and is_local(current) and read_group(current.resolve().parent):
         return current.resolve().parent
@@ -265,6 +271,7 @@ def _directory(given: Path | None) -> Path:
 
 
 def parse_setting(text: str) -> dict[str, Any]:
+    """Turn `SECTION.KEY=VALUE` into nested tables. A value that is not TOML is a string."""
     key, equals, value = text.partition("=")
     if not equals or not 1 <= key.count(".") <= 3:
         raise Rejected(
@@ -277,6 +284,7 @@ def parse_setting(text: str) -> dict[str, Any]:
 
 
 def _introduce(cluster: Cluster, facts: dict[str, Any]) -> None:
+    """Print how to reach the cluster, and some commands to try."""
     facts |= {f"{tag} url": url for tag, url in facts.pop("tag_urls", {}).items()}
     echo("The cluster is ready.\n")
     width = max(map(len, facts))

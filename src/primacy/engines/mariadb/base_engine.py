@@ -12,7 +12,9 @@ This class holds little logic of its own. It builds the parts, and calls them in
 - `_upkeep` undoes harmful changes to the running server, and `_notices` reports such events.
 
 To *salvage* is to apply what only the relay log holds. Data is *torn* if only a new copy can repair
-it. The public methods are described in `engines/api.py`.
+it. To *overrule* an epoch is to apply its transactions although they do not match the rows, because
+their author's data was wrong. `_server.changing` is a lock that is held while replication is
+changed. `engines/api.py` has the full contract of the public methods.
 """
 
 from abc import ABC, abstractmethod
@@ -141,6 +143,7 @@ class BinlogEngine(ReleasedNames, ABC):
         return await run_as_maintenance(self._settings, read_activity)
 
     async def attach(self) -> bool:
+        """Take control of a server that is already running, and return whether there is one."""
         await to_its_end(self._directory.restore_old)
         self._bind_notes()
         is_found = await self._process.attach()
@@ -157,6 +160,7 @@ class BinlogEngine(ReleasedNames, ABC):
     # -- observation
 
     async def observe(self) -> Observation:
+        """Describe the server within a fixed time, with any findings about a failed start."""
         seen = await probe_server(
             self._directory.state(),
             self._process,
@@ -212,6 +216,7 @@ class BinlogEngine(ReleasedNames, ABC):
             return self._silent(ServerState.STOPPED, reason)
         if reason := self._follower.relay_watch.check(status):
             return self._silent(ServerState.HUNG, reason)
+        # `_continuity` checks that the server's log has not been reset or changed by hand.
         is_settled = not (is_undecided or self._lifecycle.is_starting)
         if is_settled and not await self._continuity.check(status):
             raise Unavailable("the server's position cannot be trusted", hint="See the findings.")
@@ -228,6 +233,7 @@ class BinlogEngine(ReleasedNames, ABC):
             version=short_version(status.version),
         )
         if is_undecided:
+            # Do not report the replica as errant while its own writes may yet prove harmless.
             seen = without_verdict(seen)
         self._remember(status, seen)
         return seen
@@ -258,6 +264,7 @@ class BinlogEngine(ReleasedNames, ABC):
     # -- server lifecycle
 
     async def initialise(self) -> None:
+        """Create an empty database, unless there is data already."""
         state, _ = self._directory.state()
         if state is ServerState.STOPPED:
             return
@@ -267,6 +274,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._emit("database-initialised")
 
     async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        """Replace the data with a restore's output, and refuse epochs before `epoch`."""
         await self.kill()
         await to_its_end(self._directory.adopt_seed, seed)
         self.damage.note_new_data()
@@ -275,6 +283,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._seals.refuse_before(epoch)
 
     async def start(self, *, as_primary: bool) -> None:
+        """Start the server read-only. Only `as_primary` keeps unacknowledged commits."""
         was_alive = self._process.is_alive()
         self._bind_notes()
         if not was_alive:
@@ -342,6 +351,7 @@ class BinlogEngine(ReleasedNames, ABC):
         self._forget_salvage()
 
     async def seal(self, epoch: Epoch) -> Observation:
+        """Refuse epochs below `epoch`, stop receiving, and report the final position."""
         self._seals.seal(epoch)
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             seen = await self._stop_receiving()
@@ -358,6 +368,7 @@ class BinlogEngine(ReleasedNames, ABC):
         acknowledge: bool,
         upstream: NodeId | None = None,
     ) -> None:
+        """Refuse epochs below `epoch`, and replicate from `primary` or through `upstream`."""
         if acknowledge and upstream not in (None, primary):
             raise Rejected(
                 f"a replica that acknowledges must follow the primary, not {upstream}",
@@ -378,10 +389,12 @@ class BinlogEngine(ReleasedNames, ABC):
         self._emit("following", primary=primary, epoch=epoch, acknowledges=acknowledge)
 
     async def drain(self) -> None:
+        """Wait until all that was received is applied."""
         async with self._upkeep.waiting_for_no_client():
             await self._receiver.drain(within_s=self._settings.timing.drain_s)
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
+        """Save the stopped server's transactions that are not in the history of `branches`."""
         if self._process.is_alive():
             raise Conflict("the server is running", hint="Stop it before reading its logs.")
         await self._lifecycle.correct_log()
@@ -409,6 +422,7 @@ class BinlogEngine(ReleasedNames, ABC):
         """Fill the incoming directory with a copy of the donor's data, and return its position."""
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        """Replace the data with a copy of the donor's. The server ends up stopped."""
         try:
             gtid = await self._fetch(donor, progress)
         except Unavailable as error:
@@ -444,12 +458,14 @@ class BinlogEngine(ReleasedNames, ABC):
     # -- as a primary
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """Stop replicating, write the epoch row and return its sequence. Writes stay off."""
         async with self._upkeep.waiting_for_no_client(), self._server.changing:
             return await self._begin_epoch(epoch, primary)
 
     async def _begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
         self._seals.check_may_be_primary(epoch, primary, self._settings.node)
         status = await self._server.exact_status()
+        # A repeated call finds its row already there.
         for row in status.epochs:
             if row.epoch == epoch and row.node == primary:
                 self._seals.record_existing_epoch_row(epoch, row.sequence)
@@ -458,6 +474,7 @@ class BinlogEngine(ReleasedNames, ABC):
             raise Conflict(
                 f"the log has an epoch row at or above {epoch}", hint="A new election is needed."
             )
+        # The epoch row must not wait for an acknowledgement, since no replica follows yet.
         await self._source.be_silent(status)
         for node in sorted(status.excluded.intersection(self._settings.peers)):
             await self._source.admit(node)

@@ -5,6 +5,9 @@ transactions. But each epoch has one writer, whose first write is its *epoch row
 therefore diverge exactly where their epoch rows differ, or where one continues past the start of
 the other's next epoch.
 
+The *receiver* and the *applier* are the server's I/O and SQL threads. The *acknowledgement relay*,
+or just the relay, is a local proxy that syncs the relay log before it passes an acknowledgement on.
+
 1. Check that this server accepts no writes, has no waiting commit and has no errant transaction.
 2. Stop the receiver and apply the relay log, which step 5 discards.
 3. Compare the epoch rows with the primary's. A diverged node is not attached: the call raises
@@ -181,6 +184,7 @@ class Follower:
         self.unserved_by = None
         self.primary = primary
         source = via or primary
+        # This is true if the receiver bypasses the relay, and is now to connect through it again.
         is_returning = self.relay_watch.begin_attaching()
         await self._server.wait_for_receiver_start()
         status = await self._server.status()
@@ -194,6 +198,7 @@ class Follower:
             and not upstream.partial_xa
         )
         if is_attached and not is_returning:
+            # Both the running receiver and the setting for its next connection must be as wanted.
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:
                 if acknowledge and not self._relay.serves(upstream):
                     await self._catch_up(primary)
@@ -204,7 +209,8 @@ class Follower:
         await self._receiver.settle()
         status = await self._server.exact_status()
         if status.position_of(status.applied_sequence).epoch < epoch:
-            # Within an epoch, its primary repairs them through the log.
+            # Repair damaged tables of the `primacy` database. A node that is already in the epoch
+            # gets that repair from its primary, through the log.
             await self._server.restore_tables(status)
         theirs = await self._check(primary, status, epoch)
         if source != primary:
@@ -366,6 +372,7 @@ class Follower:
         return _read_history(connection)
 
     def _divergence(self, status: Status, theirs: History) -> str | None:
+        """Return why this log is not a prefix of `theirs`, or None. Raises if that is unknown."""
         if not theirs.epochs and theirs.end:
             raise Unavailable(
                 "the table primacy.epochs of the upstream is locked or damaged",
@@ -442,6 +449,7 @@ class Follower:
         # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
         statements += ensuring_table(self._settings)
+        # A former primary has logged more than it has replicated, and continues from its log's end.
         if is_own_ahead:
             statements.append(f"SET GLOBAL gtid_slave_pos = '{status.logged_text}'")
         if status.sends_semi_sync:
@@ -498,6 +506,10 @@ class Follower:
             await self._acknowledge_received(source, status)
 
     async def _acknowledge_received(self, source: NodeId, stopped: Status) -> None:
+        """Acknowledge, on a connection of its own, what had arrived when the receiver was stopped.
+
+        The restarted receiver acknowledges only new transactions, so a commit could go on waiting.
+        """
         query = partial(
             acknowledge_received,
             stopped=stopped,

@@ -10,6 +10,9 @@ syncs the relay log itself before it reports a position that is not applied yet.
 
 Health checks never wait for a lock, since any administrator could otherwise cause a failover.
 `read_status` blocks and runs in a session's thread; the conversion is pure.
+
+The *receiver* and the *applier* are a replica's I/O and SQL threads. The *acknowledgement relay* is
+a local proxy between the receiver and its upstream, and is not the relay log.
 """
 
 from collections.abc import Callable, Mapping
@@ -130,6 +133,7 @@ class Upstream:
         """
         code = self.io_error_code
         is_in_handshake = _HANDSHAKE_FAILED in self.io_error
+        # Codes from 2000 to 2999 are the client library's, such as a lost connection.
         return code in UPSTREAM_UNREACHABLE or 2000 <= code < 3000 or is_in_handshake
 
     @property
@@ -249,6 +253,7 @@ class Tables:
 
     epochs: tuple[EpochRow, ...] = ()
     heartbeat: int = 0
+    # The nodes whose replication accounts are locked, or None if that could not be read.
     excluded: frozenset[NodeId] | None = None
     is_damaged: bool = False
 
@@ -361,6 +366,7 @@ def read_tables(connection: Connection, *, waits: bool) -> Tables:
 
     epochs = read(_EPOCHS, _epoch_rows)
     heartbeat = read(_HEARTBEAT, lambda found: sum(_number(row, "n") for row in found))
+    # Only the two tables above count, since the accounts are not in the `primacy` database.
     is_damaged = bool(damaged)
     locked = read(
         _LOCKED_IN_MARIADB if is_mariadb(connection) else _LOCKED_IN_MYSQL,
@@ -370,7 +376,7 @@ def read_tables(connection: Connection, *, waits: bool) -> Tables:
 
 
 def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
-    """Return the rows of the table as they are. `EpochHistory` knows which of them are genuine."""
+    """Return the rows of the table as they are. Anyone may have changed them by hand."""
     return _epoch_rows(rows(connection, _EPOCHS))
 
 
@@ -441,6 +447,7 @@ def upstream_of(row: Row) -> Upstream:
 class Known:
     """The engine's own state, which complements the server's status."""
 
+    # What the node keeps in its own state file, such as its seal.
     notes: NodeState
     incarnation: Incarnation | None
     needs_salvage: bool
@@ -455,6 +462,7 @@ class Known:
     salvage_failure: str | None = None
     """Why the relay log could not be salvaged."""
     heartbeat_age_s: float
+    # Whether a clone has set an earlier data directory aside.
     has_old_data: bool
 
 
@@ -502,6 +510,7 @@ def _replication(status: Status, known: Known) -> Replication:
     """
     upstream = status.upstream
     is_refused = upstream is not None and upstream.io_error_code in LOG_REFUSED
+    # A replica that cannot serve as the upstream is reported like one that has purged its log.
     if known.is_cascaded and (known.is_unserved or is_refused) and not status.errant:
         return Replication(upstream=known.upstream, is_purged=True)
     is_errant = _is_errant(status, known)
@@ -557,6 +566,7 @@ def _is_errant(status: Status, known: Known) -> bool:
     A primary never counts, although it can appear so while its epoch row is in its log but not yet
     in its table.
     """
+    # `led_epoch` is 0 unless this node began an epoch and has followed no other primary since.
     return bool(status.errant) and not known.notes.led_epoch
 
 

@@ -23,8 +23,9 @@ has the longer intervals at which an idle cluster is observed.
 `_seals` is the node's durable state (`engines/seals.py`), whose fields are its `notes`. It records
 each epoch before the server acts in it. `shown` is the server's status.
 
-Call one command at a
-time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
+The data is *unfit* if the log cannot be applied to it. A server *rests* when it is neither primary
+nor following. Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be
+called at any time.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
@@ -143,6 +144,7 @@ class SqliteEngine(ReleasedNames):
         )
 
     async def attach(self) -> bool:
+        """Take control of a server that is already running, and return whether there is one."""
         await to_its_end(self._directory.restore_old)
         is_found = await self._process.attach()
         await self._bind_notes()
@@ -180,6 +182,7 @@ class SqliteEngine(ReleasedNames):
     # Server lifecycle
 
     async def initialise(self) -> None:
+        """Create the database, from the configured seed if any, unless there is data already."""
         state, _ = self._directory.state()
         if state is ServerState.STOPPED:
             return
@@ -188,6 +191,7 @@ class SqliteEngine(ReleasedNames):
         self._emit("database-initialised")
 
     async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        """Replace the data with a restore's output, and refuse epochs before `epoch`."""
         await self.kill()
         await to_its_end(self._directory.adopt_seed, seed)
         self.damage.note_new_data()
@@ -204,6 +208,7 @@ class SqliteEngine(ReleasedNames):
                 self.damage.before_start(self._lifecycle.last_output())
                 await self._bind_notes()
                 diverged = self._found
+                # `parts_at` is the first record that the cluster's history lacks, or 0 if none.
                 if diverged is not None and diverged.parts_at and not as_primary:
                     await self._cut(diverged)
             await self._lifecycle.start()
@@ -312,6 +317,7 @@ class SqliteEngine(ReleasedNames):
             await self._server.do(control.Drain(within_s=within_s), within_s=within_s)
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
+        """Save the stopped server's transactions that are not in the history of `branches`."""
         if self._process.is_alive():
             raise Conflict("the server is running", hint="Stop it before reading its log.")
         with self.damage.noticing():
@@ -327,6 +333,7 @@ class SqliteEngine(ReleasedNames):
         return diverged
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
+        """Undo the diverged transactions, and compare the affected tables with the primary's."""
         self._settings.check_peer(primary)
         self._seals.check_not_refused(epoch)
         rewind = await self._rewinder.prepare(found)
@@ -339,6 +346,7 @@ class SqliteEngine(ReleasedNames):
         self._emit("rewound", count=found.count, tables=len(rewind.tables))
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        """Replace the data with a copy of the donor's. The server ends up stopped."""
         damage: list[str] = []
         point = await fetch(
             self._settings,
@@ -437,6 +445,7 @@ class SqliteEngine(ReleasedNames):
         return self._closed_at
 
     async def write_marker(self) -> int:
+        """Append a marker, and return its index without waiting for acknowledgements."""
         return await self._server.do(control.Marker())
 
     async def exclude(self, node: NodeId) -> None:
@@ -491,6 +500,7 @@ class SqliteEngine(ReleasedNames):
         self._lifecycle.check_startable()
         files = await on_disk(self._settings)
         end, notes = files.end, self._seals.notes
+        # `led_from` is where this node's own last epoch began, so the log must reach that far.
         if end.index < notes.led_from and not notes.is_cut:
             raise Unavailable(
                 f"the log ends at {end.index}, before its epoch {notes.led_epoch} began at"

@@ -11,6 +11,10 @@
 The parts of a failed attempt are deleted at once, or when the archive can be reached again. If a
 node is found damaged later, its backups since the last verified one stop counting, and a new one is
 taken (`upkeep.py`).
+
+A backup's data is stored in *parts*, and its *manifest* describes it. The *archiver* is the process
+on the primary that uploads the log and publishes its `BackupState`. The job's `data` has the number
+of `attempts`, and in `uploads` the backup id of each.
 """
 
 import asyncio
@@ -138,6 +142,7 @@ async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
 def job_steps(
     config: Config, store: Store, _job: Job, node: NodeId | None = None
 ) -> Sequence[Step]:
+    """Return the job's only step, as `node` runs it."""
     return [Step("Copy the database to the archive", partial(_take, config, store, node))]
 
 
@@ -179,10 +184,12 @@ class _Attempt:
         self._node = node
         self._run = run
         self._done_bytes = 0
+        # The reason and the time of the storage's last retry, for the progress text.
         self._retry = ("", -math.inf)
         self._is_cancelled = threading.Event()
 
     async def take(self, ident: str) -> Base:
+        """Upload, confirm and publish a backup. A failure before publishing removes its parts."""
         archive = await own_archive(self._config, self._store, self._on_retry)
         incarnation = (await node_statuses(self._store))[self._node].incarnation
         await self._check_not_damaged()
@@ -299,6 +306,7 @@ class _Attempt:
         catalog = await in_thread(lambda: archive.with_parts(archive.catalog(), [base]))
         if not catalog.head.contains(position):
             raise Conflict(f"a failover discarded {position}", hint="The backup is taken again.")
+        # `marked` has the objects that a check has found damaged, which this backup may share.
         lost = catalog.lost_parts | set(filter(base.uses, catalog.marked))
         if lost or not catalog.has_log_of(base):
             what = min(lost, default="log that was written during the backup")

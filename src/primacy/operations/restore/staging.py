@@ -8,6 +8,11 @@ several *stretches* of log.
 A restore that discards data is refused unless the archive could bring the present state back. A
 *forward* restore, to an archive that is newer than the nodes, is refused while another cluster may
 be writing to that archive.
+
+A `Catalog` lists one history's base backups and log objects, and its `head` says which primary
+writes it. A base backup's data is in *parts*, and `with_parts` finds out which are missing.
+`order.origins` has the position from which each history began. `order.is_discarding` means that the
+cluster still has a history which the restore would end.
 """
 
 import math
@@ -74,7 +79,7 @@ class Staging:
         if self.order.is_rollback:  # It goes back to the data from which this history began.
             current = self.archive.catalog()
             return self._summarise(current, [Stretch(current, 0, math.inf)], None)
-        # `is_discarding` means that the cluster still has a history which the restore would end.
+
         is_running = self.order.is_discarding or self.order.goal.is_forward
         if is_running and self._adapter.is_shard(self.config, self.order.node):
             raise shard_refusal()
@@ -126,6 +131,7 @@ class Staging:
         current, plan = self._plan()
         for folder in (output.parent.parent, output.parent):
             make_open_folder(folder)
+        # The companion directory has the store's restored keys.
         for path in (output, companion(output)):  # A result that was never reported.
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
         engine = self._adapter.in_place_restorer(self.config)
@@ -205,6 +211,8 @@ class Staging:
 
     def _check_present_state(self, current: Catalog, restored: Base) -> None:
         """Read the objects that a restore of the present state needs, before it is discarded."""
+        # The last range is the part of the history that reaches the present without a gap. If the
+        # backup just restored lies in it, it has been read already and need not be checked again.
         start = current.ranges[-1].base
         is_read = restored in current.bases and restored.sequence >= start.sequence
         base = restored if is_read else current.whole_bases[-1]
@@ -244,6 +252,7 @@ class Staging:
             time_target = (
                 plan.target if plan and is_timed and not steps_in(plan.catalog) else Target()
             )
+            # Once one transaction lies after the target, all later ones are discarded too.
             is_after = False
             for each in self._transactions(stretch, report):
                 start = each.before.sequence

@@ -1,7 +1,8 @@
 """The steps of a major upgrade that converts the data, and of finishing it.
 
-The agents carry out the pause by themselves. The job asks for it, and takes the cluster back to the
-old version if the new one does not reach the point of accepting writes.
+During the *pause*, the primary stops and converts its data. The agents carry that out by
+themselves. The job asks for it, and takes the cluster back to the old version if the new one does
+not reach the point of accepting writes.
 
 The *held replica* keeps the old version's data until `--finish`, and `record.holds` while it does.
 The *switch* makes the converted data the cluster's. `replication/upgrade.py` describes the phases
@@ -9,6 +10,9 @@ before and after it. The cluster starts from converted or old data as after a re
 `view.restore` exists until that start is complete.
 
 Each step is a poll, which is called again with a fresh view until it returns `DONE`.
+
+`record.node` is the node that converts its data, and `record.held` the held replica. `self.nodes`
+has each node's latest status, and `doing(node)` returns a `Waiting` that says what it is doing.
 """
 
 from collections.abc import Mapping, Sequence
@@ -54,6 +58,7 @@ class Converting(Steps):
     # ---- upgrading
 
     async def prepare(self, run: JobRun, view: StoreView) -> Outcome:
+        """Have every data node prepare. A failure goes into the record, for `upgrade` to find."""
         record = await self.own_record(run, view, "preparing")
         if record is None:
             return Waiting("starting")
@@ -88,6 +93,7 @@ class Converting(Steps):
             return Waiting("finishing")
         if record.failure and not self._is_cancelled and not record.is_rolled_back:
             what = f"the upgrade failed: {record.failure.rstrip('.')}"
+            # Unless the original primary carries on without a switch, the way back was a failover.
             is_same = not record.first_epoch and view.primary and view.primary.node == record.node
             await self.give_up(
                 run, what, _UNCHANGED if is_same or not record.node else _FAILED_OVER
@@ -97,6 +103,7 @@ class Converting(Steps):
         return DONE
 
     async def _request(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> Outcome:
+        """Ask the primary to stop, or record a failure if the promised held replica is missing."""
         current = policy(self.config).under(view.policy)
         request = requested(view, record, current, has_archive=bool(self.config.backup.url))
         if request is None:
@@ -113,7 +120,9 @@ class Converting(Steps):
 
         The agents elect a primary as usual. Routers hold their clients until the record ends.
         """
-        if not record.failure:  # This also fails a switch that the reads above have missed.
+
+        if not record.failure:
+            # Writing the record also keeps a switch that is still on its way from committing.
             failure = f"{record.node} stopped being the primary"
             await self.commit(run, put_txn(view, replace(record, failure=failure)))
             return Waiting("going back")
@@ -211,6 +220,7 @@ class Converting(Steps):
         return None
 
     async def cancel(self, run: JobRun, view: StoreView) -> Outcome:
+        """Go back to the old version. Raises `Rejected` if the new one has accepted writes."""
         self._is_cancelled = True
         record = view.upgrade
         if record is None or record.id != self.job.id:
@@ -227,6 +237,7 @@ class Converting(Steps):
         return await self.upgrade(run, view)
 
     async def analyze(self, run: JobRun, view: StoreView) -> Outcome:
+        """Have the primary gather planner statistics. A failure is only a warning."""
         if view.primary is None:
             return Waiting("waiting for a primary")
         answers = await self._ask(run, [view.primary.node], "analyze", stored_record(view))
@@ -242,6 +253,7 @@ class Converting(Steps):
     # ---- finishing
 
     async def finish(self, run: JobRun, view: StoreView) -> Outcome:
+        """Release the held replica, wait until it runs the new version, and end the record."""
         record, node = stored_record(view), self.job.params["held"]
         if record.held is not None:
             await self.commit(run, put_txn(view, replace(record, held=None)))

@@ -7,6 +7,11 @@ take part in a batch is recorded as having *missed* it.
 A difference counts only if, after the batch, the replicas still follow this primary and have the
 same *incarnation*, which changes when a node's data is replaced. Otherwise the batch is repeated.
 `verdicts.py` reports the differences to the cluster.
+
+`progress.cursor` is the range at which the scan continues, or None at the start and the end. A
+node's *reason* says why it cannot be compared, and is empty if it can. The definitions'
+pseudo-table is `DEFINITIONS`, or `OBJECTS` or `EXACT_OBJECTS` for the more complete hashes of later
+releases.
 """
 
 import asyncio
@@ -101,8 +106,10 @@ class Runner:
         self._objects = OBJECTS
         """With `_has_objects`, as on MySQL and MariaDB, the newer hash of the definitions."""
         self._progress = saved_progress(run, parts.clock.wall_s())
+        # How often each node has differed in each table.
         self._counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
+        # Each replica's answer to the order "version", which also says what hashes it knows.
         self._answers: dict[NodeId, Answer] = {}
         self._failures: Counter[NodeId] = Counter()
         self._left_out: dict[NodeId, tuple[float, str]] = {}
@@ -183,6 +190,7 @@ class Runner:
     def _definitions_for(self, nodes: Sequence[NodeId], first: Table) -> Table:
         """On MySQL and MariaDB, choose a hash of the definitions that all the nodes know."""
         answers = [self._answers[node] for node in nodes]
+        # `opens_views` marks an earlier release. A table with an `obstacle` is left unchecked.
         if self._config.cluster.engine == "mariadb" and any(each.opens_views for each in answers):
             return Table(DEFINITIONS, obstacle=EARLIER_RELEASE)
         if self._has_objects and all(each.knows_objects for each in answers):
@@ -190,11 +198,14 @@ class Runner:
         return first
 
     def _add(self, batch: Batch, findings: Findings) -> None:
+        """Add a completed batch and its findings to the progress."""
         progress = self._progress
         if progress.cursor is None:
             progress.first_epoch = self._primary.epoch
         progress.cursor = batch.cursor
-        if batch.cursor is not None and self._has_objects:  # An earlier release may continue.
+
+        if batch.cursor is not None and self._has_objects:
+            # Save the old name, which a node of an earlier release can resume from too.
             progress.cursor = _renamed(batch.cursor, self._objects, DEFINITIONS)
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
@@ -288,6 +299,7 @@ class Runner:
         )
 
     async def _report(self, tables: Sequence[Table]) -> None:
+        """Save the progress if that is due, and show how much has been compared."""
         if self._clock.now_s() - self._saved_s >= SAVE_EVERY_S:
             await self._save(is_final=False)
         progress = self._progress
@@ -305,6 +317,7 @@ class Runner:
             await self._run.progress(f"{text}, now at {table}", fraction)
 
     async def _save(self, *, is_final: bool) -> None:
+        """Save the progress in the job. First judge the differences, if final or overdue."""
         self._saved_s = self._clock.now_s()
         if is_final or self._saved_s - self._judged_s >= JUDGE_WITHIN_S:
             await judge_differences(self._config, self._store, self._progress, self._clock.wall_s())

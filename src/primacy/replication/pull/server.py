@@ -10,6 +10,10 @@ Call `offer` from the event loop after each append, in log order.
 Each connection has a `SourceSession`, which decides what to send, and this module does the I/O. A
 receiver that has caught up gets the offered records from a cache of encoded frames. For one that
 lags, a thread reads the log. Reports go to `on_report`, where the primary counts acknowledgements.
+
+A *receiver* is a replica's end of a connection. A *point* identifies a record, including its index.
+A *beat* is a periodic message with the log's end and the receiver's lag. A *hold* keeps the log
+from being purged while a receiver needs it; `_kept` manages the holds.
 """
 
 import asyncio
@@ -256,6 +260,7 @@ class PullServer:
     # Connections
 
     def opened(self, link: Link) -> None:
+        """Start a session for a new connection, or refuse it if there are too many."""
         if len(self._clients) >= self._limits.receivers_max:
             reason = f"{self._identity.node} has {len(self._clients)} connections already"
             self._refused(link.peer, reason)
@@ -320,7 +325,8 @@ class PullServer:
     ) -> Fetched | None:
         """Perform effects. Returns the session's next event if a fetch hit the cache.
 
-        The cache is used only with `is_level`. Otherwise a thread reads the records.
+        `is_level` allows the use of the cache. It is false after `PIECES_MAX` frames in a row, so
+        that one receiver cannot occupy the event loop. A thread then reads the records.
         """
         fetched: Fetched | None = None
         for effect in effects:
@@ -392,6 +398,7 @@ class PullServer:
         )
 
     def _fetch(self, client: Client, fetch: Fetch, *, is_level: bool) -> Fetched | None:
+        """Send the next records from the cache, or start a read in a thread and return None."""
         piece = self._recent.after(fetch.after) if is_level else None
         if piece is None:
             self._tasks.create_task(self._read(client, fetch))
@@ -399,6 +406,7 @@ class PullServer:
         return self._sent(client, piece.frame, Fetched(piece.end, piece.size_bytes))
 
     async def _read(self, client: Client, fetch: Fetch) -> None:
+        """Read the next records in a thread and send them, or tell the session why not."""
         log = self._log
 
         def read() -> tuple[bytes, int, int]:
@@ -502,6 +510,7 @@ class PullServer:
         hello, report = client.session.hello, client.session.last_report
         if hello is not None:
             client.is_held = True
+            # The records after `held` are retained now, and those after `index` are needed.
             held = self._kept.behind(hello.node)
             index = needed_behind(hello, report, self._log.first, held)
             if index != held or report is None:

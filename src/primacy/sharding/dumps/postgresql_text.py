@@ -5,6 +5,10 @@ pg_dump puts a comment with a name and a type before each object. `parse` cuts t
 comments into *entries*, each with a label, a text to compare, and the statements that create it. An
 object's owner, privileges and comment are entries of their own, so that they can be corrected
 without creating the object again.
+
+In `Entry(label, text, create, phase, part_of)`, `phase` orders the statements, and `part_of` is the
+label of the object to which an owner, privilege or comment belongs. `kind` is pg_dump's type, or
+for a routine its signature, such as `FUNCTION f(integer)`.
 """
 
 import re
@@ -62,6 +66,7 @@ def parse(text: str, user: str = "", new_user: str = "") -> Iterator[Entry]:
     comments = (each for each in enclosed_tokens(text, ENGINE) if each.kind == "comment")
     headers = [(match, each) for each in comments if (match := _HEADER.fullmatch(each.text))]
     ends = [*(token.start for _, token in headers[1:]), len(text)]
+    # pg_dump sets the table access method once for all the tables that follow.
     method = "heap"
     for (header, token), end in zip(headers, ends, strict=False):
         name, kind, schema, owner = header.groups()
@@ -88,6 +93,7 @@ def _is_own(name: str, kind: str, schema: str) -> bool:
 
 def _entries(name: str, kind: str, schema: str, owner: str, parts: list[str]) -> Iterator[Entry]:
     """Yield the entries for one object of the dump, whose statements are `parts`."""
+    # pg_dump writes "-" for an object that is in no schema.
     prefix = "" if schema in ("public", "-") else f"{schema}."
     if kind in ("ACL", "DEFAULT ACL", "COMMENT"):
         word, _, rest = name.partition(" ")
@@ -131,6 +137,7 @@ def _with_grantors(parts: list[str]) -> Iterator[str]:
 
 
 def _renamed(sql: str, old: str, new: str) -> str:
+    """Replace the role `old` by `new` in a statement about rights or ownership."""
     if not _ROLE_STATEMENT.match(sql):
         return sql
     name = new if re.fullmatch("[a-z_][a-z0-9_]*", new) else quote(new, ENGINE)
@@ -166,6 +173,7 @@ def removal(entry: Entry) -> list[str]:
 
 
 def _inverse_grant(sql: str) -> str:
+    """Turn a GRANT into its REVOKE or the reverse, to be run under the same role."""
     if sql.startswith("SET ROLE"):
         switch, grant, back = (each for _, each in statements(sql, ENGINE))
         return f"{switch}; {_inverse_grant(grant)}; {back}"

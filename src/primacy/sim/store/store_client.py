@@ -3,6 +3,9 @@
 Like the real client, it finds the leader, retries a write with the same session and sequence
 number, never repeats a renewal, and raises the same errors. Watches use the local member while it
 is available, and another member otherwise.
+
+The simulator's checks see what the client does through `history`, `on_asked` and `on_watched`. A
+process's `generation` changes when it restarts.
 """
 
 import asyncio
@@ -130,6 +133,7 @@ class SimStore:
         return answer.lease
 
     async def renew(self, lease: LeaseId) -> Lease:
+        """Renew a lease. Only a member's answer that it is not the leader leads to a retry."""
         answer = await self._attempt(RenewLease(lease))
         if isinstance(answer, Renewed):
             return answer.lease
@@ -191,6 +195,7 @@ class SimStore:
             yield batch
 
     def _watched_member(self) -> MemberHost:
+        """Prefer this node's member, then a reachable one. If none is fit, return any."""
         own = self._members.get(self._node)
         if own is not None and own.can_be_watched:
             return own
@@ -261,6 +266,7 @@ class SimStore:
     # ---- writing exactly once
 
     async def _write(self, body: Body) -> Answer | None:
+        """Send a write under the next sequence number, by which the store recognises retries."""
         session = await self._session_id()
         self._sequence += 1
         sequence = self._sequence
@@ -288,6 +294,7 @@ class SimStore:
     async def _persist(self, body: RequestBody, *, is_write: bool) -> Answer | None:
         """Retry until there is a final answer. Return None for a write of unknown outcome."""
         began_s = self._clock.now_s()
+        # `is_sent` becomes true once an attempt may have taken effect.
         is_sent = False
         while self._clock.now_s() - began_s < self._timeout_s:
             answer = await self._attempt(body)
@@ -349,6 +356,7 @@ class SimStore:
         return await done
 
     def _error(self, answer: Answer | None) -> Exception:
+        """Return the exception for a failure, or for None, which means no answer."""
         if answer is None:
             return OutcomeUnknown("no answer came in time", hint=MAY_STILL_APPLY)
         if not isinstance(answer, Failure):

@@ -2,6 +2,10 @@
 
 Each answer is that of the first condition that holds, so the order of the tests decides which of
 several problems the page shows.
+
+Findings named "writers" say that a failover would lose some writes. The *comparison* is the last
+check of the copies against each other: a copy is "wrong" if it was outvoted or damaged, and
+"disputed" if no vote could decide.
 """
 
 from typing import Literal
@@ -33,6 +37,7 @@ def _acknowledges(node: NodeAnswer) -> bool:
 
 
 def can_write(status: ClusterAnswer) -> Verdict:
+    """Answer "Can I write?", testing the store, then the primary, then its replicas."""
     if not status.store.has_majority:
         advice = "Restore the missing nodes, or open the dashboard of a node that can reach them."
         return Verdict("bad", "Not through this node", _sentence(status.problems[0]), advice)
@@ -63,6 +68,7 @@ def can_write(status: ClusterAnswer) -> Verdict:
 
 
 def is_data_safe(status: ClusterAnswer) -> Verdict:
+    """Answer "Is my data safe?", testing present risks first and then past losses."""
     durability = status.durability
     last_change = status.last_change
     if not status.store.has_majority or durability is None:
@@ -83,6 +89,7 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
         reason = f"The change to epoch {last_change.epoch} may have lost acknowledged writes."
         advice = "See `primacy history` and `primacy diverged list`."
         return Verdict("warn", "Check the last failover", reason, advice)
+    # These are the saved remains of replaced data. `why_replaced` is set if it was damaged.
     if status.diverged:
         reason = (
             "A node's files were damaged or out of date, and have been replaced."

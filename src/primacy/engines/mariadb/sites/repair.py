@@ -4,9 +4,11 @@ It logs a delete of every such row, followed by an insert of the winner, so its 
 depend on what a receiving site holds. Rows that compete with these for a unique value are included.
 Call `repair` while holding `channels.exclusive`, with no channel running.
 
-The operator names the site to *keep*. An *image* is one version of a row, and None means that the
-row does not exist. A *rival* is a row without a conflict that holds a unique value which one of the
-versions needs. The transaction takes these steps:
+A *channel* replicates from another site. Each site writes under GTID *domains* of its own, and a
+`Place` is a file and an offset in this site's binary log. The operator names the site to *keep*. An
+*image* is one version of a row, and None means that the row does not exist. A *rival* is a row
+without a conflict that holds a unique value which one of the versions needs. The transaction takes
+these steps:
 
 1. Delete the conflicting rows, which locks them.
 2. Read the log since each conflict, and choose the kept site's last version as the *winner*.
@@ -35,6 +37,8 @@ _MANUAL_HINT = "Correct its rows by hand, as the guide to MariaDB sites describe
 class _Row:
     """The competing versions of one row."""
 
+    # Its earliest conflict, unless both sites made the same change in that one and a later one
+    # differs.
     first: RowConflict
     since: Place
     """The earliest place of its conflicts."""
@@ -53,11 +57,16 @@ class _Row:
         return self.first.change.sample
 
     def note(self, domain: int, sequence: int, change: Change) -> None:
+        """Record a change as its domain's last write, unless the row was only displaced.
+
+        A row is displaced when it is removed because another row takes one of its unique values.
+        """
         if not change.is_displaced and sequence >= self.latest.get(domain, (0, None))[0]:
             self.latest.pop(domain, None)
             self.latest[domain] = sequence, change.after
 
     def note_logged(self, logged: Transaction, change: Change) -> None:
+        """Record a change from this site's log, if it can compete with the conflict's."""
         is_same = change.after == self.first.change.before and not change.is_displaced
         if is_same and self.first.had_no_effect:
             self.latest.clear()  # The sites agreed on this version, so earlier ones do not compete.
@@ -73,9 +82,11 @@ class _Row:
         self.winner = written[-1] if written else self.first.change.before
 
     def images(self) -> list[Image]:
+        """Return every version in which the row exists, or else one that names its key."""
         return list(filter(None, [self.winner, *self.losers()])) or [self.sample]
 
     def losers(self) -> list[Image | None]:
+        """Return the competing versions other than the winner."""
         written = [image for _, image in self.latest.values()]
         images = written[-1:] if self.is_rival else [self.first.change.before, *written]
         return [each for each in dict.fromkeys(images) if each != self.winner]
@@ -101,7 +112,9 @@ class _Repair:
         self._writer = own.writer(session)
 
     def commit(self) -> int:
+        """Run the steps of the module's introduction, and return the number of rows repaired."""
         self._session.begin()
+        # A table that has been dropped since has no shape.
         existing = [row for row in self._rows.values() if self._versions.shape(row.table)]
         with channels.ignoring_conflicts(self._own.sql):
             for row in existing:  # Deleting first locks the rows against local writes.
@@ -124,7 +137,7 @@ class _Repair:
         return len(self._rows)
 
     def _choose_winners(self) -> str:
-        """Return the position up to which all writes to the rows have been considered."""
+        """Choose each row's winner. Return the position up to which writes were considered."""
         position = json.dumps(catalog.positions(self._own.sql))
         for logged in self._own.log_from(min(row.since for row in self._rows.values())):
             for row_id, change in self._versions.changes(logged, only=self._rows).items():
@@ -134,7 +147,10 @@ class _Repair:
         return position
 
     def _delete_rivals(self, table: Table, blocked: list[Image]) -> dict[str, _Row]:
-        """Search the log for at least one row that holds a unique value of these images."""
+        """Delete and return at least one row that holds a unique value of these images.
+
+        The rows are found in the log, newest file first. Raises `Conflict` if there is none.
+        """
         with self._versions.collisions(table, blocked) as collides:
             for file in self._own.files_newest_first():
                 candidates: dict[str, _Row] = {}
@@ -187,6 +203,7 @@ class _Repair:
 
 
 def _disputed_rows(sql: Connection, versions: Versions) -> dict[str, _Row]:
+    """Group the open conflicts by row. Raises `Conflict` if a table's width has changed."""
     disputed: dict[str, _Row] = {}
     for conflict in sorted(conflicts.open_conflicts(sql), key=lambda it: (it.place, it.sequence)):
         table = conflict.change.table

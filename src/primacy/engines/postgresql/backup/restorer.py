@@ -11,6 +11,9 @@ at which it ended recovery is compared with the target afterwards.
 
 Queries return names in hexadecimal, because they are read from the server's text output
 (`scratch.py`).
+
+A *chunk* is an archived piece of WAL. A position's `sequence` is an LSN. In `server.query` and
+`server.names`, the first argument is the database, or None if any will do.
 """
 
 import itertools
@@ -122,6 +125,7 @@ class PostgresRestorer:
         """The settings of the last restore."""
 
     def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        """Write the base backup to `output`, after checking the installed major version."""
         output.mkdir(mode=0o700, exist_ok=True)
         self._require_version(info.details["version"], output)
         unpack_tar(base, output)
@@ -133,6 +137,7 @@ class PostgresRestorer:
     def replay(
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
+        """Recover the unpacked backup up to `target`, and return the point that was reached."""
         segments = _Segments(output / "pg_wal", info)
         end, time_s = info.position.sequence, None
         for chunk in map(WalChunk.read, chunks):
@@ -157,6 +162,7 @@ class PostgresRestorer:
         return LogPoint(segments.history.position(end), time_s, warnings)
 
     def roll_back_prepared(self, output: Path, prefix: str) -> tuple[str, ...]:
+        """Roll back the prepared transactions named with `prefix`, and warn of the others."""
         server = self._server(output)
         others = []
         for encoded in server.query(None, _PREPARED_WITH_DATABASES):
@@ -169,6 +175,7 @@ class PostgresRestorer:
         return prepared_warnings(others, _PREPARED_OUTCOME)
 
     def check(self, output: Path, report: Report) -> Checked:
+        """Verify checksums, tables and indexes. Raises `Corrupt` if the data cannot be read."""
         from primacy.engines.postgresql.backup import amcheck  # A plain restore needs no driver.
 
         server = self._server(output)
@@ -194,12 +201,15 @@ class PostgresRestorer:
         )
 
     def prepare_for_proof(self) -> None:
+        """Under root, run a test restore as another user than the live server's."""
         self._owner = proof_owner(self._owner)
 
     def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[object]:
+        """Run a server on the restored data for the duration of a block."""
         return self._server(output).serving(info.details["superuser"])
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:
+        """Yield the end and the time of every commit in the chunks."""
         for chunk in map(WalChunk.read, chunks):
             history = chunk.history
             for record in chunk.records():
@@ -207,6 +217,7 @@ class PostgresRestorer:
                     yield LogPoint(history.position(record.end), time_s)
 
     def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        """Yield the chunks' transactions. Those that are still prepared come last."""
         summariser = Summariser(info)
         for chunk in chunks:
             yield from summariser.transactions(WalChunk.read(chunk))
@@ -259,6 +270,7 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
         prepared = server.query(None, _PREPARED, *options)
     # Recovery ends by starting the next timeline, whose history file says where it stopped.
     text = (output / "pg_wal" / history_name(timeline + 1)).read_text(errors="replace")
+    # `starts` has each timeline with its first LSN, and the new one is last.
     reached = History.parse(timeline + 1, text).starts[-1][1]
     if reached != end:
         raise Corrupt(
@@ -336,6 +348,7 @@ def _advance(chunk: WalChunk, target: Target) -> tuple[int, float | None, bool]:
     A restore to a time ends with a commit, because other records have no timestamps.
     """
     last_lsn = chunk.wal.end if target.sequence is None else min(target.sequence, chunk.wal.end)
+    # The header has the end LSN and time of the last commit, which often saves reading records.
     if last_lsn == chunk.wal.end and (commit := chunk.header.last_commit) and commit[0] <= last_lsn:
         if target.time_s is None:
             return last_lsn, commit[1], False
@@ -362,6 +375,8 @@ class _Segments:
         # The marker shows that an earlier attempt has already put its own segments here.
         is_repeated = (marker := directory.parent.parent / "wal-assembled").exists()
         for path in sorted(directory.glob("[0-9A-F]" * 24)):
+            # A segment's name is three numbers of 8 digits: timeline, high half of the LSN, and
+            # segment within that.
             lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._size
             if is_repeated or int(path.name[:8], 16) in dict(self.history.starts):
                 path.replace(self._path(lsn))  # A later timeline includes the earlier one's part.
@@ -371,6 +386,7 @@ class _Segments:
         replace_file(marker, [])
 
     def add(self, chunk: WalChunk) -> None:
+        """Write a chunk's WAL into the segments that it covers."""
         self.history = chunk.history
         wal = chunk.wal
         lsn = chunk.wal.start
@@ -400,7 +416,10 @@ class _Segments:
             (self._directory / history_name(each)).write_text(history.file_text(each))
 
     def _redirect_tablespaces(self, start: int, end: int) -> None:
-        """Change the records that begin in one segment. The last may continue in the next."""
+        """Patch the records that create tablespaces, so that replay stays inside the output.
+
+        This covers the records that begin in one segment. The last may continue in the next.
+        """
         data = self._path(start).read_bytes()
         with suppress(FileNotFoundError), self._path(start + self._size).open("rb") as following:
             data = data.ljust(self._size, b"\0") + following.read(PAGE_BYTES)

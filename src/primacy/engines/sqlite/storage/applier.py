@@ -15,6 +15,10 @@ A record consists of *steps*, for which the connection switches between two mode
 
 Virtual tables are written through their shadow tables, so this connection's caches of them are
 stale. They must not be queried here, and a promotion opens a new connection for the writer.
+
+A *large* transaction spans several records, its *parts*. A *table map* describes a table in a step
+and gives it the number that the step's rows use. `_recording` has the current schema, and its
+`capture` collects the rows that a repeated statement changes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -147,6 +151,7 @@ class Applier:
         return [(large.header, b"")]
 
     def _apply_large(self, large: Transaction) -> None:
+        """Apply a large transaction in one commit, reading one part at a time."""
         self._at = large.header
         with self._committing(large.header.point):
             for payload in large.payloads():
@@ -229,10 +234,12 @@ class Applier:
     def _apply_group(
         self, todo: Sequence[tuple[Header, bytes]], steps: Sequence[list[Step]]
     ) -> None:
+        """Apply records in one commit. `steps` has the decoded steps of each."""
         with self._committing(todo[-1][0].point):
             check_order(todo, after=self.position)
             is_singly = self._is_row_by_row or todo[0][0].epoch <= self._settings.overruled_epoch
             units = zip([header for header, _ in todo], steps, strict=True)
+            # `joined` merges neighbouring records that only change rows of the same tables.
             for header, its_steps in units if is_singly else joined(units):
                 if its_steps:
                     self._at = header
@@ -286,6 +293,7 @@ class Applier:
                 case Counters():
                     self._flush()
                     counters.apply(self._connection, step)
+                # These are messages for linked sites, which change no data.
                 case Published():
                     pass
 
@@ -311,6 +319,7 @@ class Applier:
             self._numbered = dict(map(self._table, step.tables))
             self._mapped = step.tables
         if self._is_overruled:
+            # `regardless` gives SQL that compares no old values and skips a conflicting row.
             for row in step.rows:
                 self._cursor.execute(*self._numbered[row.table].regardless(row))
         elif self._is_row_by_row or not self._put_inserts(step.rows):
@@ -322,6 +331,7 @@ class Applier:
         if len(bindings) < len(rows) or len({row.table for row in rows}) != 1:
             return False
         table = self._numbered.get(rows[0].table)
+        # Only values that can be bound just as they were logged can take this short way.
         if table is None or not table.is_as_logged:
             return False
         if table.insert is not self._pending_sql:
@@ -331,6 +341,7 @@ class Applier:
         return True
 
     def _put_rows(self, rows: list[Row]) -> None:
+        """Queue any kind of row changes, and flush the queue whenever the SQL changes."""
         for row in rows:
             table = self._numbered.get(row.table)
             if table is None:
@@ -378,6 +389,7 @@ class Applier:
         return MissingRow(what, hint=RECLONE)
 
     def _which(self) -> str:
+        """Name the row that does not match, as exactly as the current mode allows."""
         if self._suspect is None:
             return f"a row of record {name_of(self._at)} or shortly before it"
         header, table, row = self._suspect
@@ -436,6 +448,7 @@ class Applier:
             )
 
     def _define(self, step: Ddl) -> None:
+        """Run a schema change, and load the new schema."""
         self._flush()
         if self._is_repeating:
             self._for_rows()
@@ -497,6 +510,7 @@ class Applier:
         self._for_rows()
 
     def _translated(self, error: apsw.Error) -> Exception:
+        """Return the error that tells the caller whether to free space, retry or clone."""
         what = f"the records after {self.position} could not be applied: {error}"
         match error:
             case apsw.FullError():

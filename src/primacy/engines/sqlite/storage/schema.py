@@ -6,6 +6,9 @@ statistics and primacy's own tables.
 Each log record carries the hash, so a replica notices a schema that differs from the primary's. The
 schema is loaded again after each statement that changes it. To keep long migrations fast, `load`
 reads only the new rows of `sqlite_schema` after a plain CREATE.
+
+*Capture* is the recording of changed rows for the log. A *shadow* table is an ordinary table in
+which a virtual table keeps its data.
 """
 
 import re
@@ -74,8 +77,10 @@ class Table:
     """A table that stores rows. This includes shadow tables, but not virtual tables or views."""
 
     name: str
+    # The number by which log records refer to the table.
     number: int
     map: TableMap
+    # `map`, the description that log records carry, in its encoded form.
     raw: msgspec.Raw
     is_keyed: bool
     """A WITHOUT ROWID table, whose rows are identified by their primary key."""
@@ -83,6 +88,7 @@ class Table:
     """The name of the rowid in SQL, or "" for a WITHOUT ROWID table."""
     is_opaque: bool
     """It has a VIRTUAL generated column: its rows cannot be captured."""
+    # It uses AUTOINCREMENT.
     has_counter: bool
     sql: str
     """The table's current definition."""
@@ -120,6 +126,7 @@ class Schema:
     """The table of each trigger, both in lower case."""
     own_names: frozenset[str] = frozenset()
     """The keys of `texts` that begin with `OWN`."""
+    # The entries that the hash covers, sorted.
     hashed: list[Entry] = field(default_factory=list)
     extent: tuple[int, int] = (0, 0)
     """The number of rows in `sqlite_schema`, and its largest rowid."""
@@ -261,7 +268,9 @@ def _with_tables(
 def _table(
     connection: apsw.Connection, number: int, columns: list[_ColumnRow], sql: str, base: Schema
 ) -> Table:
+    """Describe a table from its rows of `_COLUMNS`."""
     name, is_without_rowid = columns[0][0], bool(columns[0][2])
+    # The primary key's columns, each as its place in the key and its position in the table.
     keys = sorted((pk, cid) for _, _, _, cid, _, _, pk, _ in columns if pk)
     names = tuple(column[4] for column in columns)
     alias = None if is_without_rowid else _alias(connection, name, columns, keys)
@@ -292,6 +301,7 @@ def _alias(
     connection: apsw.Connection, name: str, columns: list[_ColumnRow], keys: list[tuple[int, int]]
 ) -> int | None:
     """Find the rowid alias: an INTEGER PRIMARY KEY, unless SQLite indexes it (as with DESC)."""
+    # Item 5 of a row is the column's declared type.
     if len(keys) != 1 or columns[keys[0][1]][5].upper() != "INTEGER":
         return None
     indices: int = connection.execute(_PLAIN_KEYS, (name,)).get
@@ -299,6 +309,7 @@ def _alias(
 
 
 def _rowid_name(name: str, columns: tuple[str, ...], alias: int | None) -> str:
+    """Return a name by which SQL can reach the rowid, and which no other column hides."""
     if alias is not None:
         return columns[alias]
     taken = {column.lower() for column in columns}

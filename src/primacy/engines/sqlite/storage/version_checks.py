@@ -34,9 +34,11 @@ VIEW_LIMIT_S = 10.0
 SIGNIFICANT_DIGITS = 10
 """Numbers that agree in this many digits, such as sums in another order, cause only a warning."""
 
+# The value of `hidden` for a STORED generated column.
 _STORED = 3
 _USER_OBJECTS = """SELECT name, sql FROM sqlite_master
     WHERE type = ? AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_primacy_*'"""
+# Finds the indexes that are partial, or have an expression, a VIRTUAL column or a custom collation.
 _COMPUTED_INDEXES = """SELECT name FROM pragma_index_list(?1) AS i WHERE partial OR EXISTS (
     SELECT 1 FROM pragma_index_xinfo(i.name) WHERE key AND (
         cid = -2 OR upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
@@ -71,6 +73,7 @@ class Baseline:
 
     @property
     def is_current(self) -> bool:
+        """Whether the file was written by the server's own version, so nothing can differ."""
         return self.version == apsw.sqlite_lib_version()
 
     @property
@@ -167,6 +170,8 @@ def repair_virtual_table(copy: apsw.Connection, table: str) -> list[str]:
     """Rebuild a full-text index that the server's tokenizer would not have produced.
 
     SQLite can compare it only with text that the table holds itself.
+
+    Returns the table's name in a list if it was rebuilt.
     """
     sql = copy.execute("SELECT sql FROM sqlite_master WHERE name = ?", (table,)).get
     if _FTS4_WITHOUT_TEXT.search(sql) or not (faults := integrity_faults(copy, table)):
@@ -225,6 +230,7 @@ def _stale_stored_columns(copy: apsw.Connection, report: Report) -> Iterator[str
         for (column,) in list(copy.execute(stored, (table,))):
             report(f"comparing column {table}.{column}")
             text = parse_table(sql).columns[fold(column)]
+            # A part in parentheses is one token, so this is the whole expression after AS.
             formula = next(
                 b for a, b in pairwise(tokens_of(text)) if (a.word, b.word) == ("as", "(")
             )
@@ -256,6 +262,7 @@ def _is_virtual(sql: str) -> bool:
 
 
 def _timer(limit_s: float) -> Callable[[], bool]:
+    """Return a progress handler, which interrupts a query by returning True when late."""
     deadline_s = monotonic() + limit_s
     return lambda: monotonic() > deadline_s
 

@@ -9,6 +9,10 @@ A server cannot list all of a session's state, so the router keeps two kinds of 
 The server counts each session's statements by kind. The router counts those that it has
 *explained*, so a surplus on the server shows that other code has run. A `Request` is the text of
 one command, with a `Step` for each of its statements. A step's `kind` is its first keyword.
+
+The `journal` has the commands that would rebuild the state without asking the server. A `Context`
+is the default database and the settings that affect what a statement's text means; *forgetting* a
+setting marks its value as unknown. `Trait.DYNAMIC` means that SQL of unknown text may have run.
 """
 
 from collections import Counter
@@ -68,6 +72,7 @@ class Facts:
         self.origin = origin
         self.statements = Statements(Context(origin.database, ((NAMES, AS_AT_LOGIN),)))
         self.journal = Journal()
+        # The clause of SET, such as `NAMES utf8mb4`, that restores the character sets.
         self.character_sets = AS_AT_LOGIN
         self.possible = Possible(names={folded(origin.database)})
         """What its text may have done on this server, beyond what the following fields record."""
@@ -92,6 +97,7 @@ class Facts:
         was."""
         self._charset = _COLLATIONS.get(origin.collation_id, b"other")
         self._has_ansi_quotes = False
+        # The cached reader, after the status flags for which it was made.
         self._reader: tuple[int, Reader] | None = None
 
     @property
@@ -121,6 +127,7 @@ class Facts:
 
     def check_movable(self) -> None:
         """Raise `Unmovable` if the requests alone show that the session cannot move."""
+        # `HOLDING` maps a counter to the reason for not moving and to the statement's name.
         for (counter, _), statement in self.held.items():
             raise Unmovable(catalog.HOLDING[counter][0], f"it holds what {statement} has taken")
         if self.statements.with_cursor:
@@ -135,9 +142,11 @@ class Facts:
         self._check_lasting()
 
     def _check_lasting(self) -> None:
+        """Raise `Unmovable` for settings and statements whose effects cannot be carried over."""
         for name in sorted(self.chosen):
             if name not in catalog.VARIABLES:
                 raise Unmovable(Ended.SETTING, f"it has set {_shown(name)}, which is not known")
+            # None marks a variable that has no value with which a session could move.
             if catalog.NEUTRAL_VALUES.get(name, b"") is None:
                 raise Unmovable(Ended.OTHER_STATE, f"it has set {_shown(name)}")
         for counter in (b"binlog", b"set_resource_group"):
@@ -162,6 +171,7 @@ class Facts:
         kept = tuple(each for each in context.clauses if each[0] != DATABASE)
         self.statements.context = Context(database, kept)
         self.possible.add_names(frozenset([folded(database)]))
+        # In another character set, the router cannot be sure which name these bytes spell.
         if self._charset != b"utf8" and not database.isascii():
             self.statements.context = self.statements.context.forgetting(DATABASE)
 
@@ -169,6 +179,7 @@ class Facts:
         """Every request passes here as it is sent."""
         if not self.possible.names >= request.effects.names:
             self.possible.add_names(request.effects.names)
+        # Beginning a transaction releases the locks of LOCK TABLES.
         if self.held and any(step.kind in (b"begin", b"start") for step in request.steps):
             self.held.pop((b"lock_tables", b""), None)
         if self.is_unlogged:
@@ -242,6 +253,7 @@ class Facts:
         )
 
     def _note_locks(self, request: Request) -> None:
+        """Record the names given to GET_LOCK, or None if they cannot all be known or kept."""
         if Trait.LOCKS in request.effects.traits:
             has_room = len(self.lock_names) < ITEMS_MAX and self._charset == b"utf8"
             self.lock_names.update((request.lock_names if has_room else ()) or (None,))
@@ -260,6 +272,7 @@ class Facts:
         self.possible.add(effects, self.database)
 
     def _on_step(self, step: Step) -> None:
+        """Record one statement that has succeeded."""
         self._add_possible(step, is_seen=True)
         self.journal.on_step(step)
         self.has_unlogged_writes |= self.is_unlogged and _may_write(step)
@@ -281,6 +294,7 @@ class Facts:
             self._on_holding(step)
 
     def _on_assignment(self, assignment: Assignment) -> None:
+        """Record one assignment of a SET statement, and its effect on how text is read."""
         name = assignment.name
         self.has_next_transaction |= assignment.scope is Scope.NEXT_TRANSACTION
         if assignment.scope is not Scope.SESSION:
@@ -318,6 +332,7 @@ class Facts:
             self.journal.give_up()
 
     def _on_prepare(self, step: Step) -> None:
+        """Record PREPARE or DEALLOCATE. Both remove an earlier statement of the same name."""
         statements = self.statements
         for name in step.effects.prepared:
             statements.forget(statements.by_name.pop(name, None))
@@ -328,6 +343,7 @@ class Facts:
                 self.explained[b"prepare_sql"] += 1
 
     def _on_table(self, step: Step) -> None:
+        """Follow temporary tables as they come and go, and a drop of the default database."""
         if Trait.CREATES_TEMPORARY in step.effects.traits:
             self.explained[b"create_temporary_table"] += 1
             if len(self.temporary) < ITEMS_MAX:

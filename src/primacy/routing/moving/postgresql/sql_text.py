@@ -109,13 +109,16 @@ class Usage:
     traits: frozenset[Trait] = frozenset()
     steps: tuple[Assignment | Command, ...] = ()
     """What it does to settings and prepared statements, in order."""
+    # Its calls of `set_config` whose name or value is a parameter, and so is known only at Bind.
     bound: tuple[BoundAssignment, ...] = ()
     functions: tuple[tuple[bytes, Findings], ...] = field(default=(), repr=False)
     """The functions that it defines, as nodes."""
     executes: bytes = b""
     """The prepared statement whose result is its own, if it is just an EXECUTE command."""
     role: Role = Role.OTHER
+    # It calls `currval` or `lastval`.
     asks_for_sequence: bool = False
+    # It may read the list of the session's prepared statements.
     lists_statements: bool = False
     is_query: bool = False
     """It is one statement that the server can plan, and can therefore describe at any time."""
@@ -159,12 +162,13 @@ class Statements:
         return usage
 
     def _read_shape(self, text: bytes) -> tuple[Usage, bytes | None]:
-        """Also return the text without its numbers and strings, if those do not matter."""
+        """Return the usage and the shape, or None for the shape if the exact text was needed."""
         parts = self._split(text)
         # The parts come in fours: plain text, the first byte of a match, the match if it is kept,
         # and the lexer's group for a dollar quote's tag. Reduce each match to one part.
         kept = zip(parts[1::4], parts[2::4], strict=True)
         parts[1::4] = [each or _STAND_INS[first] for first, each in kept]
+        # The first deletion leaves groups of three, whose last part is the tag.
         del parts[2::4], parts[2::3]
         shape = b"".join(parts)
         if len(shape) > REMEMBERED_BYTES_MAX:
@@ -182,7 +186,7 @@ class Statements:
         return self._read_text(text, is_whole=True) or Usage(), None
 
     def _read_text(self, text: bytes, *, is_whole: bool) -> Usage | None:
-        """Return None if more than the text's shape is needed."""
+        """Read a text or, unless `is_whole`, a shape. Return None if the shape is not enough."""
         skeleton = Skeleton(text, has_escapes=self._has_escapes)
         commands = [each for each in skeleton.code.split(b";") if each.strip()]
         # BEGIN ATOMIC and CREATE RULE can have semicolons within one command.
@@ -231,7 +235,12 @@ class Statements:
         return any(_MOMENT_WORD.search(skeleton.literal(each) or b"") for each in constants)
 
     def read_piece(self, text: bytes) -> tuple[Usage, bytes]:
-        """Read the beginning of a long statement. Also return what has to precede the rest."""
+        """Read the beginning of a long statement. Also return what has to precede the rest.
+
+        That is the last `OVERLAP_BYTES` or so, widened or narrowed so as not to begin inside a
+        string or comment. A very long one that is still open is left out of this piece, and carried
+        on without its middle. Code that is cut in this way counts as unknown.
+        """
         cut, carried = len(text), b""
         rules = syntax(has_escapes=self._has_escapes)
         start = max(cut - OVERLAP_BYTES, 0)
@@ -240,7 +249,10 @@ class Statements:
                 start = token.start if token.end >= cut - 2 else token.end
                 if token.end >= cut - 2 and cut - start > 2 * OVERLAP_BYTES:
                     cut, carried = start, _shortened(text[start:])
-        if not carried:  # The last command's beginning says whether a later SET is one.
+
+        if not carried:
+            # Begin at the end of a word. The prefix keeps a SET in the middle of a command, as in
+            # UPDATE, from being read as a command of its own.
             end = _WORD_END.search(text, start)
             start = end.start() if end and text[start : start + 1].isalnum() else start
             carried = b"select " + text[start:]
@@ -268,6 +280,7 @@ def _shortened(token: bytes) -> bytes:
 
 
 def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
+    """Combine what the commands of one query string may do into a `Usage`."""
     findings = Findings()
     reader = Reader(skeleton, findings, is_stored=False)
     steps: list[Assignment | Command] = []
@@ -289,6 +302,7 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
     only_step = steps[0] if is_one_execute and steps else None
     role = _role(commands[-1] if commands else b"")
     asks = not _ASKS_FOR_SEQUENCE.isdisjoint(findings.nodes)
+    # A function such as `pg_backup_stop` removes the state that an earlier call has left.
     undoes = any(traits.CALL + name in findings.nodes for name in known.UNDOING_FUNCTIONS)
     is_special = bool(steps or reader.bound or functions) or role is not Role.OTHER
     return Usage(

@@ -8,6 +8,12 @@ A *request* is a Query, a function call, or a *batch* of extended-protocol messa
 The server ends each with ReadyForQuery. `requests.py` interprets their contents. To run its own
 statements within a client's batch, the router first sends a *barrier*: a Close, whose answer shows
 that the server has dealt with everything before it.
+
+A *drain* precedes a planned move: open transactions may finish, and new ones are held back. After a
+move, the client's prepared statements are *missing* on the new server until they are prepared
+again. `requests.book` lists them, and `requests.wanted` says which ones a held request needs.
+`requests.awaited` has the outstanding answers to Parse, Describe and Close. After an *alarm*,
+nothing more from this server may reach the client.
 """
 
 from enum import Enum, auto
@@ -68,6 +74,7 @@ class Tracker:
 
     def __init__(self) -> None:
         self.requests = Requests()
+        # The number of completed requests, and so the number of the oldest outstanding one.
         self._answered = 0
         self._pending = 0
         """The requests whose ReadyForQuery is outstanding."""
@@ -77,7 +84,9 @@ class Tracker:
         self._syncs_since_execute = 0
         self._partial = bytearray()
         """The beginning of a client's message, which has not been sent."""
+        # The length that `_partial` must reach before it is looked at again.
         self._wanted_bytes = 0
+        # The beginning of a server's message, which has not been passed on.
         self._server_head = b""
         self._client_left = self._server_left = 0
         """The bytes of the current message that have not arrived yet."""
@@ -87,16 +96,18 @@ class Tracker:
         self._barrier: bool | None = None
         """Whether the server has answered the router's Close, if one has been sent."""
         self._replacement = (-1, b"")
-        """The request's number and the error of the last `replace_error`."""
+        """The request's number and the error of the last `replace_error`, or -1 for none."""
         self.parameters: dict[bytes, bytes] = {}
         """The values that the client was last told."""
         self.awaits_follow_up = False
         """Whether a drain lets through a request for the key of the row just inserted."""
+        # How many bytes at the end of the client's last chunk must be offered again.
         self.held_bytes = 0
         self.has_quit = False
         self.is_over = False
         """The client has said goodbye, or has been sent a fatal error."""
         self.alarm: Alarm | None = None
+        # The server's message that raised the alarm. It was withheld from the client.
         self.farewell = b""
         self.lacked_statement = b""
         """The cause of `Alarm.LEFT_BEHIND`, unless that is a sequence's value."""
@@ -112,6 +123,7 @@ class Tracker:
 
     @property
     def is_idle(self) -> bool:
+        """Whether the session is waiting for its client, outside any transaction."""
         return self._status == _IDLE and self.is_waiting
 
     @property
@@ -208,6 +220,8 @@ class Tracker:
             return False
         if self._pending or self._status != _IDLE:
             return self._pending > 0
+        # The session is idle. It may go on reading a cursor WITH HOLD, or ask for its new row's
+        # key.
         return not requests.has_cursor and not (
             self.awaits_follow_up and self.is_follow_up(data[offset:])
         )
@@ -223,6 +237,7 @@ class Tracker:
     def _read(self, kind: int, body: bytes) -> bool:
         """Account for a whole message, or return False if it has to wait."""
         requests, batch, pending = self.requests, self._batch, self._pending
+        # A message is alone if nothing that was sent before it is outstanding.
         request, is_alone = self._answered + pending, not pending and batch is _NONE
         is_taken = True
         if batch is _FAILED:
@@ -274,6 +289,7 @@ class Tracker:
         return True
 
     def _begin_long(self, kind: int, piece: bytes) -> bool:
+        """Account for the first piece of a long message, or return False if it has to wait."""
         if kind not in (_QUERY, _PARSE) or self._batch is _FAILED:
             return self._read(kind, piece)
         request, is_alone = self.request, not self._pending and self._batch is _NONE
@@ -386,12 +402,16 @@ class Tracker:
             or requests.commands
             or requests.literals.unreported
         ):
+            # The client has sent nothing after this request.
             is_last = not self._pending and self._batch is _NONE
             requests.on_ready(self._answered - 1, is_last=is_last, is_idle=status == _IDLE)
         return None
 
     def _observe(self, kind: int, body: bytes) -> bytes | None:
-        """Return what the client gets in place of the message, if not the message itself."""
+        """Return what the client gets in place of the message, if not the message itself.
+
+        Empty bytes drop the message, as for the answer to a barrier.
+        """
         requests = self.requests
         if kind in _ANSWERS:
             kind = DESCRIBED if kind == _NO_DATA else kind
@@ -420,7 +440,13 @@ class Tracker:
             self._batch = _EXECUTING
 
     def _observe_report(self, kind: int, body: bytes) -> bytes | None:
+        """Take an error or a notice, and return a replacement as `_observe` does.
+
+        A cancelled wait for replicas, the shutdown of an idle session, and an error about something
+        that stayed on the former server each raise an alarm.
+        """
         report = messages.decode_report(body)
+        # A server announces its shutdown with a fatal error, or with a warning if it is immediate.
         is_last = kind == _NOTICE or report.is_fatal
         is_undefined = report.sqlstate == "55000" and report.routine in _SEQUENCE_FUNCTIONS
         lacks_sequence = is_undefined and self.requests.has_left_sequences
@@ -452,6 +478,7 @@ class Tracker:
         return bool(self.lacked_statement)
 
     def on_new_server(self) -> None:
+        """Forget the former server's batch and alarm, and note what has stayed behind there."""
         self.on_synced()
         self.alarm, self.farewell, self.awaits_follow_up = None, b"", False
         self.requests.has_left_sequences |= self.requests.activity.has_used_sequences

@@ -8,6 +8,10 @@ x)`, the shards also group by `x` and return it, since one value can occur on se
 `merge` combines the partial results in Python as they arrive, if each result column is a group or a
 plain aggregate. Otherwise the inherited `gather` writes SQL that combines them. Anything else
 raises `CannotSplit`, and the planner tries a more general strategy.
+
+From `ProjectionSplit` come `columns`, the shards' select list, `add`, which extends it and returns
+a position, and `name`, the SQL that reads that position from the gathered rows. A *signature* is
+equal for two spellings of one expression.
 """
 
 from dataclasses import dataclass, replace
@@ -51,6 +55,8 @@ _SELF_COMBINING = (
 
 @dataclass
 class _Call:
+    """One aggregate of the statement, with positions in the shards' select list."""
+
     function: str
     column: int
     """Where the shards return the partial result, or the argument of a DISTINCT aggregate."""
@@ -135,6 +141,7 @@ class AggregateSplit(ProjectionSplit):
         return _Call(function, column)
 
     def _query(self, columns: list[str]) -> str:
+        """Return the shards' query, grouped by the groups and by any DISTINCT arguments."""
         keys = {
             *self._groups.values(),
             *(each.column for each in self._calls.values() if each.is_distinct),
@@ -150,6 +157,7 @@ class AggregateSplit(ProjectionSplit):
         return self.select.transport.probe(self.select.run, self._query(columns), len(columns))
 
     def input(self) -> Input:
+        """Describe the shards' query. Without groups, each shard returns exactly one row."""
         require_named_types(self._types)
         source = self.select.input(self._query(self.columns), self._types)
         source.is_one_row = not self._groups and not any(
@@ -158,6 +166,7 @@ class AggregateSplit(ProjectionSplit):
         return source
 
     def column(self, reference: Reference) -> str:
+        """Return the SQL that reads a column from the gathered rows. It must be grouped."""
         if reference not in self._groups:
             raise CannotSplit
         return self._group(self._groups[reference], reference)
@@ -166,6 +175,7 @@ class AggregateSplit(ProjectionSplit):
         return self.select.restored(self.name(position), origin, self._types[position])
 
     def redirect(self, node: Node) -> None:
+        """Rewrite an expression to read aggregates and groups from the gathered rows."""
         is_expression = has_span(node) and not isinstance(node, exp.Alias | exp.Paren | exp.Ordered)
         is_own = (
             is_expression
@@ -185,6 +195,7 @@ class AggregateSplit(ProjectionSplit):
             super().redirect(node)
 
     def _combination(self, call: _Call) -> str:
+        """Return the SQL that combines an aggregate's partial results."""
         column = self.name(call.column)
         transport = self.select.transport
         if call.is_distinct:
@@ -216,10 +227,12 @@ class AggregateSplit(ProjectionSplit):
             terms.append(
                 SortTerm(column, bool(ordered.args.get("desc")), ordered.args["nulls_first"])
             )
+        # Sort by the remaining groups too, so that the rows of one group are adjacent.
         terms = completed(terms, len(self._groups), select.engine)
         page = Page.of(select.names, select.node)
         text = self._query(self.columns) + order_by(terms, select.engine) + page.pushed
         merge = Merge(select.input(text, self._types, page), terms, reducers=reducers)
+        # The original query, run for no rows, gives the names and types of the result.
         end = span(clauses(select.node, "from_", "joins", "where", "group")[-1])[1]
         original = select.names.text[span(select.node)[0] : end]
         merge.description = select.run.on_coordinator(f"{original} LIMIT 0").description

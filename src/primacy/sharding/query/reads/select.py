@@ -4,6 +4,11 @@ A *split* divides a SELECT into a query for the shards and a last step over thei
 `aggregates.py` and `projection.py` each make one kind, and share these helpers. The pieces are cut
 from the statement's own text, with the replacements that an `Editor` holds. A helper raises
 `CannotSplit` if a piece would mean something else outside its place.
+
+`names` resolves the statement's columns and aliases, and `placement` knows which shards hold its
+tables. An `Output` is a result column, and a `Reference` is a pair of a source in FROM and a
+column's name. A subquery is *local* if it needs only the shard of the current row. *Gathered* rows
+are the shards' results, collected for the last step.
 """
 
 from collections.abc import Hashable
@@ -38,6 +43,8 @@ _WITHOUT_EFFECT = ("with_", "hint", "operation_modifiers")
 
 
 class SelectParts:
+    """Cuts pieces of SQL out of the SELECT `node`."""
+
     def __init__(self, run: Run, placement: Placement, node: Node) -> None:
         self.run = run
         self.placement = placement
@@ -82,7 +89,11 @@ class SelectParts:
         return "".join(f"{prefixes.get(id(each), '')} {editor.of(each)}" for each in found)
 
     def standalone(self, *nodes: Node) -> str:
-        """The text of expressions, with aliases of the select list written out."""
+        """The text of expressions, with aliases of the select list written out.
+
+        Raises `CannotSplit` if a name may or may not be an alias, or if the aliased expression is
+        volatile or has a subquery that is not local.
+        """
         editor = Editor(self.names.text)
         for column in (each for node in nodes for each in node.find_all(exp.Column)):
             if self.names.may_be_alias_of(self.node, column):
@@ -97,6 +108,7 @@ class SelectParts:
         return editor.of(*nodes)
 
     def rows_sql(self) -> str:
+        """The FROM, JOIN and WHERE clauses, which choose the rows."""
         return self.standalone(*clauses(self.node, "from_", "joins", "where"))
 
     def signature(self, node: Node) -> Hashable:
@@ -127,6 +139,7 @@ class SelectParts:
         return next((index for index, each in enumerate(found) if each == wanted), None)
 
     def named(self, sql: str, output: Output) -> str:
+        """Give an expression the name of a result column."""
         name = output.name[:_MYSQL_ALIAS_MAX] if self.names.context.is_mysql else output.name
         return f"{sql} AS {self.names.context.quote(name)}" if name else sql
 
@@ -138,6 +151,7 @@ class SelectParts:
         if self.engine != "sqlite":
             return sql
         if not isinstance(origin, Node):
+            # `kind.name` is the affinity, if any. A unary plus removes a column's affinity.
             return sql if kind.name or self.names.stored_column(origin) else f"(+{sql})"
         operand = origin = unwrapped(origin)
         while type(operand) in (exp.Cast, exp.Collate, exp.Paren, exp.Unary):
@@ -145,6 +159,7 @@ class SelectParts:
         if isinstance(operand, exp.Column):
             sql = self.restored(sql, self.names.resolve(origin), kind)
         elif not kind.name:
+            # A function's result has neither an affinity nor a collation.
             sql = f"coalesce({sql}, NULL)"
         elif isinstance(origin, exp.Cast):
             sql = f"CAST(coalesce({sql}, NULL) AS {kind.name})"
@@ -180,5 +195,6 @@ class SelectParts:
         ]
 
     def input(self, text: str, types: list[ColumnType], page: Page | None = None) -> Input:
+        """Describe the query `text` for the shards, with its column types and any LIMIT."""
         sources = [table for each in self.scope.sources for table in self.placement.tables_of(each)]
         return Input(self.placement, sources, text, column_names(len(types)), types, page or Page())

@@ -60,6 +60,8 @@ _WRITING = re.compile(r"pg_notify|pg_logical_emit_message|lo_(?!get|export)\w+")
 
 @dataclass
 class Effects:
+    """What a statement may do besides reading and changing rows."""
+
     needs_transaction: bool = False
     """Whether it begins a transaction, as a write does."""
     writes: bool = False
@@ -81,10 +83,12 @@ class Effects:
     """Whether it can run NOTIFY on the shards where it writes."""
     notification: Notification | None = None
     """Set if it does nothing but notify, which can then wait for the commit."""
+    # Set if the statement changes a password.
     password: NewPassword | None = None
 
     @property
     def needs_one_shard(self) -> bool:
+        """Whether it changes settings, variables or locks, and so must run on a single shard."""
         return bool(self.settings or self.variables or self.has_locks)
 
     @property
@@ -116,6 +120,7 @@ def effects_of(context: Context, text: str) -> Effects | None:
 
 
 def _statement_effects(context: Context, text: str, verb: str) -> Effects:
+    """Find the effects of a statement that can run code. For DO, the code is its body."""
     is_postgresql = context.engine == "postgresql"
     if verb == "DO" and is_postgresql:
         strings = (each.text for each in tokens(text, context.engine) if each.kind == "string")
@@ -132,6 +137,7 @@ def _statement_effects(context: Context, text: str, verb: str) -> Effects:
 
 
 def _unquoted(string: str) -> str:
+    """Return the contents of a string literal, in dollar quotes or in single quotes."""
     if string.startswith("$"):
         size = string.index("$", 1) + 1
         return string[size:-size]
@@ -139,6 +145,10 @@ def _unquoted(string: str) -> str:
 
 
 def _schema_effects(context: Context, text: str) -> Effects:
+    """Find the sequences or id counters that CREATE, ALTER or TRUNCATE restarts.
+
+    The router's counter restarts if its table is truncated, or does not exist yet.
+    """
     names = words(text, context.engine)
     if context.engine == "postgresql":
         return Effects(columns=_sequence_columns(context, [text]) if "restart" in names else [])
@@ -154,6 +164,7 @@ def _schema_effects(context: Context, text: str) -> Effects:
 
 
 def _check_sqlite_counters(context: Context, text: str, verb: str) -> None:
+    """Refuse a write to `sqlite_sequence` if the router generates any AUTOINCREMENT ids."""
     if verb in _ROW_WRITES and re.search(
         r"(?i)(INTO|UPDATE|DELETE\s+FROM)\W+sqlite_sequence", text
     ):
@@ -174,6 +185,7 @@ def _code_effects(context: Context, codes: list[str], verb: str) -> Effects:
     effects.uses_sequence = uses_sequence(context, codes[0])
     if not (effects.has_locks or effects.uses_sequence or len(codes) > 1):
         return effects
+    # `reach` finds the tables and routines that are used, also through triggers and policies.
     uses = reach(context.catalog, codes[0])
     is_sharded = any(context.table_of(each).is_sharded for each in uses.reads.values())
     effects.writes |= bool(uses.writes)
@@ -188,6 +200,7 @@ def _code_effects(context: Context, codes: list[str], verb: str) -> Effects:
         effects.columns = (
             _sequence_columns(context, codes) if context.engine == "postgresql" else []
         )
+    # A routine that writes may run on any shard, so it must not need a generated id.
     for name in sorted(uses.calls & context.catalog.routines.keys()) if is_sharded else ():
         if reach(context.catalog, code := context.catalog.routines[name]).writes and code in codes:
             check_stored_code(context, code, f"the routine {name}")
@@ -277,6 +290,7 @@ def _calls(code: str, found: list[Token], engine: str) -> Iterator[tuple[str, st
 
 
 def _constant(arguments: list[str], index: int, engine: str) -> Constant | None:
+    """Return argument `index` without a trailing cast, or None if it is computed or missing."""
     text = re.sub(r"(?i)\s*::\s*(text|varchar|bool(ean)?)$", "", "".join(arguments[index:][:1]))
     if text.upper() in ("TRUE", "FALSE"):
         return Constant(literal=text.upper() == "TRUE")
@@ -284,6 +298,7 @@ def _constant(arguments: list[str], index: int, engine: str) -> Constant | None:
 
 
 def _setting(arguments: list[str]) -> tuple[Constant, Constant]:
+    """Return the name and the `is_local` argument of a call of set_config()."""
     name = _constant(arguments, 0, "postgresql")
     is_local = _constant(arguments, 2, "postgresql")
     if name is None or is_local is None:

@@ -11,6 +11,10 @@ is (`single_shard`). Otherwise it is taken apart into *cells*, one for each row 
 
 `INSERT ... SELECT` and `executemany` do this in batches. SQLite's `INSERT OR FAIL` sends its rows
 singly, and keeps those before the failing one.
+
+A *reference* table has a full copy on every shard, and an *unsharded* one is on the first shard
+only. A cell is SQL text, or a `Value` once it has been evaluated. A `Constant` is a literal or a
+parameter, which the text shows as a *marker*. A `Run` is one execution with its parameter values.
 """
 
 import re
@@ -64,6 +68,8 @@ _INTEGER = re.compile(r"-?[0-9]{1,19}")
 
 
 class InsertPlan(Plan):
+    """The plan of one INSERT. Its constructor refuses what the shards could not run correctly."""
+
     writes = True
 
     def __init__(self, context: Context, insert: Insert, relation: Relation) -> None:
@@ -89,6 +95,7 @@ class InsertPlan(Plan):
             n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
         ]
         """The indexes of the columns for which the router generates ids."""
+        # The expressions that the upsert clause assigns, by column.
         self._assigned = {
             context.column_key(name): value
             for name, value in conflict_assignments(insert.conflict, context.engine)
@@ -105,6 +112,7 @@ class InsertPlan(Plan):
             if self._is_computed(index, str(cell), is_alone=len(self._rows) == 1)
         ]
         """The row and column of each cell that is evaluated before the rows are sent."""
+        # The shard key of each row, or None where it is not a constant.
         self._keys = (
             [self._constant(row[self._key]) for row in self._rows] if table.is_sharded else []
         )
@@ -118,6 +126,7 @@ class InsertPlan(Plan):
             and self._keys[0]
             and self._keys[0].marker
         ):
+            # This one parameter decides the shard, so a caller can route by it alone.
             self.pin = table, self._keys[0].marker
 
     @property
@@ -126,6 +135,7 @@ class InsertPlan(Plan):
         insert = self._insert
         has_subquery = any("select" in cell.lower() for row in insert.rows or () for cell in row)
         has_clause = insert.conflict or insert.returning or self._stops_at_failure
+        # `loss` names what the statement would lose by being taken apart and rebuilt.
         return len(self._rows) == 1 and not (has_clause or has_subquery or insert.loss)
 
     @property
@@ -144,6 +154,7 @@ class InsertPlan(Plan):
         return self._columns[self._width :]
 
     def _given_columns(self) -> list[Column]:
+        """Return the columns that the statement lists, or else those that its values fill."""
         context = self._context
         insert = self._insert
         if insert.columns is None:
@@ -176,6 +187,10 @@ class InsertPlan(Plan):
         return self._is_reference and is_nondeterministic(self._context, default)
 
     def _with_defaults(self, given: Iterable[Cell]) -> list[Cell]:
+        """Extend a row to all of `_columns`, and write out the defaults that the router supplies.
+
+        An id stays `DEFAULT` until `_fill_ids` replaces it.
+        """
         if len(row := list(given)) != self._width:
             raise syntax_error(f"{len(row)} values for {self._width} columns")
         row += [_DEFAULT] * (len(self._columns) - len(row))
@@ -201,10 +216,15 @@ class InsertPlan(Plan):
             return True
         if self._is_reference:
             return is_nondeterministic(context, cell)
+        # Several rows may go to different shards, and must all get the same time.
         return not is_alone and bool(clock_reads(cell, context.engine))
 
     def _checked_conflict(self) -> Hoisted:
-        """Return the upsert clause, after refusing what one shard could not evaluate alone."""
+        """Return the upsert clause, after refusing what one shard could not evaluate alone.
+
+        Its readings of the clock are replaced by markers, so that all shards use one time. A
+        constant that it assigns to the shard key is noted in `_conflict_key`.
+        """
         context = self._context
         table = self._table
         conflict = self._insert.conflict
@@ -241,6 +261,7 @@ class InsertPlan(Plan):
         return Hoisted(conflict, clock_reads(conflict, context.engine))
 
     def single_shard(self, values: Values) -> str | None:
+        """Return the shard that can run the statement unchanged, or None if `execute` must."""
         if not self._can_pass or any(
             self._needs_id(row, n, values) for n in self._autos for row in self._rows
         ):
@@ -317,6 +338,7 @@ class InsertPlan(Plan):
             )
 
     def execute(self, run: Run) -> Result:
+        """Take the statement apart, and run the steps in the module's introduction."""
         self._check_rewritable()
         insert = self._insert
         if insert.query and insert.columns is None and self._context.engine == "postgresql":
@@ -341,6 +363,7 @@ class InsertPlan(Plan):
         raise failure
 
     def insert_values(self, run: Run, given: Iterable[list[Value]]) -> Result:
+        """Insert rows that a query has returned, in batches."""
         added = [n for n in range(self._width, len(self._columns)) if n not in self._autos]
         results = []
         for rows in batches(map(self._with_defaults, given), {}):
@@ -351,6 +374,8 @@ class InsertPlan(Plan):
         return total(results)
 
     def execute_many(self, run: Run, executions: list[Values]) -> Result:
+        """Run all executions as one INSERT with a row for each. Requires `can_batch`."""
+
         def rebound(values: Values) -> list[Cell]:
             return [
                 MARKER.sub(lambda found: run.bind(values[found[1]]), str(each))
@@ -377,6 +402,8 @@ class InsertPlan(Plan):
         self._conflict.bind(run)
         ids = [self._fill_ids(run, rows, index) for index in self._autos]
         overriding = self._insert.overriding
+        # An identity column accepts the router's ids only with OVERRIDING SYSTEM VALUE. That would
+        # also admit the application's own values, so those are checked first.
         if any(ids) and self._context.engine == "postgresql":
             for index, generated in () if overriding else zip(self._autos, ids, strict=True):
                 if len(generated) < len(rows):
@@ -404,12 +431,14 @@ class InsertPlan(Plan):
                 with run.shards.atomic() if self._is_reference else nullcontext():
                     results.append(self._send(run, head, [row]))
         except IntegrityError as error:
+            # OR FAIL does not apply to foreign keys, whose failure undoes the whole statement.
             if getattr(error, "sqlite_errorname", "") == "SQLITE_CONSTRAINT_FOREIGNKEY":
                 raise
             raise PartlyApplied(error) from error
         return total(results)
 
     def _fill_ids(self, run: Run, rows: list[list[Cell]], index: int) -> Sequence[int]:
+        """Generate ids for the rows that lack one in column `index`, and return those ids."""
         missing = [row for row in rows if self._needs_id(row, index, run.values)]
         if self._context.is_mysql:
             missing = self._without_kept_zeros(run, missing, index)
@@ -429,6 +458,7 @@ class InsertPlan(Plan):
         return rows
 
     def shards_of_keys(self, run: Run, keys: Iterable[Value]) -> list[str]:
+        """Return the shard on which a row with each of these keys would be stored."""
         padding: list[Cell] = [_DEFAULT] * self._key
         return self._owners(run, [[*padding, each] for each in keys])
 
@@ -452,6 +482,7 @@ class InsertPlan(Plan):
         return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
 
     def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
+        """Send each shard its rows, or write them to all copies of a reference table."""
         owners = self._owners(run, rows)
         self._check_conflict_key(owners, run.values)
         cells = [[cell_sql(run, each) for each in row] for row in rows]
