@@ -13,6 +13,10 @@ The other terms of the archive are these:
 - The name of a *log object* has its *writer*, which is the epoch of the primary that uploaded it,
   and its range of positions. A listing therefore shows gaps without reading any log.
 - An object is *marked* once a check has found it damaged or missing.
+- From format 3, a backup may use parts that an earlier one wrote, which is their *owner*. Such
+  parts are stored under `blocks/`.
+- A *copy of the keys* holds the coordination store's keys at one time.
+- Log is *unreplayable* if it has a record that the replicas could not apply.
 
 Base backups pass three tests. `bases` are those that the archived log has reached, so no failover
 can discard their contents. `whole_bases` also have all their parts, and the log that makes them
@@ -83,14 +87,17 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     epoch_ends: dict[Epoch, int]
     """The last sequence of each earlier epoch in the history."""
     limits: dict[Epoch, Position]
-    """How far the log objects of each earlier primary count."""
+    """How far the log objects of each earlier primary count, by their writer.
+
+    Unlike `epoch_ends`, this is about uploads: the next primary archives the rest of an epoch.
+    """
     end: Position
     end_s: float
     """The commit time at `end`, or 0 if it is not known."""
     restarts: tuple[int, ...] = ()
     """Sequences at which archiving began without the log before them."""
     newest_keys: str = ""
-    """The name of the last copy of the store's keys, which reveals that it is missing."""
+    """The name of the last copy of the store's keys, so that its loss can be noticed."""
     revision: int = 0
     """The store's revision in that copy, so that fencing tokens grow even if every copy is lost."""
     first_epoch: int = 0
@@ -354,12 +361,14 @@ class Catalog:
         counted = []
         for each in self.all_logs:
             is_current = each.writer == self.head.epoch
+            # A writer without a limit does not count at all, so its objects are cut at their start.
             limit = each.last if is_current else self.head.limits.get(each.writer, each.after)
             if each.after.sequence < limit.sequence:
                 is_cut = limit.sequence < each.last.sequence
                 # The time in the name belongs to the object's end. After a cut it is 0, for
                 # unknown.
                 counted.append(replace(each, last=limit, time_s=0) if is_cut else each)
+        # Objects can overlap. Keep only those that reach further than the ones before.
         chain: list[LogObject] = []
         for each in sorted(counted, key=lambda log: (log.after.sequence, -log.last.sequence)):
             if not chain or each.last.sequence > chain[-1].last.sequence:
@@ -373,6 +382,7 @@ class Catalog:
 
     @property
     def end_s(self) -> float:
+        """The commit time at the newest position whose time is recorded, or 0 if it is unknown."""
         ends = [(each.last, each.time_s) for each in self.logs[-1:] if each.time_s]
         return max([(self.head.end, self.head.end_s), *ends])[1]
 
@@ -390,6 +400,7 @@ class Catalog:
         broken = {each.id for each in self.bases if any(map(each.uses, lost))}
         damaged = [e for e in map(parse_log_name, self.marked) if e and self.has_epoch(e.writer)]
         spans = [Unapplied(each.after, each.last) for each in damaged] + self.unreplayable
+        # A backup is also broken if bad log overlaps the stretch that makes it consistent.
         broken |= {
             base.id
             for base in self.bases
@@ -435,6 +446,7 @@ class Catalog:
     @property
     def key_copies(self) -> list[tuple[str, float]]:
         """The name and time of each copy of the store's keys, oldest first."""
+        # In a match, group 0 is the whole name and group 1 the time in microseconds.
         found = filter(None, map(_KEYS_NAME.fullmatch, sorted(self.objects)))
         return [(e[0], int(e[1]) / 1e6) for e in found if self.has_epoch(writer_of(e[0]))]
 

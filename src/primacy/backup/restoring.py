@@ -9,13 +9,19 @@ data. It therefore works in a *workspace* beside the output, where each stage ke
 3. Have the engine replay the log.
 4. Rename the *companion* file, which has the store's keys, and then the data into place.
 
-The same restore continues from there, even if only the output's volume has lost power. The unpacked
-files are synced before a replay that can be continued, and the replay itself is crash-safe.
+Repeating the restore continues where it stopped. A replay is continued only if the host has not
+restarted, but the output's volume alone may have lost power. The unpacked files are therefore
+synced before a replay that can be continued, and the replay itself is crash-safe.
 
 At its end, the engine checks the position that it reports against the data: SQLite's stored
 position, the end of PostgreSQL's recovery, or the GTID that MariaDB or MySQL has applied. If there
 is no binary log to apply, it checks MySQL's executed GTIDs, or the position that `mariadb-backup`
 has stored with the data.
+
+A `Catalog` lists one *history* of the archive, which is the log since the last restore in place.
+Its *head* is the newest primary's account of where the epochs and the archive end. A base backup's
+data is in numbered *parts*. A `Target` is a sequence, a time, or with neither the end of the
+archive. A `Mark` says how far unpacking has come, and `spawn` runs a function in the background.
 """
 
 import filecmp
@@ -377,6 +383,7 @@ def _replay(
     workspace.save(msgspec.structs.replace(workspace.progress, replay=started))
     chunks = log.chunks(base.log_start, report)
     reached = engine.replay(plan.info, chunks, plan.target, workspace.data, report)
+    # Without the time of a replayed commit, use that of the backup, but none after the target.
     return replace(
         reached, time_s=reached.time_s or min(base.time_s, plan.target.time_s or math.inf)
     )
@@ -441,6 +448,7 @@ def keys_at(
     # Names sort by time, which a wrong clock may have given. There are thus three candidates for
     # the latest copy: the last by name, the last up to `limit_s`, and the one that the head names.
     latest = (names[::-1], earlier, recorded)
+    # For a time, take the last copy before it, or else the earliest that can be read.
     chosen = first_of_highest_revision(*(latest if time_s is None else [earlier + names]))
     warnings = [f"{e}; another copy was used" for e in loaded.values() if isinstance(e, str)]
     newest = first_of_highest_revision(*latest)

@@ -3,6 +3,9 @@
 `completed` fills in the options that follow from others, `rendered` writes the text, and `checked`
 parses it as a node would. The file spells out the settings that are recommended for a new cluster.
 They are not the defaults, because existing clusters must keep their behaviour.
+
+A *preset* is a named set of durability settings with its recovery objectives. A *site* is a node's
+location, and `dr_site` the one that is kept for disaster recovery.
 """
 
 import textwrap
@@ -58,6 +61,7 @@ class InitOptions:
     is_insecure: bool = False
     has_tls: bool = False
     source: Path | None = None
+    """The data from which the cluster starts, if it does not start empty."""
     accept_differences: bool = False
     isolate: Isolate = False
     restored: Mapping[str, object] | None = None
@@ -88,6 +92,7 @@ def rendered(options: InitOptions) -> str:
     engine = ENGINE_KEYS.get(options.engine)
     has_server = engine is not None and not engine.is_builtin
     is_local = all(is_loopback(host) for _, host in options.nodes)
+    # A value of None leaves its key out of the file, and a section without keys is left out too.
     tables: dict[str, dict[str, object]] = {
         "cluster": {
             "name": options.name,
@@ -167,7 +172,10 @@ def preset_explanation(name: PresetName | None) -> list[str]:
 
 
 def _non_voters(options: InitOptions) -> set[str]:
-    """The disaster-recovery nodes, unless the store needs their votes or a witness uses them."""
+    """The disaster-recovery nodes, which get no vote if three other data nodes remain.
+
+    With an external store or a witness, all nodes keep their votes.
+    """
     dr_nodes = {name for name, site in options.sites if site == options.dr_site}
     keep_votes = options.store or options.witnesses or len(options.nodes) - len(dr_nodes) < 3
     return set() if keep_votes else dr_nodes
@@ -231,6 +239,7 @@ def completed(options: InitOptions, directory: Path) -> InitOptions:
     draft, problems = parse(_tree(rendered(options)), directory)  # This normalises the hosts.
     if draft is None:
         return options  # The caller's validation reports the problems.
+    # TLS is needed unless all addresses are loopback ones. "::1" stands in for no `listen`.
     hosts = [options.listen or "::1", *(node.host for node in draft.nodes.values())]
     has_tls = options.has_tls or not (options.is_insecure or all(map(is_loopback, hosts)))
     unmet = tuple(each for each in problems if each.key == "durability.rto_s")

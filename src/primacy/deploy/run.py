@@ -13,6 +13,12 @@ deployment, `carry_out` then takes these steps, each on all hosts before the nex
 5. Apply changed sections, wait for a healthy cluster, and try the users' logins.
 
 With `goal.only`, which names the nodes that are being added or replaced, it ends after step 3.
+
+A host's plan lists what it lacks: `bundles` are the nodes without configuration and keys,
+`sections` the changed sections of the configuration, and `switches` the nodes that must restart
+from another release. *Spare files* are copies of the administrator's logins and passwords on a
+host. `on_all` runs a step on several hosts at once and raises if any fails, whereas `on_each`
+returns the failures.
 """
 
 import shutil
@@ -100,7 +106,10 @@ class Deployment:
     # ---- checking
 
     async def check(self, outcome: str = "Nothing was changed") -> dict[str, list[str]]:
-        """Return the steps that each host is missing, or raise `Obstructed`. Changes nothing."""
+        """Return the steps that each host is missing, or raise `Obstructed`. Changes nothing.
+
+        `outcome` tells the user in that error what has been done so far.
+        """
         self._show(f"Checking {', '.join(self._hosts.logins)}.")
         failures = await self._survey_all()
         # While nodes are added or replaced, other hosts may be down.
@@ -228,7 +237,8 @@ class Deployment:
     async def _try_archive(self, stage: tasks.Stage, outcome: str) -> None:
         """Raise `Obstructed` if a data host cannot use the archive.
 
-        `outcome` tells the user what has been done so far.
+        `stage` is "new" before the first start, "running" in a cluster that has run, and
+        "archiving" to wait for the archiver. `outcome` tells the user what has been done so far.
         """
         obstacles = []
 
@@ -253,7 +263,8 @@ class Deployment:
     async def _leave_spare_files(self, host: str, refused: Collection[str] = ()) -> None:
         """Give a host what `primacy config fetch` needs besides the node's own files.
 
-        A change of nodes tries no login, so its password, which may be outdated, replaces none.
+        The passwords of `refused` users are left out. When nodes are added or replaced, no login is
+        tried, so the passwords here may be outdated and do not replace those on the host.
         """
         files = {LOGINS_NAME: encode_logins(self._hosts.logins)}
         kept = self._facts[host].spare_files if self._goal.only else ()
@@ -264,6 +275,8 @@ class Deployment:
         await self._hosts[host].upload(remote_files.replace, files, directory=directory, public=[])
 
     async def _install_packages(self) -> None:
+        """Install Python and then the missing packages, checking the hosts again after each."""
+
         async def python(host: str) -> None:
             self._hosts[host].show("installing Python")
             await self._hosts[host].install_python()
@@ -482,6 +495,7 @@ class Deployment:
 
     @property
     def _users(self) -> dict[str, str]:
+        """The passwords of the application's users, by name."""
         deployed = {name for each in self._facts.values() for name in each.spare_files}
         return application_users(self._config, deployed)
 

@@ -2,6 +2,10 @@
 
 Each member is an ordinary local cluster in a subdirectory. The module `primacy.local.KIND` says how
 the members of that kind of group work together; see `GroupKind`.
+
+A *member* here is a whole cluster, not a node. Call `Group.prepare` to create the members' files,
+and then `start`. The *marker file* records how far that has come, so that an interrupted command
+can be repeated.
 """
 
 import importlib
@@ -37,7 +41,8 @@ class GroupKind(Protocol):
     It may also define `resized(group)`, which is called when the members' nodes may have changed,
     `restored_names(source, count)`, the members that a restored database consists of,
     `created(group, name)`, which is called before a new member first starts, and `served(group)`,
-    which starts the group's own servers and returns their URLs for `describe`.
+    which starts the group's own servers and returns their URLs for `describe`. With
+    `member_source(group, name)`, it supplies the data from which a later member starts.
     """
 
     NEXT_STEPS: Mapping[str, str]
@@ -135,6 +140,7 @@ class Group:
             if name in self.members:
                 continue
             path = self.directory / name
+            # `is_local` means that the directory already holds a local cluster.
             wanted = options if is_local(path) else self._new_options(name, options)
             if is_local(path) and record.restored:
                 wanted = replace(wanted, source=None)
@@ -212,6 +218,7 @@ class Group:
         settings = merged(settings, {"cluster": {"name": f"{prefix}-{name}" if prefix else name}})
         if url := settings.get("backup", {}).get("url"):
             options = replace(options, backup=below(url, name))
+        # Ordinary initial data goes to the first member only.
         source = None if self.members else options.source
         if name in self.record.restored and options.source is not None:
             source = Path(options.source) / name

@@ -127,7 +127,11 @@ class ConfigSync:
                         return
 
     async def _apply(self, record: ConfigRecord) -> str:
-        """Apply the record. Return the reason for a failure, or an empty string."""
+        """Apply the record. Return the reason for a failure, or an empty string.
+
+        This follows any change of nodes, runs this host's checks and replaces the file. The agent
+        then adopts the new settings if they need no restart, and passes them on.
+        """
         try:
             if self.follow is not None and await self.follow(record):
                 self._running = record.digest
@@ -170,8 +174,8 @@ class ConfigSync:
     async def _report(self, problem: str, *, version: int) -> ConfigSeen:
         """Publish which file this host has, and with which one its agent runs.
 
-        Only `config apply` needs the router's state, so the router is not asked while `version` is
-        0.
+        `version` is that of the published record, or 0 if there is none. The router is then not
+        asked, since only `config apply` needs its state.
         """
         is_current = self.is_router_current if version else None
         seen = ConfigSeen(
@@ -241,6 +245,7 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
         local_text = read_text(path)
     except Rejected as error:
         return False, error.what
+    # This host has the file already.
     if digest(local_text) == record.digest == digest(record.text):
         return False, ""
     before = parsed(local_text, path.parent)[0]
@@ -298,7 +303,10 @@ def is_node_change(config: Config, record: ConfigRecord) -> bool:
 async def adopted_node_changes(
     config: Config, path: Path, node: NodeId, clock: Clock
 ) -> AsyncIterator[None]:
-    """For processes beside the agent: adopt each newer node list in the file, then yield."""
+    """For processes beside the agent: adopt each newer node list in the file, then yield.
+
+    A list that removes or moves this node is skipped. A change of locations alone does not yield.
+    """
     seen = ""
     while True:
         newer = None

@@ -99,7 +99,7 @@ class RouterView:
     drained_mod: Revision = Revision(0)
     """The last request for which this router has found its own node drained."""
     tasks: Mapping[NodeId, tuple[NodeTask, Revision]] = field(default_factory=dict)
-    """The work that each node has been asked to do, such as a restart."""
+    """The work that each node has been asked to do, such as a restart, with its revision."""
     lossless: Mapping[Epoch, bool] = field(default_factory=dict)
     """For each epoch in the history, whether it is known to have every earlier write."""
     history: Mapping[Epoch, HistoryRecord] = field(default_factory=dict)
@@ -108,8 +108,10 @@ class RouterView:
     nodes: Mapping[NodeId, Seen] = field(default_factory=dict)
     seals: Mapping[NodeId, SealNote] = field(default_factory=dict)
     app_routers: Mapping[str, AppRouterRecord] = field(default_factory=dict)
+    """The registered routers that run on applications' hosts, by name."""
     feature_level: int = FIRST_LEVEL
     surveys: Mapping[str, Survey] = field(default_factory=dict)
+    """The open requests that every router report its sessions."""
     unreadable: tuple[str, ...] = ()
     """The keys in the last update that could not be decoded."""
 
@@ -151,8 +153,10 @@ class RouterView:
         bridged = self.upgrade.bridged_epochs(self.first_epoch) if self.upgrade else range(0)
         if epoch < self.first_epoch and not bridged:
             return False
+        # Every later epoch must have kept all earlier writes, unless an upgrade bridges it.
         between = (each for each in range(epoch + 1, last) if each not in bridged)
-        # An epoch that never opened has no record, but the last epoch's record may still cover it.
+        # An epoch that never opened has no history record, and gets the verdict of the next one.
+        # Until the last epoch's record has arrived, a missing verdict therefore proves no loss.
         is_pending = last not in self.lossless and last not in bridged
         if not all(self.lossless.get(Epoch(each), is_pending) for each in between):
             return False
@@ -242,6 +246,7 @@ def _changed(
     as_of: Revision,
     now_s: float,
 ) -> RouterView:
+    """Apply changed records, where None is a deletion. Those that cannot be decoded are listed."""
     view = replace(view, unreadable=())
     nodes = dict(view.nodes)
     seals = dict(view.seals)

@@ -21,6 +21,7 @@ NAME_CHARS_MAX = 64
 SHOWN_CHARS_MAX = 110
 
 _VERBS = frozenset({"CREATE", "ALTER", "DROP", "RENAME"})
+# The kind of object by its keyword. An empty kind marks statements whose objects are not compared.
 _KINDS = {
     **dict.fromkeys(("TABLE", "TABLES", "VIEW", "SEQUENCE", "INDEX"), "table"),
     **dict.fromkeys(("PROCEDURE", "FUNCTION", "PACKAGE"), "routine"),
@@ -37,6 +38,7 @@ _KEEP_ROWS = re.compile(
 _PARTITION_COMMAND = re.compile(r"(?!REPAIR )\w+ PARTITION(ING)?|PARTITION BY|CONVERT TABLE")
 """The first two words of those that only move or remove rows. They end the statement."""
 _INDEXES = frozenset({"INDEX", "KEY", "UNIQUE", "FULLTEXT", "SPATIAL", "FOREIGN", "CHECK"})
+# With one of these words, ADD computes values for the existing rows, or may change them.
 _COMPUTING = frozenset({"AUTO_INCREMENT", "SERIAL", "AS", "PRIMARY", "VERSIONING"})
 _CONSTANT = re.compile(
     r"NULL|TRUE|FALSE|[-+]|[BNX]|0[BX]\w+|_\w+|CHARSET|CHARACTER|COLLATE"
@@ -101,11 +103,13 @@ def _head(code: Sequence[Token]) -> list[str]:
     for at in range(1, len(code)):
         # The name or host of a definer may be spelled like a kind.
         if code[at].keyword in _KINDS and code[at - 1].text not in ("=", "@", "."):
+            # For an empty kind, the condition drops every word.
             return [each.keyword for each in code[: at + 1] if _KINDS[code[at].keyword]]
     return []
 
 
 def _named(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Named]:
+    """Yield the objects of a statement. `head` is from `_head`, and `rest` the tokens after it."""
     verb, noun = head[0], head[-1]
     kind = _KINDS[noun]
     words = [each.keyword for each in rest]
@@ -148,12 +152,14 @@ def _further_names(noun: str, rest: Sequence[Token]) -> Iterator[tuple[Sequence[
 
 
 def _following(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
+    """Yield the rest of the code after each occurrence of the keyword `word`."""
     return (code[at + 1 :] for at, each in enumerate(code) if each.keyword == word)
 
 
 def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterator[Named]:
     """Yield the table of an ALTER TABLE, and any other with which it trades rows or names."""
     table = leading_name(rest)
+    # Skip IF EXISTS and the table's name, which takes three tokens with its schema.
     start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]
     clauses = [each for each in split_at_commas(actions) if each]
@@ -162,7 +168,8 @@ def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterat
         second = "".join(each.keyword for each in clause[1:2])
         if clause[0].keyword == "RENAME" and second not in ("COLUMN", "INDEX", "KEY"):
             others.append(leading_name(clause[1 + (second in ("TO", "AS")) :]))
-    # A later clause can give an added column its default.
+    # It *fills* rows if it adds a column whose default may differ between nodes. That default can
+    # be in a later clause. It *converts* them if any other clause computes values.
     defaults = (code[:1] for code in _following(actions, "DEFAULT"))
     fills = any(each[0].keyword == "ADD" for each in clauses) and not all(
         map(_is_constant, defaults)
@@ -180,6 +187,7 @@ def _is_about_columns(clause: Sequence[Token]) -> bool:
 
 
 def _keeps_rows(clause: Sequence[Token]) -> bool:
+    """Whether a clause of ALTER TABLE computes no values, other than a column's default."""
     words = [each.keyword for each in clause]
     if words[0] != "ADD":
         return bool(_KEEP_ROWS.fullmatch(words[0]))
@@ -200,6 +208,7 @@ def _is_valid(named: Named) -> bool:
     return all(
         0 < len(name) <= NAME_CHARS_MAX
         and not name[-1].isspace()
+        # Names have no NUL, no undecodable bytes and no characters beyond U+FFFF.
         and all("\0" < each < "\ufffd" for each in name)
         for name in names
     )

@@ -2,6 +2,10 @@
 
 Every sample has the labels `cluster` and `node`. Unknown values have no sample, so that alert rules
 do not mistake them for zero.
+
+`facts.snapshot` is the agent's newest view, which a witness never has. `facts.page` is the deadline
+page, `facts.store` the status of the node's own member of the store, and `view.store` the cluster's
+records.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -112,7 +116,7 @@ class _MetricFactory:
         labels: Sequence[str],
         samples: Iterable[tuple[Sequence[str], int, float]],
     ) -> Metric:
-        """Count and sum, without quantiles."""
+        """Each sample is the labels' values, a count and a sum. There are no quantiles."""
         family = SummaryMetricFamily(f"primacy_{name}", text, labels=("cluster", "node", *labels))
         for values, count, total in samples:
             family.add_metric((*self._common, *values), count_value=count, sum_value=total)
@@ -557,6 +561,7 @@ def _of_backup(make: _MetricFactory, state: BackupState | None) -> Iterator[Metr
 def _of_objectives(
     make: _MetricFactory, facts: Facts, view: View, history: Sequence[HistoryRecord]
 ) -> Iterator[Metric]:
+    """The recovery objectives, the doctor's findings and a delayed replica's delay."""
     measured = measure(facts.objectives, view.store, history)
     for name, text, values in (
         ("target_seconds", "The configured objective.", [o.target_s for o in measured]),

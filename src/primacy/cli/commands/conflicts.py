@@ -88,6 +88,7 @@ def list_conflicts(
 ) -> None:
     """List the losing versions and withheld rows that this site has kept, newest first."""
     settings = loaded(config)
+    # MariaDB's links keep their own records. They withhold no rows, so `_site` refuses that option.
     if settings.engine.links_use_binlog and not withheld:
         _list_mariadb(settings, only, limit, as_json=as_json)
         return
@@ -222,7 +223,8 @@ def _for_each(
         with site.transaction():
             withheld_ids = set(site.withheld_ids())
             for number in dict.fromkeys(ids):
-                # A row may already have been restored together with its parent.
+                # Skip a row that has just been restored together with its parent. An id that was
+                # never withheld is passed on, for `act` to report.
                 if number not in withheld_ids or site.is_withheld(number):
                     count += act(number)
         return count
@@ -237,6 +239,7 @@ def _for_each(
 
 
 def _assignments(texts: list[str], json_texts: list[str]) -> dict[str, Value]:
+    """Parse the COLUMN=VALUE arguments of --set, which are text, and of --set-json."""
     values: dict[str, Value] = {}
     for assignment, parse in [(each, str) for each in texts] + [
         (each, _from_json) for each in json_texts
@@ -301,6 +304,7 @@ def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool
         time = datetime.fromtimestamp(each["time_s"], UTC).isoformat()
         site = each["site"]
         echo(printable(f"{time}  {each['state']}  {each['table']}"))
+        # An open conflict has no winner yet.
         if each["state"] == "open":
             versions = [("local", each["local"]), (f"received (site {site})", each["received"])]
         else:

@@ -189,6 +189,7 @@ def _cluster_with_own_client(config: Path | None, tag: str) -> Config | None:
     if config is None and not tag and not path_of(None).exists():
         return None
     cluster = loaded(config)
+    # This only checks that the tag exists.
     if tag:
         tagged(cluster, tag)
     _refuse_store_only(cluster)
@@ -243,7 +244,10 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
 
 
 async def _holds_shard_map(config: Config) -> bool | None:
-    """None if the store cannot be read, so that an ordinary cluster can still be reached."""
+    """Whether the cluster's store has a shard map.
+
+    Returns None if the store cannot be read, so that an ordinary cluster can still be reached.
+    """
     with suppress(PrimacyError, TimeoutError):
         async with asyncio.timeout(STORE_TIMEOUT_S), store_of(config) as store:
             return bool((await store.range(MAP_KEY)).items)
@@ -259,7 +263,10 @@ def _shell(connection: object, *, is_json: bool) -> Shell:
 
 
 def _warn_of_single_shard(connection: object, config: Path | None) -> None:
-    """A configuration file must not lead to a part of a sharded database unnoticed."""
+    """Warn if the configuration file has led to just one shard of a sharded database.
+
+    Raises `Unavailable` instead if the store's silence may be the cause.
+    """
     # Only a shard has this table.
     sql = f"SELECT 1 FROM sqlite_schema WHERE name = '{FENCE_TABLE}'"
     if isinstance(connection, Connection) and connection.execute(sql).fetchall():
@@ -349,7 +356,10 @@ def _run_interactive(shell: Shell) -> None:
 
 
 def _read_statement(shell: Shell) -> str | None:
-    """Read lines until they form a complete statement. Return None at the end of input."""
+    """Read lines until they form a complete statement.
+
+    Return None at the end of input, and "" for an empty line or Ctrl-C.
+    """
     lines: list[str] = []
     while True:
         try:

@@ -5,6 +5,10 @@
 `snapshot` holds the records as one reader saw them. Its `stores` are the statuses of the store's
 members that answered, and `untrusted` the members with which TLS failed. Each `_of_...` function
 yields the findings about one subject.
+
+A cluster is *degraded* while writes wait for fewer replicas than the policy asks. `snapshot.policy`
+is an operator's override of the durability policy, and `configured` the policy of the configuration
+file.
 """
 
 from collections.abc import Iterable, Iterator
@@ -74,6 +78,7 @@ def objectives(snapshot: ClusterStatus) -> list[ObjectiveAnswer]:
 def _problem(
     code: str, name: str, status: Severity, message: str, remedy: str, node: NodeId | None = None
 ) -> Finding:
+    """Make a finding that counts as a problem. `name` is the check under which it is listed."""
     return Finding(name, status, message, remedy, is_problem=True, code=code, node=node)
 
 
@@ -302,6 +307,7 @@ def _no_majority(snapshot: ClusterStatus) -> str:
 def _no_primary(snapshot: ClusterStatus) -> str:
     record = snapshot.durability
     why = "`primacy why` shows what each node is waiting for"
+    # Nodes that are waiting for the same thing are listed once.
     waiting = {
         each.doing: each.node
         for each in snapshot.nodes.values()

@@ -9,6 +9,12 @@ A switchover has these steps:
 2. `BeginHandover` makes the routers hold new work, and the remaining sessions are drained.
 3. `OfferHandover` disables writes and publishes the end of the log.
 4. The target claims the next epoch (`plan_replica.py`), or the offer expires and is withdrawn.
+
+`view.page` is the deadline page, whose state is "open" while it permits writes. What a switchover
+*leaves behind* are objects that the log does not carry, such as failover slots. Their `harm` is
+"destroyed" if the last copy may be dropped, and "stranded" if they stay on this node.
+`switchover_for_s` is the time since the last step of any switchover. A `plan_...` function returns
+None if it has nothing to do, except that `plan_sync_set` then returns a wait.
 """
 
 from primacy.cluster.actions import (
@@ -131,6 +137,7 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
         return None
     switchover = view.store.switchover
     failover = view.store.failover
+    # The caller has found no offer in the store, so writes were disabled for one that failed.
     if switchover is not None and view.engine.is_read_only:
         why = "the handover could not be recorded: enabling writes again"
         return _end_switchover(view, switchover, why)  # This invalidates an offer in flight.
@@ -222,7 +229,11 @@ def _obstacles(view: View, policy: Policy, target: NodeId) -> list[LeftBehind]:
 def _hold_for_left_behind(
     view: View, policy: Policy, request: SwitchoverRequest, target: NodeId
 ) -> Plan | None:
-    """Refuse a switchover that would leave something behind, or wait for copies that may come."""
+    """Refuse a switchover that would leave something behind, or wait for copies that may come.
+
+    One that no operator has asked for is *unattended*, and is refused even for minor objects.
+    Returns None to go ahead, as it always does with `--force` or if this node's data is wrong.
+    """
     if request.is_unattended:
         obstacles = _left_behind(view, target)
     else:

@@ -6,6 +6,11 @@ copy of acknowledged writes.
 
 In this module, `record` is the record of the present primary. A lease whose epoch is 0 was taken in
 advance, for a claim that has not been made.
+
+An epoch is *settled* once its primary has stored its own durability record, and so has every
+acknowledged write. `view.diverged` has the result of comparing this node's log with each epoch's
+primary, which is done while the server is stopped. To *attach* is to start following a source in an
+epoch. `give_up` ends this node's epoch as primary, and `kill` only stops its server.
 """
 
 from primacy.cluster.actions import (
@@ -146,7 +151,11 @@ def _while_disputed(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
-    """End this node's role as primary of an earlier epoch, before it does anything else."""
+    """End this node's role as primary of an earlier epoch, before it does anything else.
+
+    A server without writes or waiting commits is demoted, and any other is given up. If the node
+    has no such role, the result is None, unless its server accepts writes and must be killed.
+    """
     lease_epoch = view.lease.epoch if view.lease else Epoch(0)
     page_epoch = view.page.epoch if view.page.state != "closed" else Epoch(0)
     old = max(lease_epoch, page_epoch)
@@ -174,6 +183,7 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
 
 def _unless_paused(view: View, step: Plan) -> Plan:
     """Suppress truncating, rewinding and cloning during a pause. Replication continues."""
+    # Starting as a replica may truncate the log.
     cuts = isinstance(step.action, Start) and not step.action.as_primary
     if view.store.pause is None or not (cuts or isinstance(step.action, Clone | Rewind)):
         return step
@@ -204,7 +214,14 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
 
 
 def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """Plan for a running server: repair it, take over if asked to, or attach to its upstream."""
+    """Plan for a running server. The first of these that applies is the result:
+
+    1. Replace the data after a lasting replication error, or salvage the relay log.
+    2. Change to the primary's version, or take a step towards taking over.
+    3. Deal with diverged transactions, or make a copy that was requested.
+    4. Attach to the upstream, acknowledging if this node is in the sync set.
+    5. Wait for an error to pass, or do the chores of a healthy replica.
+    """
     replication = view.engine.replication
     source = upstream_of(view, policy, record)
     # An upstream has purged log that this node needs, but the next upstream may still have it.
@@ -321,7 +338,10 @@ def _has_wrong_ack_mode(view: View, *, wanted: bool) -> bool:
 
 
 def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
-    """Take a lease early if this node may soon be primary, and claim an offered handover."""
+    """Take a lease early if this node may soon be primary, and claim an offered handover.
+
+    An early lease that is no longer needed is dropped. Returns None if there is nothing to do.
+    """
     offer = view.store.handover
     request = view.store.switchover
     if offer is not None and offer.target == view.node and offer.epoch == record.epoch:

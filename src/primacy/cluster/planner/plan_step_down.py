@@ -6,6 +6,11 @@ the reason, or None to stay.
 
 Stepping down is always safe, but it interrupts clients. Most checks therefore also require that the
 fault has lasted, and that the other nodes could elect a primary without this one.
+
+`view.blocked_for_s` is how long some commit has been waiting for acknowledgements. `view.page` is
+the deadline page. A node is *silent* if it has not reported for so long that it is considered down,
+and *starved* if the log has stopped reaching it. `policy.passive` are the nodes that cannot
+acknowledge.
 """
 
 import math
@@ -201,6 +206,7 @@ def _unreachable(view: View, policy: Policy, record: DurabilityRecord) -> Reason
         and (node in fit or not view.store.nodes[node].is_receiving)
     ]
     members = [each.node for each in record.members if each.node in failing]
+    # One of them would be the primary, and `acks` others must acknowledge its writes.
     if len(failing) <= record.acks or not _can_seal(members, record):
         return None
     if policy.never_promote.issuperset(failing):
@@ -221,6 +227,7 @@ def _clone_deadlock(view: View, policy: Policy, record: DurabilityRecord) -> Rea
     re-elected and keeps writes disabled until the cloned replica has caught up. It first waits only
     if another replica may return, or if the policy will release the commits.
     """
+    # Only MariaDB and MySQL, which do not repeat acknowledgements, have this deadlock.
     if view.engine.sending.repeats_acks or not view.engine.sending.waiting_commits:
         return None
     available = [each for each in record.members if acknowledges(view, record, each)]

@@ -9,6 +9,12 @@
 To *seal* is to stop receiving the old epoch's log for good, and to publish where it ends. In this
 module, `own` is this node's seal, and `accepted` names the nodes whose loss an operator has
 accepted. The rules are in docs/contributors/protocols/failover.md.
+
+The *promotion rule* (rule 5) allows a node that certainly has every acknowledged write: (a) the
+recorded primary with an intact log, (b) the most advanced of enough sealed members, (c) an *heir*,
+which has already been elected under the same durability record, or (d) a node with the former
+primary's whole log. Its answer is a `Verdict`, whose `counted` nodes are those whose seals it
+relies on. A *lossy* election may lose writes. Rule 7 is an operator's acceptance of a loss.
 """
 
 import math
@@ -97,6 +103,7 @@ def _first_claim(view: View, policy: Policy) -> Plan:
 
 
 def _is_blank(status: NodeStatus) -> bool:
+    """Whether a node has no data, or a database that has neither log nor seal."""
     return status.state == "absent" or (
         status.received == ORIGIN and status.sealed_epoch == 0 and status.state != "hung"
     )
@@ -135,6 +142,7 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
         if (yielding := plan_former.plan_yield(view, policy, own)) is not None:
             return yielding
         seals = (plan_former.current_seal(view, node) for node in candidates)
+        # Waiting is pointless if every candidate has sealed with less log than this node.
         is_deferring &= any(seal is None or seal.received >= own.received for seal in seals)
     if is_deferring:
         return wait(
@@ -188,7 +196,12 @@ def _is_unfit(view: View, node: NodeId) -> bool:
 
 
 def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
-    """Seal for `epoch`, and claim it once the promotion rule and any reasons to defer allow it."""
+    """Seal for `epoch`, and claim it once the promotion rule and any reasons to defer allow it.
+
+    A node that the rule allows still waits for a former primary that may have more log, then for an
+    equally advanced node that ranks higher, and before a lossy election for the old primary to
+    return.
+    """
     own = view.store.seals.get(view.node)
     is_sealed = own is not None and own.epoch == epoch and own.incarnation == view.incarnation
     if own is None or not is_sealed:
@@ -374,6 +387,8 @@ def _judge_by_seals(
         return judge_unknown_record(own, notes, _nodes_to_be_sealed(view, policy), priority=weights)
     if record.acks > 0:
         kept = {member.node for member in record.members} - set(accepted)
+        # Use the seals of members that are not given up, and of nodes that could lead. An older
+        # copy's seal is left out, since that node may have acknowledged more than it has now.
         seals = [note for note in notes if note.node in kept or note in candidates]
         seals = [it for it in seals if it.node in accepted or not seal_shortfall(view.store, it)]
         return judge_sealed(record, own, seals, priority=weights, accepted_loss=accepted)

@@ -10,6 +10,11 @@ The host writes a snapshot on `SnapshotDue`. After `Install`, nothing is applied
 A write moves from `_writes` to `_proposed` when it is given to consensus, and to `_waiting` when it
 has a log index. A read moves from `_reads` through `_confirming` to `_confirmed`, where it waits
 until its index has been applied.
+
+A renewal *in memory* extends a lease without a log entry: the leader notes the time, and a round of
+heartbeats confirms it like a read. `_stamps.noted` has those times. A *serializable* read is
+answered from this member's own state, which may be outdated. The *host* is the code that does this
+member's I/O.
 """
 
 from collections.abc import Iterator, Sequence
@@ -151,6 +156,7 @@ class StoreMember:
         self._held: list[Entry] = []
         """The committed entries that wait while a snapshot is being installed."""
         self._excluded: Excluded | None = None
+        """Why the peers last refused this member as a voter."""
 
         self._writes: list[tuple[int, Command]] = []
         self._renewals: list[tuple[int, LeaseId]] = []
@@ -247,6 +253,7 @@ class StoreMember:
         return self._finished()
 
     def _target(self) -> Target | None:
+        """Return the members that the store should have, or None unless this is a ready leader."""
         item = self.kv.get(TARGET_KEY) if self.is_ready_leader else None
         try:
             return None if item is None else msgspec.msgpack.decode(item.value, type=Target)
@@ -493,6 +500,7 @@ class StoreMember:
             case _ if slot.term != entry.term:
                 for request_id in slot.request_ids:
                     self._answer(request_id, UNKNOWN)
+            # A `Renew` has one reply for each lease.
             case tuple() as replies:
                 for request_id, reply in zip(slot.request_ids, replies, strict=True):
                     self._answer(request_id, reply)

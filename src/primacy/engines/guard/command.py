@@ -101,6 +101,10 @@ class CommandGuard:
         signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
 
     def run(self) -> None:
+        """Start the command and guard it until its processes have ended.
+
+        The reported exit code is None if the command was not started, or was interrupted.
+        """
         while not (self._order or self._is_orphaned):
             self._receive(POLL_S)
         if self._is_orphaned or not self._start():
@@ -115,7 +119,10 @@ class CommandGuard:
         self._report(exit_code=None if self._is_interrupted else self._exit_codes[self._pid])
 
     def _start(self) -> bool:
-        """Start the command once the guard is out of the job, unless its time is already up."""
+        """Leave the job and start the command. Return False if its time is up or primacy is gone.
+
+        A command that joins the job is forked before the guard leaves, so that it stays behind.
+        """
         joins_job = self._order["joins_job"]
         outer = Witness(leads_group=False) if IS_LINUX and not joins_job else None
         if not joins_job:
@@ -153,6 +160,7 @@ class CommandGuard:
             waits = policy is Leftovers.AWAIT and not was_stopped
             self._leftovers_end_s = _now_s() + (self._order["grace_s"] if waits else 0)
             if policy is Leftovers.LEAVE and not self._is_interrupted:
+                # Disarm the kill switch, so that the leftovers outlive the guard.
                 for fd in self._kill_switch:
                     fcntl.fcntl(fd, fcntl.F_SETFL, 0)
                 return False
@@ -181,7 +189,11 @@ class CommandGuard:
                 self._order |= json.loads(line)
 
     def _judge(self) -> float:
-        """Send the signals that are due, and return the time until the next one."""
+        """Send the signals that are due, and return the time until the next one.
+
+        SIGTERM is due when the lease is about to end, primacy has died, or the leftovers' time is
+        up. SIGKILL follows after the grace period, and no later than `kill_at_s`.
+        """
         now_s = _now_s()
         is_stopping = self._grace_ends_s < math.inf
         if not is_stopping:

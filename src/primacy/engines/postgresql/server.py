@@ -8,6 +8,10 @@ rewriting the files and reloading. A `Sample` is one reading of the server, and 
 condition on samples. A standby is *detached* while it has no upstream, so that its WAL stands
 still. *Overrides* are the settings of ALTER SYSTEM. `Server` also holds the state that the engine's
 other parts share.
+
+`seals.notes` is the node's durable record of its epochs and starts. `notices` are messages for the
+operator. A *tail* is the WAL beyond the *fork* at which a later timeline has left this server's
+own. A role `is_repairing` while the server streams only to become consistent after pg_rewind.
 """
 
 import asyncio
@@ -57,11 +61,13 @@ from primacy.telemetry import Event, Sink, ignore
 PROMOTING_NAME = "promoting"
 START_S = 3600.0
 STOP_S = 60.0
-"""These limit the time without progress, not the whole start or stop."""
+"""`START_S` and `STOP_S` limit the time without progress, not the whole start or stop."""
 POLL_FIRST_S = 0.002
 POLL_MAX_S = 0.05
 SET_ASIDE_SHOWN_S = 86_400.0
+"""For how long the operator is told of settings or WAL that were set aside."""
 NO_SQL_QUERY_S = 0.5
+"""The time limit of a sample's query while the server `lacks_sql`."""
 NO_SQL_AFTER_S = 3.0
 """How long recovery must stand still before a server that refuses SQL counts as started."""
 REPLAY_STUCK_S = 5.0
@@ -100,7 +106,7 @@ class Server:
         self.seals = Seals(NodeStateFile(self.layout.notes))
         self.sql = local_pool(settings, lambda: self.version)
         self._health = local_pool(settings, lambda: self.version)
-        """It keeps its connection while other statements wait."""
+        """A pool for samples alone, so that they need not wait behind other statements."""
         self.log = ServerLog(self.layout)
         self.events = events
         self.notices = Notices(clock, events)
@@ -198,7 +204,11 @@ class Server:
         return False
 
     async def start(self, role: Role | None = None) -> None:
-        """Start the server unless it is running, and wait until it has replayed its WAL."""
+        """Start the server unless it is running, and wait until it has replayed its WAL.
+
+        If it fails for another reason than its data, it is tried again without ALTER SYSTEM's
+        settings. Raises `Rejected` if that fails too.
+        """
         self.is_starting = True
         try:
             try:

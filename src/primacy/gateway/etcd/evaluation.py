@@ -54,8 +54,10 @@ class Evaluation:
         self._base_revision = revision
         self._committed = committed
         self._changed: dict[bytes, Version] = {}
+        """The keys that the request has put or deleted so far."""
         self._deleted: list[Span] = []
         self._writes: list[Version | Delete] = []
+        """The operations for the store, in order. A `Version` stands for a put."""
         self._guards: dict[str, int] = {}
         """By key, the revision of its last change, or 0 if it must not exist."""
         self._compares_range = False
@@ -63,6 +65,7 @@ class Evaluation:
 
     @property
     def revision(self) -> int:
+        """The revision that the response reports, which is one higher once a key has changed."""
         return self._base_revision + 1 if self._changed else self._base_revision
 
     def store_txn(self) -> Txn | None:
@@ -154,10 +157,11 @@ class Evaluation:
         items = self._visible_items(span)
         if any(item.key in self._changed for item in items):
             raise Failure.DUPLICATE_KEY.error()
+        # In the second pass, report only the keys that the store's transaction has deleted.
         if self._committed is not None:
             ops = [op for op in self._committed.then if isinstance(op, Delete)]
             items = [i for i in items if any(is_deleted_by(op, to_text(i.key)) for op in ops)]
-        # The range is not empty. Its start is deleted too, in case that key has just appeared.
+        # Unless the range is empty, its start is deleted too, in case that key has just appeared.
         elif span.has(span.start):
             self._writes += deletes_for(span, [span.start, *(item.key for item in items)])
         self._deleted.append(span)
@@ -175,9 +179,11 @@ class Evaluation:
         )
         if compare.range_end:
             self._compares_range = True
+        # Keys under primacy's own prefixes get no guard.
         elif not (key := to_text(compare.key)).startswith(RESERVED):
             self._guards[key] = items[0].mod_revision if items else 0
         operand = getattr(compare, field)
+        # As in etcd, a missing key has 0 in its numeric fields, and fails any test of its value.
         if not items:
             return field != "value" and bool(test(0, operand))
         return all(test(getattr(item, field), operand) for item in items)

@@ -9,6 +9,11 @@ A statement takes the first of these ways that applies:
 A *route* is a remembered plan for one shard, and names the parameter that has the shard key. To
 *relay* a statement is to pass its rows on undecoded. A *signature* is the types of a statement's
 parameters and columns, and its `epoch` is the schema for which that was found.
+
+User-defined types have other OIDs on each shard. Clients always see those of the first shard, so
+the others are *translated*. `executor.anchor()` is the shard to ask when any would do, and
+`relay_aside` asks it without making it join the transaction. `executor.run` repeats its work if the
+shard map was outdated.
 """
 
 from collections.abc import Iterable, Sequence
@@ -107,6 +112,7 @@ class Runner:
         try:
             return executor.run(lambda: self._attempt(statement, bind))
         except Error as error:
+            # A position in rewritten SQL would mislead the client, so it is removed.
             if statement.sql is not statement.source:
                 move_position(error, None)
             if bind is None and isinstance(error, Rejected):
@@ -132,11 +138,13 @@ class Runner:
                 raise
 
     def _attempt(self, statement: Statement, bind: Bind | None) -> Output:
+        """Relay the statement by its remembered route, or else plan it."""
         executor = self._executor
         schema = executor.planner.schema()
         if bind is not None and statement.epoch is not schema:
             self._signature(statement)
         literals: Values = {}
+        # Routes are kept by the text with placeholders, so literals are taken out of it first.
         if bind is not None and bind.values:
             key = statement.template
         else:
@@ -150,17 +158,20 @@ class Runner:
             except InvalidKey:
                 pass
             else:
+                # A statement that is used repeatedly is kept prepared on the shard.
                 statement.is_named |= statement.is_repeated
                 return self._relay(shard, statement, bind, writes=route.writes)
         return self._plan(statement, bind, schema, key)
 
     def _plan(self, statement: Statement, bind: Bind | None, schema: Schema, key: str) -> Output:
+        """Plan a statement, and relay or execute it. Any route is remembered under `key`."""
         executor = self._executor
         has_values = bind is not None and bind.values and statement.template
         sql = statement.template if has_values else statement.sql
         parameters = self._parameters(statement, bind) if bind and has_values else None
         plan = executor.plan(sql, parameters)
         if not executor.has_effects(plan) and (shard := plan.route(parameters)) is not None:
+            # The `pin` is the table and the parameter that alone decide the shard.
             if plan.plan.pin and key and (parameters or plan.template.text == sql):
                 table, name = plan.plan.pin
                 route = Route(table, str(plan.template.slots.get(name, name)), plan.writes)
@@ -243,6 +254,7 @@ class Runner:
     def _output(
         self, statement: Statement, bind: Bind | None, plan: router.Statement, result: Result
     ) -> Output:
+        """Encode the result of an executed plan: an explanation, a command tag alone, or rows."""
         executor = self._executor
         columns = cast("Sequence[Column] | None", result.description)
         if isinstance(plan.plan, Explain) and columns and not isinstance(columns[0][1], Field):

@@ -11,6 +11,11 @@ log. A copy that the archive no longer continues is marked as *kept*, and never 
 A copy of a sharded database has one *folder* for each shard, and ends at a restore point of all
 shards. The *holder* is the cluster with the shard map. Without shards, the only folder and the
 holder are both the empty string.
+
+A `Copy` is the record that completes a copy. It names the base backup of each folder, and the times
+`from_s` to `to_s` that can be restored. A `Copier` fills one folder, and a `Catalog` lists an
+archive or a folder. A copy is *locked* if the destination forbids replacing or deleting its
+objects.
 """
 
 import math
@@ -139,6 +144,8 @@ class CopyRun:
             )
         newest = "" if policy.name else max(filter(DATED.fullmatch, copies), default="")
         is_enough = bool(newest) and self._extend(newest, copies[newest], policy)
+        # Begin a copy unless the newest has everything and is from today. A stale archive has
+        # nothing new for a daily one either.
         if not (is_enough and (is_stale or is_same_day(newest, dated_name(now_s)))):
             self._begin(policy.name or self._new_name(found, newest, policy, now_s), policy, now_s)
         if not outcome.problems and not policy.name:
@@ -201,6 +208,8 @@ class CopyRun:
         is_reached = source.is_reached_by(copied)
         if is_reached or not source.point:
             record = self._complete(name, record, copiers, copied)
+        # Each folder's newest base backup. A copy that ends before it could not get the log
+        # between.
         newest = [
             (shard, it)
             for shard in source.archives

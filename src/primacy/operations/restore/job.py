@@ -8,6 +8,12 @@ cannot be restored or started. docs/contributors/protocols/restore.md explains w
 *switch* then makes that data the cluster's, and gives the record its `first_epoch`. Each *attempt*
 belongs to one node, and another begins if that node fails. A cluster is *stranded* if it has lost
 the only copy of its restored data.
+
+A step returns `DONE`, or a `Waiting` with its progress, and is then called again. `view.restore` is
+the restore's record, whose `stopped_at` is the end of the log once writes have stopped. The `Goal`
+is the point to restore. It is *forward* if the archive is newer than the nodes' data. `run.save`
+keeps values in `job.data` for whichever process continues, and `job.can_cancel` holds until the
+last step begins.
 """
 
 import secrets
@@ -45,6 +51,7 @@ KIND = "restore"
 SILENT_S = 30.0
 """How long the restoring node may be silent before another one starts over."""
 ALIVE_S = 5.0
+"""A node counts as alive if its status has been seen to change within this time."""
 STARTS_MAX = 3
 """How many attempts may fail to start before the job does."""
 OPEN_WITHIN_S = 30.0
@@ -145,6 +152,7 @@ class _Steps:
         return Waiting(f"archived up to {state.archived} of {end}{error}")
 
     async def stage(self, run: JobRun) -> Outcome:
+        """Wait until one node has staged the data, and enough replicas run to copy it."""
         view = await protocol.read_view(self._store)
         if view.restore is None:
             raise _withdrawn()
@@ -237,7 +245,9 @@ class _Steps:
         """Fail the job, unless it was resumed after this failure or may try another start."""
         failure = order.failure
         is_same = order.goal == self._goal
+        # The job has already failed for this attempt, so an operator has resumed it since.
         is_resumed = run.job.data.get("failed") == record.attempt
+        # A failed order ends the job at once. A server that fails to start gets several attempts.
         if is_same and not is_resumed and (failure or self._starts + 1 >= STARTS_MAX):
             await run.save(failed=record.attempt)
             what = record.failure or (failure.what if failure else "")
@@ -280,6 +290,7 @@ class _Steps:
         )
 
     async def _begin(self, run: JobRun, view: StoreView, node: NodeId) -> None:
+        """Begin a new attempt on `node`, and delete the order of the previous one."""
         txn = protocol.begin_txn(view, secrets.token_hex(8), node)
         stale = (Delete(ORDERS_PREFIX + view.restore.attempt),) if view.restore else ()
         await self._commit(run, Txn(txn.compares, (*txn.then, *stale)))

@@ -18,6 +18,11 @@ as on what it last took in. A large table thus keeps half of the time, however m
 A round takes turns with a comparison's job, batch by batch. It leaves out a replica that is down,
 stays 30 s behind, is known to be wrong or runs another release, and the records remain for it. A
 difference in a definition counts only if no statement has named the object a second later.
+
+In a `Due`, `target` is the range to compare, whose end `until` is set only for a single definition.
+`comparing` are the nodes in progress, which were equal up to the key `after`. The `Migration`
+record is rewritten by each schema change, and says whether anything is due. `TURN` is the lock for
+taking turns, and `COMPARING` is the thread that reads the database, one call after another.
 """
 
 from collections import Counter, deque
@@ -76,9 +81,11 @@ class _Entry:
         return Range(self.table.name, due.target.after or due.after, due.target.until)
 
     def has_part(self, part: Range) -> bool:
+        """Whether a range that was read belongs to this entry."""
         return part == self.rest if self.due.is_one_definition else part.table == self.table.name
 
     def has_difference(self, difference: Difference) -> bool:
+        """Whether a difference is in this entry's definition, or else in its table."""
         if (key := self.due.target.until) is not None:
             return any(row.key == shown(values_of(key)) for row in difference.rows)
         return difference.table == str(self.table.name)
@@ -136,6 +143,8 @@ class MigrationRound:
             is_large = due.after is not None and due.target.table != OBJECTS
             await self._clock.sleep(max(pause_s, busy_pause_s(took_s) if is_large else 0))
             is_any_waiting = any(each.key in waiting_keys for each in self._queue)
+            # `waiting_s` is the time spent on what was queued before the records were read again.
+            # Once none of that is left, all time counts.
             if entries[0].key in waiting_keys or not is_any_waiting:
                 waiting_s += self._clock.now_s() - began_s
             needed_s = max(ROUND_MIN_S, (self._clock.now_s() - started_s) / 2)
@@ -176,6 +185,10 @@ class MigrationRound:
         return {node: statuses[node].incarnation for node in candidates if not reasons[node]}
 
     async def _entries(self) -> list[_Entry]:
+        """Read the `Due` records, single definitions first and then the smallest tables.
+
+        A record that need not be compared gets an obstacle in its `table`, and is later deleted.
+        """
         items = (await read_all(self._store, DUE_PREFIX)).items
         dues = [decoded(Due, item.value) for item in items]
         listed: list[Table] = []
@@ -292,7 +305,9 @@ class MigrationRound:
         )
         nodes = entries[0].due.comparing - {self._node}
         if not changed and all(
-            self._ready_replicas.get(node, "") == before[node] for node in nodes
+            # The default "" equals no incarnation, so a replica that has dropped out is a change.
+            self._ready_replicas.get(node, "") == before[node]
+            for node in nodes
         ):
             return True
         self._queue.extendleft(each for each in reversed(entries) if each not in changed)
@@ -318,6 +333,7 @@ class MigrationRound:
         error = next(filter(None, errors), "")
         if error:
             self._obstacles.append(f"{entry.table.name} could not be compared: {error}")
+        # A node that differs has been reported, so the rest of it need not be compared.
         finished_nodes = due.comparing if entry.has_ended and not error else differing_nodes
         compared = (
             due.compared.union(finished_nodes, [self._node]) if finished_nodes else due.compared
@@ -374,7 +390,7 @@ class MigrationRound:
         for entry in entries:
             if result.is_success:
                 entry.mod = result.revision
-            elif len(entries) > 1:
+            elif len(entries) > 1:  # Find out which of them has been overwritten.
                 await self._save([entry])
             else:
                 entry.due = replace(entry.due, comparing=frozenset())

@@ -10,6 +10,16 @@ forward them without waking the task. The *tracker* follows that traffic. To run
 own, the router *borrows* the server connection. *Upkeep* is a background request to read the state
 or to reconnect. `found` is a server's destination, which has an `epoch` only if it is the primary,
 and `_cut` is the router's reason to close the connection.
+
+A *drain* is the time before a planned stop in which sessions finish their transactions and leave.
+It can pause, and a held request then gets through. A session is *attached* while its server
+connection has its state, *moving* between two such connections, and *bound* if its unfinished login
+can continue on one server only. `_saved` is the last reading of the state, and `_saved.position`
+rises whenever a request is sent. After an *alarm* of the tracker, nothing more may be passed on.
+
+Methods that are called here but not defined come from `connecting.py`, which reaches a server, and
+`hooks.py`, which lists the protocol's steps. A protocol sets `reads_idle_state` if a reading leaves
+the session as it was, and `announces_end` if its server says why it ends an idle session.
 """
 
 import asyncio
@@ -71,6 +81,7 @@ class MovableSession(ConnectingSession):
         self._admitted_at = -1
         """The position of a request for which a pause in a drain has let the session reconnect."""
         self._left: Departure | None = None
+        """The server that the session last left, and whether that was planned."""
         self._epoch = Epoch(0)
         """The data that the session has seen belongs to this epoch or an earlier one."""
         self._saved = SavedState()
@@ -108,10 +119,12 @@ class MovableSession(ConnectingSession):
 
     @property
     def delays_drain(self) -> bool:
+        """Whether it can move, but still needs this node's database."""
         is_local = isinstance(self._destination, ToDatabase)
         return is_local and self._needs_this_server and self._can_move
 
     def review(self) -> None:
+        """Apply the router's current view: note a drain, and drop a server that may not be used."""
         is_resting = self._phase is Phase.MOVING and self._server is None and not self._upkeep
         if is_resting and not self._client.buffer and not self._has_lost_writes():
             return  # Waking thousands of idle sessions would delay the busy ones.
@@ -133,6 +146,7 @@ class MovableSession(ConnectingSession):
             self._abort(server)
 
     def is_due(self) -> bool:
+        """Whether upkeep has work: a server to reconnect to, or an idle state to read."""
         if self._server is None:
             view, policy = self._context.view(), self._context.policy
             found = route(self._question(), view, policy, now_s=self._now_s())
@@ -146,6 +160,7 @@ class MovableSession(ConnectingSession):
             self._saved.note_idle(self._context.clock.now_s())
 
     async def upkeep(self) -> bool:
+        """Reconnect, or read the state if that is needed. Return whether a reading was begun."""
         is_reading = self._server is not None
         if is_reading and not self._is_unread():
             return False
@@ -153,6 +168,10 @@ class MovableSession(ConnectingSession):
         return is_reading
 
     async def release(self) -> None:
+        """Leave the server ahead of an announced switchover, if idle and affected by it.
+
+        That affects the sessions on the primary and on the target, or all if no target is named.
+        """
         found, target = self._destination, self._context.view().announced_target
         is_concerned = found and (found.epoch is not None or target in (None, found.node))
         if is_concerned and self._is_attached and self._is_quiet():
@@ -168,6 +187,7 @@ class MovableSession(ConnectingSession):
                 async with asyncio.timeout(AUXILIARY_S):
                     await self._until_upkeep_is_done()
         obstacle = None if self._can_move else decisions.replication_obstacle()
+        # None means that the outcome is not known, which `_foresee` reports as False.
         would_move: bool | None = False
         try:
             would_move = False if obstacle else await self._foresee() or None
@@ -189,6 +209,7 @@ class MovableSession(ConnectingSession):
         )
 
     async def _until_upkeep_is_done(self) -> None:
+        """Ask the session's task for upkeep, and wait until it has finished."""
         if self in self._mode.sessions:
             self._upkeep = self._upkeep or asyncio.Event()
             self.wake()
@@ -294,6 +315,10 @@ class MovableSession(ConnectingSession):
         client.receiver = None if self._is_leaving or client.buffer else self._from_client
 
     def _from_client(self, data: bytes, *, is_held: bool = False) -> None:
+        """Send the server what the tracker permits of `data`, and keep the rest in the buffer.
+
+        With `is_held`, `data` is a copy of the buffer. Otherwise it has just come from the socket.
+        """
         tracker = self._tracker
         is_draining = is_held and self._is_leaving and not self._is_admitted
         try:
@@ -349,6 +374,12 @@ class MovableSession(ConnectingSession):
         return self._drain[1] - self._now_s()
 
     async def _leave(self, server: Link) -> None:
+        """Take one step towards leaving a drained server. `_step` repeats this until it has left.
+
+        The session stays if it has a reason to, or if the drain has paused. Otherwise it reads its
+        state, and disconnects once that has succeeded or its time is up. `_step` handles a
+        connection that is lost meanwhile.
+        """
         self._finish_upkeep()
         if await self._stay(server):
             return
@@ -398,7 +429,14 @@ class MovableSession(ConnectingSession):
         self._saved.check()
 
     async def _after_loss(self, server: Link) -> None:
+        """Detach from a server connection that has ended or may no longer be used.
+
+        There are three outcomes. The client is closed if it is done, or if the server has ended
+        only this session; it then gets the server's last message, the *farewell*. `Unmovable` is
+        raised if the session cannot continue elsewhere. Otherwise it moves with its saved state.
+        """
         tracker, found = self._tracker, self._destination
+        # The router itself has ended the connection, or has dropped data that was not to pass.
         is_fenced = bool(self._cut) or server.is_withheld
         if self.announces_end and server.buffer and not is_fenced:
             self._from_server(server.take())  # It has arrived while the connection was borrowed.
@@ -435,7 +473,11 @@ class MovableSession(ConnectingSession):
         return self._is_started and self._context.view().has_writes_of(self._epoch) is False
 
     def _check_history(self) -> bool:
-        """Return whether the history up to the current epoch is known."""
+        """Raise `Unmovable` if writes that the session has seen may have been lost.
+
+        Return True if they are known to have survived up to the current epoch, and False if that is
+        not known yet.
+        """
         view = self._context.view()
         if self._has_lost_writes():
             raise Unmovable(Ended.LOST_WRITES, "writes that it has seen may have been lost")
@@ -496,6 +538,11 @@ class MovableSession(ConnectingSession):
         return asyncio.get_running_loop().time() + max(self._context.hold_s, AFTER_PAUSE_S)
 
     async def _try(self, found: Destination, deadline_s: float) -> bool:
+        """Make one attempt to log in on `found`, and to complete any move.
+
+        Return False if another attempt should follow, and True if the session is attached or its
+        client is gone.
+        """
         self._destination = found
         self._server = server = Link(self._on_server_change, self.may_pass)
         server.gate = self._gate_for(found)

@@ -9,6 +9,11 @@ Each request carries the version of the map by which it was routed. A shard refu
   deadlock too.
 - A transaction that has begun goes on if its work so far is valid under the new map.
 - Otherwise it is rolled back, and the application gets the error.
+
+A transaction's `participants` are the shards that have *joined* it. It `is_explicit` if BEGIN or
+SAVEPOINT opened it, and `is_snapshot` if it only reads, from matching snapshots of all shards. A
+statement's *effects* are what it does to the session, such as changing settings or taking advisory
+locks. The *mover* is the job that moves rows between shards and raises their fences.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
@@ -98,7 +103,7 @@ class Executor:
                 if self.state.lock_holder is not None:
                     self.state.check_locks()
                 return work()
-            except PartlyApplied:
+            except PartlyApplied:  # SQLite's INSERT OR FAIL keeps the rows before the failure.
                 raise
             except BaseException as error:
                 self.state.note_error(error)
@@ -176,7 +181,12 @@ class Executor:
         return isinstance(error, StaleMap | Deadlock)
 
     def _continue_transaction(self, error: BaseException) -> bool:
-        """Handle a failure inside a transaction. Returns whether to run the statement again."""
+        """Handle a failure inside a transaction. Returns whether to run the statement again.
+
+        A rejected statement leaves an intact transaction open. After `StaleMap`, the statement is
+        repeated if the transaction can change to a map that the shard serves. In all other cases
+        the transaction is rolled back.
+        """
         transaction = self.transaction
         if isinstance(error, errors.Rejected) and not transaction.is_broken:
             return False
@@ -348,6 +358,7 @@ class Executor:
     # The `Shards` interface. `query/api.py` describes its methods.
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
+        """Run one query on each shard, in parallel unless the order of locks matters."""
         send = partial(self._send, write=False, stream=stream)
         if self.transaction.is_open and not (self._is_planning or self.transaction.is_snapshot):
             if DIALECTS[self.sessions.url.engine].locks_whole_shard:  # Even to read.
@@ -364,17 +375,20 @@ class Executor:
         return _to_query_layer(result, stream=stream)
 
     def on_one_snapshot(self, query: Callable[[], api.Result]) -> api.Result:
+        """Run the reads of a writing statement. Subclasses may give them one snapshot."""
         return query()
 
     def on_one_version(
         self, _reads: api.SideReads, statement: Callable[[], api.Result], /
     ) -> api.Result:
+        """Run a statement whose shards should read one version. Here it runs as it is."""
         return statement()
 
     def joined(self) -> Collection[str]:
         return self.transaction.participants
 
     def aside(self, request: api.Request) -> api.Result:
+        """Run a query without making its shard join the transaction."""
         self._is_planning = request.shard not in self.transaction.participants
         try:
             return self._send(request, write=False, stream=False)
@@ -382,10 +396,12 @@ class Executor:
             self._is_planning = False
 
     def bookkeeping(self) -> AbstractContextManager[object]:
+        """Enclose requests that do not count as a use of a shard's rows. Only subclasses care."""
         return nullcontext()
 
     @contextmanager
     def setting(self, shard: str, assign: str, reset: str) -> Iterator[None]:
+        """Run the SQL `assign` on a shard's session before the block, and `reset` after it."""
         self.on_shard(shard, assign, None, write=False)
         session = self.sessions[shard]
         if session.engine == "postgresql":  # After an error, the rollback undoes it.
@@ -411,6 +427,7 @@ class Executor:
         return self.transaction.atomic()
 
     def ddl_sessions(self) -> dict[str, ShardSession]:
+        """Commit any open transaction, and return the sessions of all shards."""
         self.transaction.commit()
         return {name: self.sessions[name] for name in self.sessions.map.shards}
 
@@ -418,6 +435,10 @@ class Executor:
         self.transaction.commit_sessions(names)
 
     def schema_transaction(self, *, begins: bool) -> SchemaTransaction | None:
+        """Return the open transaction's schema changes, or None if it has none.
+
+        With `begins`, an explicit transaction starts to collect them.
+        """
         transaction = self.transaction
         if begins and transaction.is_explicit and transaction.schema_changes is None:
             self.check_may_change_schema()
@@ -445,6 +466,10 @@ class Executor:
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 
     def schema_changed(self, *, is_in_doubt: bool = False) -> None:
+        """Record the schema in the map, and make the shards refuse older maps.
+
+        With `is_in_doubt`, first wait for all transactions, since one may be changing the schema.
+        """
         from primacy.sharding.admin.schema import publish_schema
 
         self.with_store(partial(publish_schema, url=self.sessions.url, is_in_doubt=is_in_doubt))
@@ -466,6 +491,7 @@ def can_follow(ours: ShardMap, latest: ShardMap, joined: Collection[str]) -> boo
         ours.shards == latest.shards
         and all(ours.keyspaces[name] == latest.keyspaces.get(name) for name in keyspaces)
         and all((old.scheme, old.keyspace) == (new.scheme, new.keyspace) for old, new in tables)
+        # During a move, `hidden` gives the keys that a shard holds but does not own.
         and all(ours.hidden.get(name) in (None, latest.hidden.get(name)) for name in joined)
     )
 

@@ -10,6 +10,11 @@ value and can be spared that, or "" if there is none.
 
 On PostgreSQL, a rollback undoes a setting. Inside a transaction, the change is therefore a `Step`
 that each shard of the transaction runs, and it becomes the connection's value only at the commit.
+
+`IDENTITY` are the settings for the role and the session's user, and `ALL` is the name in RESET ALL.
+A *local* setting lasts only for the transaction. A *custom* setting has a dot in its name.
+`Effects` says which settings, variables and locks an ordinary statement changes, as with
+set_config(), and `values` are then its parameters.
 """
 
 import re
@@ -63,7 +68,9 @@ class SessionState:
         self._transaction = executor.transaction
         self._engine = executor.sessions.url.engine
         self._settings: dict[str, tuple[str, Parameters]] = {}
+        """The statements of `remember` by setting, oldest first. PostgreSQL's are in `_values`."""
         self._lock_names: set[str | None] = set()
+        """On MySQL, the locks that may be held. None stands for one whose name is unknown."""
         self.lock_holder: ShardSession | None = None
         """The session that has advisory locks which outlast transactions."""
         self._values = SettingValues({"timezone": "UTC"})  # A key without an offset is in UTC.
@@ -144,6 +151,7 @@ class SessionState:
         for name in names:
             defaults = self._values.defaults.items()
             self._change(name, None, settings.reset(name), "", is_local=False)
+            # RESET gives the server's default, so a transaction must set primacy's own again.
             for key, text in defaults if transaction.is_open else ():
                 if name in (key, ALL):
                     sql = settings.assignment(key, text, is_local=True)
@@ -170,7 +178,10 @@ class SessionState:
             session.rollback()
 
     def _take(self, rows: Sequence[Row], source: str, *, is_local: bool) -> None:
-        """Pass on the values that `read_query` has returned."""
+        """Pass on the values that `read_query` has returned, unless `check_value` refuses one.
+
+        Outside a transaction, a refusal makes all sessions return to the previous values.
+        """
         try:
             for name, text, *_ in rows:
                 self.check_value(name, (text or "").lower())
@@ -188,7 +199,10 @@ class SessionState:
     def _change(
         self, name: str, value: Value | None, sql: str, source: str, *, is_local: bool
     ) -> None:
-        """Record a new value at once, or as the step `sql` of the open transaction."""
+        """Record a new value at once, or as the step `sql` of the open transaction.
+
+        A `value` of None resets the setting.
+        """
         if "." in name:
             self._define({name})
         if not self._transaction.is_open:

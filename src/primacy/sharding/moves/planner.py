@@ -7,6 +7,10 @@ one shard. A shard's *load* is its number of rows, estimated from a sample of ke
 Every operation ends in `_give`, which records that a span changes its shard. It also updates the
 planner's own copy of the keyspace, so that later choices see the earlier ones. The result has one
 move for each shard that loses rows.
+
+The parameter `name` is always that of a keyspace. A `label` is the key as the user sees it, for a
+sample or for the start of a span. A span that `is_single_key` holds one region or tenant that was
+placed individually.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -108,6 +112,8 @@ class Planner:
                 )
             chosen = [chosen[number - 1]]
         for name, span in chosen:
+            # Move the spans that are on `shard`, or all if none is named, unless already on
+            # `target`.
             if span.shard == self._map.shard(shard or span.shard).name != target:
                 self._give(name, span, target)
 
@@ -136,7 +142,11 @@ class Planner:
         self._join_ranges()
 
     def isolate(self, tenant: str, target: str | None) -> None:
-        """Put a key on `target`, else on an unused shard, else move its neighbors away."""
+        """Give a tenant a shard of its own.
+
+        It goes to `target`, or else to an unused shard. If there is neither, it stays and the other
+        ranges leave its shard.
+        """
         table = self._only_table(("tenant",))
         name = table.keyspace
         source = self._map.shard_for(table, tenant)
@@ -196,7 +206,10 @@ class Planner:
         return min(others, key=loads.__getitem__)
 
     def _shed(self, name: str, shard: str, target: str, rows: float) -> float:
-        """Give about `rows` rows, those of the shard's highest positions, to `target`."""
+        """Give about `rows` rows, those of the shard's highest positions, to `target`.
+
+        Returns the estimated number of rows that were given.
+        """
         keyspace = self._keyspaces[name]
         cut = None
         moved = 0.0
@@ -221,6 +234,7 @@ class Planner:
         return moved
 
     def _give(self, name: str, span: Span, target: str) -> None:
+        # Pending keys were declared before the table existed, and have no position yet.
         if self._keyspaces[name].pending:
             table = self._tables[name].name
             raise Rejected(f"the table {table} has not been created", hint="Create it first.")

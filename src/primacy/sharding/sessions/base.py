@@ -6,8 +6,8 @@ The fence is the lowest map version that a shard serves. A statement carries the
 it was routed, and the shard checks it in the same round trip. A transaction that has passed the
 check keeps the fence from being raised until it ends, also while it is prepared.
 
-The schema fence is checked in the same way, but only when a transaction starts to use the shard.
-Raising it therefore waits for nothing.
+The *schema fence* is a second such version, which schema changes raise. It is checked only when a
+transaction starts to use the shard, so raising it waits for nothing.
 
 A transaction on several shards commits in two phases. Its outcome is a *commit row* or an *abort
 row* in one shard's table of decisions, as `transactions/commit.py` explains.
@@ -92,6 +92,7 @@ class ShardSession(ABC):
         self.lock_timeout_s = 0.0
         """The longest wait for a lock in this transaction, or 0 for the server's own limit."""
         self.in_transaction = False
+        """The caller has begun a transaction, which the server may not know of yet."""
         self.has_begun = False
         """The server has the transaction. BEGIN is sent with the first statement."""
         self.last_rowid: int | None = None
@@ -107,7 +108,9 @@ class ShardSession(ABC):
         self._is_snapshot = self._is_disposable = False
         self._is_connected = False
         self._is_running = False
+        """A request is under way. `interrupt` clears this, which also ends its retries."""
         self._stream: Stream | None = None
+        """The last streamed result, whose rows may still occupy the connection."""
 
     def __enter__(self) -> Self:
         return self
@@ -175,6 +178,7 @@ class ShardSession(ABC):
         `write=False` allows it to be repeated. With `stream`, rows arrive as they are read.
         """
         if self._is_snapshot:  # The barrier has checked the fence.
+            # The fence was checked when the snapshots of all shards were opened.
             version = 0
         return self._call(
             lambda: self._execute(sql, parameters, version, write=write, stream=stream),
@@ -270,7 +274,10 @@ class ShardSession(ABC):
 
     @contextmanager
     def also_configured(self, statements: Sequence[tuple[str, Parameters]]) -> Iterator[None]:
-        """Change `_reset`'s settings for a block, also on a connection that is opened during it."""
+        """Run `statements` as further settings for a block, also on a new connection.
+
+        They may change only what `_reset` undoes, which runs afterwards.
+        """
         previous, self.settings = self.settings, [*self.settings, *statements]
         self.is_configured = False
         try:
@@ -284,7 +291,10 @@ class ShardSession(ABC):
             self.is_configured = False
 
     def _handle(self, cause: BaseException) -> BaseException:
-        """Translate an error, and bring the connection into a known state."""
+        """Translate an error, and bring the connection into a known state.
+
+        An unknown error or a lost connection closes it. A conflict rolls the transaction back.
+        """
         error = self._translate(cause) if isinstance(cause, Exception) else cause
         if not isinstance(error, Error) or isinstance(error, Disconnected):
             self.close()
@@ -452,7 +462,7 @@ class ShardSession(ABC):
         return True
 
     def obstacle_to_gateway(self) -> str:
-        """Why the gateway, which passes on only a password, could not log in in this way."""
+        """Why the gateway, which passes on only a password, could not use this login, or ""."""
         return ""
 
     def identity(self) -> tuple[str, str]:
@@ -504,7 +514,7 @@ class ShardSession(ABC):
 
     @abstractmethod
     def decide(self, transaction: str) -> bool:
-        """Commit an abort row unless there is a decision. Returns True if that one is to commit."""
+        """Commit an abort row unless there is a decision. Return True if it was to commit."""
 
     @abstractmethod
     def resolve(self, branch: Branch, *, commit: bool) -> None:

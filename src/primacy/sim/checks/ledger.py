@@ -9,6 +9,12 @@ write to `acknowledged`, and `on_epoch` requires each new primary's log to have 
 
 In a modelled server, `epoch` is 0 unless it is the primary. Its `files.log` is numbered from 1, so
 record n is `log[n - 1]`, and the first `files.synced` records are durable.
+
+`fail` reports a violated invariant. `moments.has_come` announces a step at which a fault may be
+injected, and `trace.sometimes` notes that a rare case was reached. A *loss is in force* while the
+durability record allows a failover to lose writes. Promotion rule 5 accepts (a) the recorded
+primary, (b) the most advanced of enough sealed members, or (c) an *heir*, which was elected under
+the same record.
 """
 
 from collections.abc import Callable
@@ -221,6 +227,7 @@ class Ledger:
             )
 
     def on_open(self, engine: ObservedServer) -> None:
+        """Check that a primary which enables writes has stored its own durability record."""
         record = self.durability.get(engine.epoch)
         self._world.note(engine.node, "doors-open", f"epoch {engine.epoch}")
         self._opened.add(engine.epoch)
@@ -244,6 +251,7 @@ class Ledger:
         self._moments.has_come(Trigger.MARKED, engine.node)
 
     def on_locked(self, node: NodeId, *, is_out: bool) -> None:
+        """Fire the trigger for a replica that has been excluded, or admitted again."""
         self._moments.has_come(Trigger.LOCKED_OUT if is_out else Trigger.LET_IN, node)
 
     def on_attached(self, node: NodeId) -> None:
@@ -292,6 +300,7 @@ class Ledger:
             self._fail("a-cut-is-noted", f"{engine.node} truncated its log without recording it")
 
     def on_replacing(self, engine: ObservedServer, donor: ObservedServer, copy: Files) -> None:
+        """Check the replacement of a node's data by `copy`, which comes from `donor`."""
         self.copies.replacing(engine.node, engine.files, donor, copy)
 
     def on_cloned(self, engine: ObservedServer) -> None:
@@ -309,6 +318,7 @@ class Ledger:
         theirs = source.files.log
         if first > len(theirs) + 1:
             return  # The source's disk was replaced after it sent these records.
+        # `first` is the sequence of the first new record, so the one before it is at `first - 2`.
         if first > 1 and engine.files.log[first - 2] != theirs[first - 2]:
             self._fail(
                 "replica-is-a-prefix",
@@ -372,7 +382,12 @@ class Ledger:
             )
 
     def on_commit(self, engine: ObservedServer, record: Record, holders: list[NodeId]) -> None:
-        """Check a write that the primary reports as committed against the replicas' disks."""
+        """Check a write that the primary reports as committed against the replicas' disks.
+
+        `holders` are the replicas that have acknowledged it. The write is added to `acknowledged`,
+        unless a restore has discarded it or the policy allows its loss. If newer epochs have
+        already begun, each must have it.
+        """
         self.commits_count += 1
         self._committed.add(record.uid)
         if self.restores.is_discarded_commit(record):

@@ -10,6 +10,11 @@ where they can be interrupted.
 A *job* is a client's request, and an `Own` is the server's own, such as a heartbeat. A transaction
 that fails is undone alone. If SQLite rolls back the whole group, the request that caused it fails,
 and the others run again. `spec.Limits` bounds the group and the queue.
+
+A request is either a *whole* transaction, or part of an *interactive* one, which holds the writer
+across several requests. The inbox has three queues: the waiting jobs, `held` for the interactive
+transaction, and `own`. A *quick* job is small enough for the event loop. A *directive* is a step of
+two-phase commit. `_kept` is the table that keeps the results of requests with idempotency keys.
 """
 
 import asyncio
@@ -77,6 +82,7 @@ class Pipeline:
             gate=self._writer.feature_gate,
         )
         self._grace: asyncio.TimerHandle | None = None
+        """The timer that rolls back the running transaction after `pause`."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="writer")
 
     @property
@@ -115,7 +121,10 @@ class Pipeline:
             job.answer(too_late(job))
 
     def abort_slow_calls(self, interval_s: float) -> None:
-        """Time spent in a client's functions counts as idle time. Call this every `interval_s`."""
+        """Abort a job that has waited too long for its client's functions.
+
+        That time counts as the transaction's idle time. Call this every `interval_s`.
+        """
         committer = self.committer
         job = committer.running
         if job is None or (calls := job.calls) is None:
@@ -165,6 +174,7 @@ class Pipeline:
         """
         inbox, group = self.inbox, self._group
         while not inbox.is_closed:
+            # An open transaction reads this queue itself, so these belong to one that has ended.
             if inbox.held:
                 if isinstance(stale := inbox.held.popleft(), Job):
                     stale.answer(expired(stale.request.number))
@@ -267,7 +277,10 @@ class Pipeline:
         return rejection_of(job, now_s)
 
     async def _vacuum_among(self, jobs: list[Job]) -> bool:
-        """If a job is VACUUM, run it alone and put the others back. No group may be open."""
+        """If a job is VACUUM, run it alone, put the others back and return True.
+
+        No group may be open.
+        """
         job = next(filter(is_vacuum, jobs), None)
         committer = self.committer
         if job is None:
@@ -371,6 +384,7 @@ class Pipeline:
         if (change := self._writer.change()) is not None:
             self._group.changes.append(change)
         else:  # An earlier group has committed the table.
+            # This call records that the table exists.
             self._kept.is_prepared()
         return True
 

@@ -14,6 +14,11 @@ refuses an outdated shard map, and its *gate* holds back commits across shards d
 `state.pipeline` is None unless this server is a primary that accepts writes, and
 `state.may_answer()` checks a primary's lease. In a `Done`, the arguments `0, -1, 0` mean that there
 is no cursor, no count of changed rows and no inserted rowid.
+
+A *job* is a request that has been queued for the writer, and a *task* runs one that needs no
+writer. The pipeline's `inbox.put` queues a job behind other clients. `inbox.put_held` is for the
+client that holds the writer, and `Left` there rolls its transaction back. `_own` has what the
+client expects of a connection of its own: its pragmas, temporary tables and functions.
 """
 
 import asyncio
@@ -133,13 +138,14 @@ class Session:
         self._deferred: DeferredSnapshot | None = None
         """Set while every request of the transaction has been deferred."""
         self._map_version = self._lock_timeout_ms = 0
-        """The arguments of the current request's FENCE directive."""
+        """The arguments of the current request's FENCE directive, or 0 if it has none."""
         self._is_deciding = False
-        """The open transaction has inserted a commit row."""
+        """The open transaction has inserted a commit row, which decides a commit across shards."""
         self._gate: Gate | None = None
         """The gate that it holds or waits for."""
         self._lock_timer: asyncio.TimerHandle | None = None
         self._wants_progress = False
+        # By this, a client that has reconnected names the session that it has abandoned.
         self._nonce = nonce
         context.sessions.add(nonce, self._end_as_abandoned)
 
@@ -191,6 +197,7 @@ class Session:
             return
         job, reader = self._job, self._cursor.reader
         is_reading = reader is not None and reader.work is not None and reader.work.running()
+        # A query is alive while its reader runs, and a job while the writer advances.
         if is_reading if job is None else is_writer_advancing:
             if job is not None and isinstance(job.request, Run):
                 job.deadline_s = self._context.clock.now_s() + job.request.within_ms / 1000
@@ -262,6 +269,12 @@ class Session:
             self._start(self._fetch(request))
 
     def _run_directive(self, run: Run) -> None:
+        """Run a request that begins with a directive.
+
+        FENCE sets the map version for the statements after it. `DIRECTIVES` are those of the gate.
+        ACKS asks how many acknowledgements a commit needs. The rest are steps of two-phase commit,
+        which go to the writer.
+        """
         directive = run.statements[0].sql
         pipeline = self._context.state.pipeline
         if directive == shards.FENCE:
@@ -282,7 +295,12 @@ class Session:
             self._answer(not_primary(self._context.state, run.number))
 
     def _run_barrier_step(self, run: Run, directive: str) -> None:
-        """Run a directive with which a client takes matching snapshots of shards (`gate.py`)."""
+        """Run a directive with which a client takes matching snapshots of shards (`gate.py`).
+
+        LOCK closes the gate, and SNAPSHOT opens a read transaction and returns the names of the
+        prepared transactions. The others return a value and the gate's stamp. UNLOCK also opens the
+        gate, and returns no row if this session no longer held it.
+        """
         directives.check_alone(run, is_in=self._is_in)
         self._cursor.close()
         pipeline = self._context.state.pipeline
@@ -342,6 +360,7 @@ class Session:
             self._submit(run)
 
     def _run_alone(self, run: Run) -> None:
+        """Run a request outside any transaction: on the change feed, a reader or the writer."""
         if self._context.feed is not None and is_feed_request(run):
             self._start(self._read_feed(self._context.feed, run))
         elif run.is_read or run.describe or (not run.key and may_read(run)):
@@ -404,6 +423,7 @@ class Session:
             context = self._context
             self._deferred = DeferredSnapshot(self._cursor, context.readers, context.state)
             self._deferred.count_commits()
+        # A move is a request without statements that begins the other kind of transaction.
         if run.statements or {self._is_in, run.begin} != {_READ, _WRITE}:
             return False
         if run.begin is _WRITE and not self._is_read_only:
@@ -642,6 +662,11 @@ class Session:
             self.client.cut("the primary's lease may have expired")
 
     def _expire_read(self) -> None:
+        """Close a reader whose time is up.
+
+        A deferred transaction gets a new snapshot if that has the same data. Any other read
+        transaction loses its connection.
+        """
         self._cursor.close()
         if self._deferred is not None and self._deferred.is_current:
             self._open_snapshot(self._deferred)

@@ -13,6 +13,11 @@ This class implements the hooks of `../hooks.py` with these parts:
 - An *errand* is work that the router does before it lets a held request pass.
 - `_commands.previous` (`previous.py`) follows the values that the last statement has left, such as
   ROW_COUNT(). A *follow-up* is a request that asks for one of them.
+- The *journal* has the SET and USE statements with constant values since the last reading.
+- `facts.possible` is what the session's own statements may have done, and `facts.chosen` the
+  system variables that it has assigned.
+- A *hazard* is a statement that may have another result on a replica. `_guard` holds a request
+  for a *review* if it may be one, or may be an *unlogged* write, which skips the binary log.
 - An *obstacle* is an `Unmovable`: a reason why the session cannot continue on another server.
 """
 
@@ -177,6 +182,10 @@ class MySqlMovableSession(Connection):
         )
 
     async def _foresee(self) -> bool:
+        """Predict a switchover's outcome: True if the session would move, and False if unknown.
+
+        Raises `Unmovable` if it would end.
+        """
         found = self._destination
         if self._commands.is_replication:
             raise Unmovable(Ended.REPLICATION, "it is a replication connection")
@@ -203,6 +212,10 @@ class MySqlMovableSession(Connection):
         return count is not None and (count.is_exact or len(question.names) == len(names))
 
     async def _save(self, _idle_since_s: float) -> bool:
+        """Read the state from the server. Return False if a later attempt may succeed.
+
+        Raises `Unmovable` if the state cannot be read or cannot move.
+        """
         facts, found = self._commands.facts, self._destination
         self.note_idle()
         facts.check_movable()
@@ -233,6 +246,7 @@ class MySqlMovableSession(Connection):
         facts, previous, reach = self._commands.facts, self._commands.previous, reading.reach
         unseen = reach.possible.settings if reading.has_unseen_assignments else set()
         is_unlogged = read.settings.get(b"sql_log_bin") in (b"0", b"OFF")
+        # The comparison is true if logging is off although the router has not seen it turned off.
         facts.has_unlogged_writes |= b"sql_log_bin" in unseen or is_unlogged > facts.is_unlogged
         by_code = unseen & {name for each in reach.code for name in each.effects.settings}
         if by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}:  # A routine restores the SQL mode.
@@ -280,6 +294,7 @@ class MySqlMovableSession(Connection):
         return True
 
     async def _check_stored_code(self, found: Destination) -> None:
+        """Raise `Unmovable` if stored code may have changed state that the journal lacks."""
         inventory = await self._inventory(found)
         reach = inventory.reach(self._commands.facts.possible)
         check_reach(reach)
@@ -303,6 +318,11 @@ class MySqlMovableSession(Connection):
         return b"" if self._state is not None else self._login.response.database
 
     async def _restore(self, found: Destination) -> None:
+        """Recreate the session's state on the server that it has just logged in to.
+
+        A replica must first have caught up with the session's former server. Raises `Unmovable` if
+        the server refuses any of the state.
+        """
         server, facts, saved = self._channel, self._commands.facts, self._state
         engine = facts.origin.engine
         self._guard.is_reviewed = False
@@ -319,6 +339,8 @@ class MySqlMovableSession(Connection):
             await self._restore_rest(last)
         except ServerError as error:
             raise Unmovable(Ended.STATE_REFUSED, f"that server says: {error}") from None
+        # The restoring has raised the new server's statement counters. Account for that, so that
+        # the next reading does not take it for unseen work of the session.
         counts = {b"prepare_sql": len(facts.statements.by_name), b"set_option": server.set_count}
         facts.explained = Counter(counts)
         if saved is not None and b"insert_id" in saved.settings:  # It applies only once.
@@ -330,7 +352,11 @@ class MySqlMovableSession(Connection):
         return await self._mode.login_names.get(key, read, self._context.clock, age_s=RECENT_S)
 
     async def _restore_rest(self, last: Result | None) -> None:
-        """Finish with the values that any statement changes."""
+        """Replay the journal, prepare statements, and finish with what any statement changes.
+
+        Those values are the warnings, FOUND_ROWS() and ROW_COUNT(). `last` is the result of the
+        last statement that restored the state, if there was one.
+        """
         server, facts = self._channel, self._commands.facts
         read = state.State() if self._state is None or self._is_recalled else self._state
         option = (
@@ -359,6 +385,7 @@ class MySqlMovableSession(Connection):
         return self._tracker.obstacle
 
     async def _assist(self, server: Link) -> bool:
+        """Do the errand of a held request once earlier ones are answered. Return whether it did."""
         errand = self._tracker.errand
         if errand is None or not self._tracker.has_all_answers:
             return False

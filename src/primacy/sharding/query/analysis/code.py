@@ -83,6 +83,7 @@ def named(catalog: Catalog, code: str) -> Uses:
         for name, is_written in views:
             view = uses.reads[name]
             inner = scan(catalog, view.view)
+            # `view.view` is the view's query, which the catalog leaves blank if it is hidden.
             if view.view.isspace():
                 inner.unknown = f"uses the view {name}, whose query this user may not see"
             uses.add(replace(inner, writes=inner.reads) if is_written else inner)
@@ -172,11 +173,13 @@ class _Scanner:
         name = identifier(self._tokens[index], self._engine).lower()
         if self._expects_table:
             self._table(index)
+            # The word after OR is SQLite's conflict action, as in UPDATE OR ABORT t.
             self._expects_table = word in _MODIFIERS or before == "OR"
             if self._expects_table:
                 return
         if (after == "(" and before != "INTO") or name in self._catalog.implicit:
             self._found.calls.add(name)
+            # A qualified call such as db.f(), unless the name belongs to the latest table.
             if before == "." and index >= max(self._table_end, 2):
                 self._check_database(identifier(self._tokens[index - 2], self._engine), name)
         if before == "CALL":
@@ -193,6 +196,7 @@ class _Scanner:
         )
         if self._engine != "sqlite" and (is_dynamic or (is_first and word == "PREPARE")):
             self._found.unknown = "runs dynamic SQL"
+        # FOR UPDATE, or FOR NO KEY UPDATE.
         if word == "UPDATE" and (before == "FOR" or self._texts[index - 2] == "NO"):
             self._lock(index + 1)
         self._keyword(before, word, after)
@@ -208,6 +212,7 @@ class _Scanner:
                 self._found.locks[relation.name] = relation
 
     def _keyword(self, before: str, word: str, after: str) -> None:
+        """If `word` is a keyword, note whether tables follow it and whether they are written."""
         level = self._levels[-1]
         if word in ("SELECT", "PERFORM"):
             level.tables = []
@@ -223,6 +228,7 @@ class _Scanner:
             elif word == "TABLE" or (word == "USING" and not DIALECTS[self._engine].is_mysql):
                 level.writes = False
             level.is_list = self._expects_table = True
+        # SQLite allows `x IN table`.
         elif word == "IN" and self._engine == "sqlite":
             self._expects_table = after != "("
         elif word in _CLAUSES:
@@ -239,6 +245,7 @@ class _Scanner:
             self._found.unknown = f"uses {database}.{name}, undeclared code of another database"
 
     def _table(self, index: int) -> None:
+        """Record the relations that the name at `index` may denote."""
         schema, name, self._table_end = qualified_name(self._tokens, index, self._engine)
         if (schema, name) in self._catalog.foreign_views:
             self._check_database(schema, name.lower())

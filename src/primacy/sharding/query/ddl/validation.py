@@ -11,6 +11,10 @@ one that the map has as sharded or as a reference table. There are two checks:
 
 `find` returns the index of a keyword, so `find(...) < len(...)` means that it occurs, and
 `find(...) == 0` that it comes first.
+
+A parenthesized part of a statement is a single token of the kind "group". A *reference* table has a
+copy on every shard. `check_relation` refuses the constraints of a table that one shard cannot
+enforce.
 """
 
 from primacy.errors import Rejected
@@ -134,6 +138,10 @@ def check_without_running(context: Context, sql: str) -> None:
 
 
 def _check_creation(context: Context, table: Table | None, rest: list[Token]) -> None:
+    """Refuse a CREATE TABLE that is filled by a query, or has an unsuitable MySQL engine.
+
+    `rest` are the tokens after the table's name.
+    """
     is_query = (
         first_word(e.text.lstrip("( "), context.engine) in ("SELECT", "WITH")
         for e in rest[:2]
@@ -194,6 +202,7 @@ def _check_action(
         forms.check_mysql_action(tokens)
     if verb == "RENAME" and (len(tokens) == 2 or tokens[1].keyword in ("TO", "AS")):
         return
+    # Whether the action's column is the shard key.
     is_key = context.column_key(identifier(tokens[1], context.engine)) == context.column_key(
         table.key
     )
@@ -202,6 +211,7 @@ def _check_action(
         verb == "CONVERT" and is_text_key
     ):
         raise refused(f"the shard key {table.name}.{table.key} cannot be changed", _COPY_INSTEAD)
+    # Any word may name a domain, whose default then fills the column.
     domains = {identifier(each, context.engine).lower() for each in tokens[2:]}
     defaults = " ".join(context.catalog.routines[n] for n in domains & context.catalog.implicit)
     used = {each.keyword.lower() for each in tokens[2:]} | words(defaults, context.engine)
@@ -220,6 +230,7 @@ def _check_action(
 
 
 def _may_differ(context: Context, action: str) -> bool:
+    """Whether the action may compute other values on each shard."""
     if context.is_mysql:  # All shards are given the same time.
         return is_volatile(context, action)
     return is_nondeterministic(context, action) or describes_server(context, action)

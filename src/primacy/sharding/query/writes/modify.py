@@ -7,6 +7,11 @@ become parameters.
 
 A write to a reference table continues in `reference.py`. An UPDATE that assigns to the shard key is
 first tried in place (`kept_key.py`), and otherwise moves its rows (`key_change.py`).
+
+A *reference table* has a full copy on every shard, and a table `is_partial` if a shard may lack
+some of its rows. A `Source` is a table or subquery in the statement, and the *target* is the one
+that it changes. `Placement` knows which shards can have matching rows. *Side reads* are the other
+tables that each shard reads for itself, without a common snapshot.
 """
 
 from functools import cached_property, partial
@@ -98,6 +103,7 @@ class ModifyPlan(Plan):
         if self._draws and not self._is_one_row():
             raise sequence_refusal("a write that does not select one row by its primary key")
         if table.is_sharded and self._new_key is None and not self._draws:
+            # The parameter that alone decides the shard, if there is one.
             self.pin = self._placement.pin()
 
     def _check_rowid(self) -> None:
@@ -107,12 +113,14 @@ class ModifyPlan(Plan):
                 raise refused(f"{name} cannot be assigned", "Use the column's own name.")
 
     def _find_target(self) -> Source:
+        """Return the table that is changed. In MySQL's joins, that need not be the first one."""
         names = self._names
         sources = self._scope.sources
         if not self._context.is_mysql or len(sources) == 1:
             return sources[0]
         listed = [each.name for each in clauses(self._tree, "tables")]
         references = filter(None, (names.resolve(each.this) for each in self._tree.expressions))
+        # These are the tables of the columns that UPDATE assigns, or those that DELETE lists.
         targets = {each[0] for each in references} | {
             each for each in sources if each.alias in listed
         }
@@ -146,6 +154,7 @@ class ModifyPlan(Plan):
         return self._destination(values) in (None, *self._shards(values))
 
     def single_shard(self, values: Values) -> str | None:
+        """Return the shard that can run the statement unchanged, or None if there is none."""
         if self._draws:
             return None
         shards = {*self._placement.shards(values), *self._shards(values)}
@@ -182,6 +191,7 @@ class ModifyPlan(Plan):
 
     @cached_property
     def _key_locks(self) -> list[int]:
+        """The advisory locks that keep the statement from missing a row that changes its shard."""
         return key_locks(self._context, [self._target.relation])
 
     def _execute_in_place(self, run: Run, *, keeps_rows: bool = False) -> Result:
@@ -222,7 +232,10 @@ class ModifyPlan(Plan):
             editor.replace(value, marker(_NEW_KEY) if self._destination(run.values) else guarded)
 
     def _gather(self, run: Run, *, keeps_rows: bool) -> Hoisted:
-        """Read the rows of other tables that have to be sent along."""
+        """Read the rows of other tables that have to be sent along, and return the statement.
+
+        Several reads are made on one snapshot, which may take more than one attempt.
+        """
         attempts: list[Hoisted] = []
 
         def gather(attempt: Run) -> Result:
@@ -305,6 +318,7 @@ class ModifyPlan(Plan):
         placement = self._placement
         scope = self._scope
         queries: list[exp.Expr] = []
+        # If the joined rows lie on the same shards as the target's, all joined tables are local.
         is_joined = self._target.is_partial and placement.has_partitioned_rows(scope)
         local = scope.sources if is_joined else [self._target]
         for query in subqueries(*self._tree.iter_expressions()):

@@ -7,6 +7,11 @@ A `Define` from another site is first translated into this site's names (`transl
 the latest for its name, it replaces the object here. If it cannot be used, it is recorded as a
 conflict. Rows that would prevent an index from being created are taken out of their table, and
 `visibility.py` then decides which of them return.
+
+A `Define` with empty SQL is a drop. A *stamp* orders the writes of all sites, and `message.seen`
+covers the writes that the sender had when it made this one. A `Renaming` gives the present names of
+a table and its columns, with None for a dropped one. `keep_loss` records a conflict, and
+`due_tables` are those whose withheld rows must be decided again. `fold` normalises a name's case.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,7 +51,10 @@ class Objects:
         self._define = define
 
     def merge(self, define: Define, message: Message, renamings: Mapping[str, Renaming]) -> None:
-        """`renamings` has the tables that have changed without the writer's knowledge."""
+        """Apply another site's definition or drop if it is the latest, or else record its loss.
+
+        `renamings` has the tables that have changed without the writer's knowledge.
+        """
         metadata = self._metadata
         kind = define.kind
         name = define.name
@@ -54,6 +62,7 @@ class Objects:
         kinds = (kind, _RIVALS.get(kind, kind))
         ours = next((it for it in self._all() if it.kind in kinds and fold(it.name) == name), None)
         is_latest = all(self._stamp_of(each, name) < message.stamp for each in kinds)
+        # Record only the stamp for this name, unless a later one is there.
         metadata.put_setting(kind, name, "", "", message.stamp)
         if not problem and normalized(ours.sql if ours else "") == normalized(sql):
             return
@@ -98,7 +107,11 @@ class Objects:
         return ""
 
     def _make_room(self, table: LinkedTable, sql: str) -> None:
-        """Take out the rows that keep an index from being created, to be decided afterwards."""
+        """Take out the rows that keep an index from being created, to be decided afterwards.
+
+        These are the rows for which its expressions fail, and for a unique index all rows that
+        share their value with another.
+        """
         check_definition(self._metadata.connection, sql)  # A function may be missing here.
         execute, (terms, condition) = self._metadata.execute, index_terms(sql)
         source = f"FROM {quoted(table.name)} WHERE ({condition})"
@@ -164,6 +177,7 @@ class Objects:
                     raise
                 self._drop(invalid)
                 aside += objects - self._all()
+        # Views are created before the triggers on them.
         for each in sorted(aside, reverse=True):
             self._define(each.sql)
 
