@@ -10,6 +10,9 @@ when the command's first one has exited.
 
 On Linux, this process is a *subreaper* while a command runs: the command's processes become its
 children if the guard dies, so that it can find and kill them.
+
+A `ProcessName` is a PID with its start time, which stays unique when PIDs are reused. A process's
+`family` is itself and its descendants.
 """
 
 import asyncio
@@ -113,6 +116,7 @@ class Command:
             restore_terminal()
         if cancelled is not None:
             raise cancelled
+        # As in a shell, death by signal N is reported as 128 + N.
         return code if code is None or code >= 0 else 128 - code
 
     def _start_guard(self) -> tuple[socket.socket, "subprocess.Popen[bytes]"]:
@@ -160,11 +164,13 @@ class Command:
         if "exit_code" in outcome:
             return None if outcome["exit_code"] is None else int(outcome["exit_code"])
         announce("the command's guard has died, so the command is being killed")
+        # `kill_together` returns whether it found anything to kill.
         while IS_LINUX and kill_together(self._orphans):
             await _CLOCK.sleep(POLL_S)
         return -SIGKILL
 
     def _order(self, variables: Mapping[str, str | None]) -> dict[str, object]:
+        """Build the first message to the guard. A variable whose value is None is removed."""
         environment = {**_environment(), **variables}
         return self._times() | {
             "program": _as_bytes(shutil.which(self._argv[0]) or self._argv[0]),

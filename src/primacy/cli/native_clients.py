@@ -45,7 +45,9 @@ class ClientOptions:
     user: str = ""
     password_file: Path | None = None
     database: str = ""
+    # Connect to the routers' read-only ports.
     is_read: bool = False
+    # Connect directly to the replicas that are reserved for this purpose.
     tag: str = ""
     commands: Sequence[str] = ()
 
@@ -91,6 +93,7 @@ def login_for(config: Config, options: ClientOptions) -> Login:
         addresses = [node.ro if options.is_read else node.rw for node in nodes]
     tls = config.admin_tls()
     login = Login(
+        # `routed` substitutes the local end of an SSH tunnel, if one is open.
         addresses=[routed(each) for each in addresses],
         user=options.user,
         password=read_first_line(options.password_file) if options.password_file else "",
@@ -128,6 +131,7 @@ def psql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
         settings = {
             "host": str(login.socket.parent),
             "hostaddr": "",  # PGHOSTADDR would lead elsewhere.
+            # The socket is named `.s.PGSQL.PORT`.
             "port": login.socket.suffix.removeprefix("."),
             "user": login.user,
             "target_session_attrs": "primary",
@@ -144,6 +148,7 @@ def psql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
 
 
 def mysql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
+    """Build the command line of MySQL's or MariaDB's client, for one address or a socket."""
     server = Path(getattr(config, config.engine.section).server)
     server_dir = (config.directory / server).parent if server.parent.name else None
     program = _find([config.cluster.engine, "mysql", "mariadb"], server_dir, "mariadb-client")
@@ -164,6 +169,7 @@ def mysql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
     if not (login.password or login.socket) and sys.stdin.isatty():
         arguments.append("--password")
     if commands:
+        # The newline keeps a trailing comment from swallowing the semicolon.
         statements = [
             each if each.rstrip().endswith(";") else f"{each}\n;" for each in commands[:-1]
         ]

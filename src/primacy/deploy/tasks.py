@@ -2,6 +2,10 @@
 
 They reach the cluster with the node's own certificate. The administrator's machine therefore
 needs no route to the nodes other than SSH. `remote.task` starts this program with one request.
+
+The request is JSON on standard input, with a task's name and its keyword arguments. In all tasks,
+`config` is the path of the host's configuration file, and `text` a proposed new content. An
+*obstacle* is a function that returns what is still awaited, or "" when nothing is.
 """
 
 import asyncio
@@ -165,6 +169,8 @@ async def switch(  # noqa: PLR0913 - all are keywords.
     """Restart the node from the interpreter `target`, under the rules of a rolling restart.
 
     With `compares`, a primary hands over only after all copies have compared equal.
+
+    `level` is the highest feature level that `target` supports, and `service` the node's unit.
     """
     loaded = load(Path(config))
     async with _control(loaded) as context:
@@ -234,6 +240,7 @@ async def reconfigure(
 async def create_user(*, config: str, primary: str, user: str, password: str, resets: bool) -> bool:
     """Create the application's user, or reset its password. Return whether it was created."""
     loaded = load(Path(config))
+    # A server engine keeps its users in the database. SQLite's are changed through the store.
     if not loaded.engine.has_users_file:
         return server_of(loaded).create_user(loaded, primary, user, password, resets=resets)
 
@@ -312,6 +319,7 @@ def _probe(config: Config) -> Label | None:
     storage = storage_of(config.backup, config.directory)
     storage.retry_for_s = CHECK_RETRY_S
     if (label := read_label(storage)) is not None:
+        # Opening the archive raises if the passphrase is wrong.
         Archive(storage, passphrase)
     storage.create_directory()
     storage.put(name := STAGING + secrets.token_hex(8), io.BytesIO(), replace=False)

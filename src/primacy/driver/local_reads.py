@@ -7,6 +7,9 @@ check fails the query goes to the server instead.
 The status file is mapped into memory, so the usual check only compares its bytes with those seen
 last. It has the token of the last applied transaction, the time at which the copy was known to be
 current, and a *generation*, whose change tells readers to open the database again.
+
+A *token* names a place in the log. The connection's token is the newest place that it has seen, so
+the file may be read only if it has reached that. A *miss* is a read that finds the file behind.
 """
 
 import math
@@ -86,6 +89,7 @@ class LocalReads:
                 return False
             if (reader := self._reader) is None or (rows := reader.rows(sql, parameters)) is None:
                 return False
+            # The status has changed during the query. Only a new generation invalidates the rows.
             if self._map[:] != self._seen:
                 status = decode_status(self._map[:])
                 if status is None or status.generation != self._generation:
@@ -117,6 +121,7 @@ class LocalReads:
         return False
 
     def close(self) -> None:
+        """Close the files. The next read may open them again."""
         self._reader = None
         self._map = b""
         self._until_s = -math.inf

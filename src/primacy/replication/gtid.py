@@ -67,6 +67,7 @@ def node_and_epoch(source: str) -> tuple[NodeId, Epoch]:
 class GtidSet:
     """A set of GTIDs. Create it with `of` or `parse`, which put `parts` in canonical form."""
 
+    # Each source with its sorted, disjoint intervals.
     parts: tuple[tuple[str, Intervals], ...] = ()
 
     @classmethod
@@ -173,6 +174,7 @@ def set_of_mariadb(positions: Iterable[DomainPosition]) -> GtidSet:
 
 
 def _merged(intervals: Iterable[Interval]) -> Intervals:
+    """Sort the intervals, and join those that overlap or touch."""
     merged: list[Interval] = []
     for first, last in sorted(intervals):
         if merged and first <= merged[-1][1] + 1:
@@ -257,6 +259,7 @@ def _items(text: str) -> Iterator[tuple[int, str]]:
         )
     if not text.strip():
         return
+    # These are the offsets of the commas, with an imaginary one before and after the text.
     edges = [-1, *(place for place, letter in enumerate(text) if letter == ","), len(text)]
     for before, behind in pairwise(edges):
         item = text[before + 1 : behind]

@@ -6,6 +6,9 @@
   over SSH (`deploy/certificates.py`).
 - If the CA's key is lost, or `--ca` needs SSH, the nodes are made to trust a new CA but keep their
   keys. A later `rotate` replaces those, once the clients trust that CA.
+
+A *bundle* is the directory of configuration and keys that one host needs. `singles` are store
+clients that each talk to one member only, so that they show which members answer.
 """
 
 import asyncio
@@ -173,6 +176,7 @@ def rotate(
     if as_json:
         echo_json({"rotated": list(rotated), "is_new_ca": ca})
     else:
+        # The two exceptions above replace `rotated`, and leave the rotation incomplete.
         _print_rotated(cluster, rotated, is_new_ca=ca, is_complete=rotated is nodes)
 
 
@@ -246,6 +250,8 @@ def _run(
     timeout_s: float,
     step: Callable[[Rotation], Awaitable[None]],
 ) -> None:
+    """Run one step of a rotation under a local lock, unless one of `nodes` is down."""
+
     async def run() -> None:
         async with singles_of(config) as singles:
             running, untrusted = await poll_members(singles)
@@ -289,6 +295,7 @@ async def _reported(config: Config) -> dict[NodeId, bytes]:
     try:
         async with store_of(config) as store:
             records = Records(store, config.base_secret(), SystemClock())
+            # The last argument is the time to wait.
             reports = await records.reports(config.members, lambda each: bool(each.chain), 0)
     except PrimacyError as error:
         complain(f"showing only the files on this host, because {error.what}")
@@ -299,6 +306,7 @@ async def _reported(config: Config) -> dict[NodeId, bytes]:
 def _row(
     holder: str, certificate: x509.Certificate, source: object, pem: bytes = b""
 ) -> dict[str, str | int]:
+    """Describe a certificate for `show`. `pem` is the whole file of a node's certificate."""
     expires = certificate.not_valid_after_utc
     # A node's file can have successors, later certificates to which it moves by itself.
     last = max(each.not_valid_after_utc for each in (certificate, *successors_in(pem)))

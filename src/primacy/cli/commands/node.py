@@ -4,6 +4,10 @@ Each change becomes a `NodeChange`, which holds the affected `[nodes.NAME]` tabl
 configuration, and `operations/membership/` runs it as a job. A new node needs a *bundle*: a
 directory with its configuration and keys. The operator copies it to the host, unless `--deploy`
 does that over SSH.
+
+A deployed cluster may be reachable only through SSH *tunnels*, which `reach` opens. While a change
+is under way, the nodes use its `first_text`, a configuration in which the nodes that come or go are
+passive.
 """
 
 import dataclasses
@@ -208,6 +212,7 @@ def _load_with_tunnels(config_path: Path | None) -> Config:
 
 
 def _tables(arguments: list[str], *, needs_host: bool) -> dict[str, Table]:
+    """Parse `NAME=HOST` arguments into each node's table of the configuration."""
     tables: dict[str, Table] = {}
     for argument in arguments:
         name, equals, host = argument.partition("=")
@@ -220,6 +225,7 @@ def _tables(arguments: list[str], *, needs_host: bool) -> dict[str, Table]:
 
 
 def _acks(text: str | None) -> int | str | None:
+    """Convert a small number. Other text is left for the configuration's validation."""
     return int(text) if text is not None and text.isdecimal() and len(text) < 4 else text
 
 
@@ -231,7 +237,10 @@ def _deploy(
     is_wanted: bool,
     is_json: bool,
 ) -> None:
-    """Start the new nodes, which the cluster keeps out until the change has announced them."""
+    """If `is_wanted`, install and start the new nodes over SSH.
+
+    The cluster keeps them out until the change has announced them.
+    """
     if not is_wanted:
         if options != Options():
             raise Rejected("the options for SSH and packages need --deploy", hint="Add it.")
@@ -271,6 +280,7 @@ def _run(
     show = complain if is_json else echo
 
     def prepare(change: NodeChange) -> None:
+        """Check the file, open tunnels to any new hosts, and write their bundles."""
         _refuse_secrets(path, change.text)
         if change.action != "remove":
             reach(checked(change.first_text(change.text), before.directory))

@@ -2,6 +2,10 @@
 
 A node has two units. An application's router and a gateway have a single one each.
 `daemon/systemd/` plans the files, and these commands write or only show them.
+
+A `Plan` has the text of each file to write, and the distribution's units to *mask*, which keeps
+them from starting. With a `--unit-dir` other than the default, the files are taken to be for
+another host, so systemd and AppArmor here are left alone.
 """
 
 import os
@@ -87,6 +91,7 @@ def install(  # noqa: PLR0913 - one parameter per option.
     is_this_host = unit_dir == UNIT_DIR
     if has_database and not installed_files(paths, unit_dir):
         _check_programs(cluster, node, is_strict=is_this_host and not is_dry)
+    # This is the program to which an AppArmor profile may apply, or "" for none.
     server = adapter.confined_program(cluster) if has_database and is_this_host else ""
     apparmor_changes = plan_rules(server, paths.agent_unit, paths.state_dir, _warn)
     rule_files = {change.local_file: change.text for change in apparmor_changes}
@@ -101,6 +106,7 @@ def install(  # noqa: PLR0913 - one parameter per option.
     systemctl = systemctl_of(unit_dir)
     systemctl(["daemon-reload"])
     systemctl(["enable", paths.guard_unit, paths.agent_unit])
+    # Make the files and links durable.
     sync_units(unit_dir)
     start = f"systemctl start {paths.agent_unit.removesuffix('.service')}"
     if is_json:

@@ -1,4 +1,8 @@
-"""Runs one statement or dot-command of the SQL shell and prints its result."""
+"""Runs one statement or dot-command of the SQL shell and prints its result.
+
+`sql.py` reads the input, and handles `.read` and `.once` itself. The shell of a sharded database is
+a subclass of `Shell`, which overrides what depends on SQLite.
+"""
 
 import csv
 import io
@@ -63,10 +67,12 @@ class Shell:
         self._is_json = is_json
         self._mode = "column"
         self._separator = ""
+        # Whether the user has asked for this separator. Otherwise `.import` may detect another.
         self._is_separator_chosen = False
         self._null: str | None = None
         self._has_headers: bool | None = None
         """By default, only a table has them."""
+        # Set by `.quit`.
         self.is_over = False
 
     @property
@@ -78,6 +84,7 @@ class Shell:
         return "primacy*> " if self._connection.in_transaction else "primacy> "
 
     def statements(self, script: str, *, line: int) -> Iterable[tuple[int, str]]:
+        """Split a script that begins at `line` into statements, each with its line number."""
         return numbered_statements(script, line=line)
 
     def is_complete(self, text: str) -> bool:
@@ -129,6 +136,7 @@ class Shell:
                 self._set_format(words)
 
     def _set_format(self, words: list[str]) -> None:
+        """Run a dot-command that changes the output format. Raises `Rejected` for any other."""
         match words:
             case [".json", "on" | "off" as state]:
                 self._is_json = state == "on"
@@ -155,6 +163,7 @@ class Shell:
 
     def _import(self, arguments: list[str]) -> None:
         request = parse_import(arguments)
+        # The subclass for shards holds another kind of connection.
         connection: object = self._connection
         if not isinstance(connection, Connection):
             raise Rejected(

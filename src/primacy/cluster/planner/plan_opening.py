@@ -6,6 +6,10 @@ and the previous record decides which node may be promoted.
 
 The *epoch row* is the first write of an epoch. A replica that has it also has all that precedes it,
 and so can be a member of the new sync set.
+
+To *arm* the guard is to give it the lease's deadline. To *exclude* a node is to disconnect it so
+that it cannot acknowledge, and to *admit* it undoes that. `Swap` replaces the durability record.
+`give_up` ends this node's claim, so that another election follows.
 """
 
 from primacy.cluster.actions import (
@@ -122,7 +126,11 @@ def plan_prerequisites(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
 
 
 def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
-    """Plan for a restarted agent, whose node is the primary but which does not hold the lease."""
+    """Plan for a restarted agent, whose node is the primary but which does not hold the lease.
+
+    If the server still runs under this epoch's deadline page, the agent adopts the lease. A server
+    that accepts writes without that page is killed. Otherwise the agent waits for the lease to end.
+    """
     is_page_ours = view.page.epoch == epoch and view.page.state in ("armed", "open")
     if view.engine.state is ServerState.RUNNING and is_page_ours:
         return act(
@@ -159,6 +167,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     has_timed_out = policy.on_timeout == "degrade" and view.waited_for_row_s >= policy.timeout_s
     if len(holders) >= policy.acks or has_timed_out:
         recorded = holders if policy.acks else []
+        # This returns a node outside `recorded` that might acknowledge, or None.
         outsider = may_acknowledge(view, policy, row.epoch, recorded)
     else:
         outsider = _likely_outsider(view, policy, row.epoch)
@@ -221,6 +230,7 @@ def _likely_outsider(view: View, policy: Policy, epoch: Epoch) -> NodeId | None:
 
 
 def _has_received(view: View, node: NodeId, row: Position) -> bool:
+    """Whether `node` is a healthy, direct replica in this epoch that has the epoch row."""
     status = view.store.nodes.get(node)
     return (
         node != view.node

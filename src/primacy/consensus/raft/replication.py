@@ -22,6 +22,10 @@ in one exchange. After each heartbeat reply, a lagging follower is sent an appen
 are noticed. A late duplicate never truncates. A snapshot is installed only if the log does not
 already contain its last entry. A bounded tail of the log is kept behind each snapshot for slow
 followers.
+
+A member's `incarnation` identifies its disk. That disk may be an older copy, so a restarted
+follower is *unmatched* until it has compared its log with the leader's again. Meanwhile
+`recollection` keeps it from voting on the basis of what it may have forgotten.
 """
 
 from primacy.consensus.machine import (
@@ -53,6 +57,7 @@ class Replication:
         self.uncommitted_bytes = 0
         self.synced_index = LogIndex(0)
         """The last entry of this term that a quorum has on disk, with or without the leader."""
+        # The number of the latest round of heartbeats.
         self.round = 0
         self.heartbeat_due_s = 0.0
         self.recollection = Recollection(core)
@@ -75,6 +80,7 @@ class Replication:
         self.heartbeat_due_s = core.now_s + core.timing.heartbeat_s
 
     def propose(self, proposal: Propose) -> None:
+        """Append the commands, unless one is empty or too many bytes are uncommitted."""
         core = self._core
         size_bytes = sum(map(len, proposal.commands))
         limit = core.limits.uncommitted_bytes_max
@@ -134,6 +140,7 @@ class Replication:
         core, limits = self._core, self._core.limits
         prev_index = LogIndex(progress.next_index - 1)
         prev_term = core.log.term_at(prev_index)
+        # The entry before the next one has been compacted, so only a snapshot can help.
         if prev_term is None:
             progress.await_snapshot()
             core.effects.append(SendSnapshot(peer, core.term))
@@ -181,6 +188,7 @@ class Replication:
             progress.probe(LogIndex(self._core.log.last_index + 1))
 
     def on_append_reply(self, peer: NodeId, message: AppendReply) -> None:
+        """Note how far the follower matches, commit what that allows, and send it more."""
         core = self._core
         progress = core.progress[peer]
         if message.match_index > core.log.last_index:
@@ -193,6 +201,7 @@ class Replication:
             case Pace.PROBE:
                 progress.replicate()
             case Pace.SNAPSHOT:
+                # Its match still lies in the compacted part, so it goes on needing the snapshot.
                 if core.log.term_at(progress.match_index) is None:
                     return
                 progress.replicate()
@@ -227,9 +236,11 @@ class Replication:
         core = self._core
         reached = {peer: progress.match_index for peer, progress in core.progress.items()}
         reached[core.node] = core.stable_index
+        # This is the highest index that a quorum has reached.
         index = LogIndex(core.membership.reached(reached))
         if index >= self.term_start_index:
             self.synced_index = max(self.synced_index, index)
+        # The flag is off only when the simulator replays earlier releases.
         if core.limits.waits_out_stalls:
             # The leader applies only what it has synced, and reads wait for all that is committed.
             index = min(index, core.stable_index)
@@ -265,6 +276,7 @@ class Replication:
             core.send(peer, notice)
 
     def on_snapshot_sent(self, event: SnapshotSent) -> None:
+        """Probe again after the snapshot or, if it was not delivered, after the last match."""
         progress = self._core.progress.get(event.to)
         if progress is None or progress.pace is not Pace.SNAPSHOT:
             return
@@ -275,6 +287,7 @@ class Replication:
     # ---- follower -----------------------------------------------------------------------
 
     def on_append(self, leader: NodeId, message: Append) -> None:
+        """Take the leader's entries if they fit onto this log, and otherwise send a rejection."""
         core, log = self._core, self._core.log
         prev_index, entries = message.prev_index, message.entries
         if prev_index < log.base_index:

@@ -6,6 +6,10 @@ A lock's parent nodes are containers. The last contender deletes them, or else t
 
 Each contender creates a numbered node under the lock's path. The lowest number holds the lock, and
 every other contender watches the node before its own.
+
+A *container* is a node that the server deletes after its last child. A lock's *token* is its
+fencing token. `_Session.get` returns a node's data and its statistics, in which `czxid` is the
+creating transaction, or None if there is no such node.
 """
 
 import asyncio
@@ -151,7 +155,10 @@ class _Session:
         return bool(self._client and self._client.connected)
 
     async def call(self, send: Callable[[Any], Any]) -> Any:
-        """Return the result of a kazoo request, or None if the node is not as it requires."""
+        """Return the result of a kazoo request, or None if the node is not as it requires.
+
+        A failure is `Unavailable` if the request was not sent, and `OutcomeUnknown` if it was.
+        """
         client = self._client = self._client or self._start()
         done = asyncio.Event()
         result = None
@@ -238,11 +245,14 @@ class _Znode:
         self._path = path
 
     async def read(self) -> tuple[bytes | None, str | None]:
+        """Return the current data and version, or two Nones if the node does not exist."""
         await self._session.check(self._path)
         found = await self._session.get(self._path)
         return (found[0] or b"", str(found[1].version)) if found else (None, None)
 
     async def swap(self, version: str | None, data: bytes) -> bool:
+        """Write if the node still has `version`, or create it for None. Return whether it did."""
+
         def send(client: Any) -> Any:
             if version is None:
                 return client.create_async(self._path, data, makepath=True)
@@ -322,6 +332,7 @@ class _Candidate(Candidate):
         self._watcher = _setter(self._changed)
 
     async def acquire(self) -> int | None:
+        """Join the queue if needed. Return the token if this node is first, and otherwise None."""
         while True:
             queue = await self._session.queue(self._path)
             if own := [each for each in queue if each.startswith(self._stem)]:
@@ -355,6 +366,7 @@ class _Candidate(Candidate):
             await self._create_parent(posixpath.dirname(path))
 
     async def wait(self) -> None:
+        """Wait until the predecessor's node changes, or for at most `ttl_s`."""
         self._changed.clear()
         if await self._session.get(self._predecessor, self._watcher):
             with suppress(TimeoutError):
@@ -362,6 +374,7 @@ class _Candidate(Candidate):
                     await self._changed.wait()
 
     async def renew(self) -> None:
+        """Raise if the node is gone, or if a reconnection has shortened the session's timeout."""
         if not await self._session.check(self._node) or self._session.ttl_s < self.ttl_s:
             raise self.lost()
 

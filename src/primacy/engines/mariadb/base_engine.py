@@ -216,7 +216,7 @@ class BinlogEngine(ReleasedNames, ABC):
             return self._silent(ServerState.STOPPED, reason)
         if reason := self._follower.relay_watch.check(status):
             return self._silent(ServerState.HUNG, reason)
-        # `_continuity` checks that the server's log has not been reset or changed by hand.
+        # `_continuity` notices a reset log or a replication filter, which falsify the position.
         is_settled = not (is_undecided or self._lifecycle.is_starting)
         if is_settled and not await self._continuity.check(status):
             raise Unavailable("the server's position cannot be trusted", hint="See the findings.")

@@ -109,6 +109,7 @@ class CloneServer:
     async def _serve_request(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Authenticate a request, and answer it with checksums, a backup or a refusal."""
         ends = ends_of(self._settings)
         hello, challenge = await admitted(reader, writer, ends, Hello)
         total_bytes = await asyncio.to_thread(data_size, self._settings.layout.data)
@@ -142,6 +143,7 @@ class CloneServer:
         return Checksums(gtid=gtid, values=values)
 
     async def _stream(self, writer: asyncio.StreamWriter, nonce: str) -> None:
+        """Run a backup and send it, followed by a trailer. A failure is reported in that too."""
         options = await asyncio.to_thread(self._receiver.client_options)
         try:
             await self._check_history()
@@ -161,6 +163,8 @@ class CloneServer:
         # stop the checkpoint, and `deleted` checks the copy in any case.
         with suppress(PrimacyError):
             await run_as_maintenance(self._settings, make_checkpoint)
+        # Both come from the backup's messages: the files that it took for deleted, and the file,
+        # offset and GTID at which it ended.
         deleted, reported_ends = DeletedFiles(), list[tuple[str, str, str]]()
 
         def read(lines: str) -> None:
@@ -201,9 +205,11 @@ class CloneServer:
         """
         query, place = "SELECT BINLOG_GTID_POS(%s, %s)", (Path(file).name, int(offset))
         logged = await run_as_maintenance(self._settings, lambda sql: value(sql, query, *place))
+        # `advanced` takes the later of the two positions in each domain.
         position = advanced(reported, str(logged or ""))
         if logged is not None and position == reported:
             return wire.Trailer(is_ok=True)
+        # A receiver below feature level 8 would ignore the corrected position.
         if logged is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
             raise Unavailable("the backup's position is not exact", hint="Try again.")
         return Trailer(is_ok=True, position=position)
@@ -333,6 +339,7 @@ async def fetch_checksums(
 
 
 def ends_of(settings: MariaDbSettings) -> Ends:
+    """Return what both ends of a clone connection need to authenticate and time out."""
     return Ends(
         cluster=settings.cluster,
         node=settings.node,
@@ -386,6 +393,7 @@ def backup_place(incoming: Path) -> tuple[str, int]:
 
 
 def _binlog_info(incoming: Path) -> list[str]:
+    """Return the words of the backup's position file: log file, offset and any GTID."""
     path = next((incoming / name for name in BINLOG_INFO if (incoming / name).exists()), None)
     if path is None:
         raise Unavailable(

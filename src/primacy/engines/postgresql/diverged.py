@@ -16,6 +16,10 @@ follow, so an interrupted rewind ends in a new copy.
 On version 15, pg_rewind needs a checkpoint on the node's last timeline. A new primary therefore
 completes one right after its promotion, even if it still waits for a replica. A node without one is
 copied.
+
+`history.starts` has each timeline with its first LSN, and `history.branches` adds its epoch as a
+third item. In a result, `own_count` counts primacy's own transactions, and `parts_at` is the first
+LSN that is not shared. `server.lacks_sql` marks a server that runs but refuses connections.
 """
 
 import asyncio
@@ -117,6 +121,7 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
     if fork is None or state.system != wal.system_identifier:
         return Diverged()
     # After `pg_promote()` on this node, only its own history has a further branch.
+    # The result belongs to the first epoch of their history that this node lacks.
     epoch = Epoch(min((e for _, _, e in theirs.branches - ours.branches), default=newest.epoch))
     digest = hashlib.sha256(f"{ours.timeline} {fork} {end}".encode()).hexdigest()[:8]
     ident = f"{server.settings.node}-{epoch}-{digest}"
@@ -219,6 +224,7 @@ async def _table_names(
 
 
 async def _run_pg_rewind(server: Server, primary: NodeId, login: Mapping[str, str]) -> str:
+    """Run pg_rewind and return its output. Its progress is shown as a finding."""
     loop = asyncio.get_running_loop()
     conditions = server.notices.conditions
 
@@ -279,6 +285,7 @@ async def _watch_recovery(server: Server, standby: Standby, consistent_at: int) 
             continue
         if server.wal_end >= consistent_at:  # It has had a whole round to accept connections.
             server.lacks_sql = True
+        # `stream` has this node's positions as the primary's WAL sender sees them, or is None.
         before = server.stream
         await standby.ask_upstream(AGENT_ROLE)
         error = server.log.receiver_error()

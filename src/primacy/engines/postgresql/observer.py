@@ -18,6 +18,10 @@ A standby that starts while a transaction with more than 64 subtransactions is o
 refuses SQL until that transaction has ended. Its agent then reads its positions from the upstream's
 WAL sender. It acknowledges commits as usual, but reports no heartbeat, so the routers stop sending
 readers to it.
+
+`server.lacks_sql` marks a standby that runs but refuses the agent's SQL. A standby is *detached*
+when it has no upstream. `role` is what the server is configured to do, and `standby.target` the
+upstream that it is meant to follow, with the failures so far.
 """
 
 import re
@@ -69,15 +73,20 @@ class Observer:
         self._standby = standby
         self._directory = directory
         self.liveness = LivenessTracker(server.clock, health_s=server.settings.health_s)
+        # The identifier of the oldest waiting commit, if any, and the WAL's end when it was first
+        # seen.
         self._oldest_commit: tuple[str, ...] = ()
         self._waits_at = 0
         self._users: dict[int, str] = {}
         """The role with which each WAL sender was first seen. It may be renamed or dropped."""
+        # The flushed LSN, and when it last moved or had nothing to wait for.
         self._flushed = 0
         self._flushed_at_s = server.clock.now_s()
 
     async def observe(self) -> Observation:
+        """Describe the server, with findings about a failed start or a hang."""
         server = self._server
+        # It was shut down for a switchover or an upgrade, so the end of its WAL is final.
         if server.has_handed_over:
             seen = self.from_files(ServerState.STOPPED, "the server has handed over")
             end = max(seen.received, server.wal.position(server.wal_end))
@@ -214,6 +223,7 @@ class Observer:
             )
 
     def _replication(self, sample: Sample) -> Replication:
+        """Describe the standby's connection to its upstream."""
         target, receiver = self._standby.target, sample.receiver
         seen = Replication(
             is_applying=sample.in_recovery and sample.startup.wait != "RecoveryPause",
@@ -237,6 +247,11 @@ class Observer:
         )
 
     def _sending(self, sample: Sample) -> Sending:
+        """Describe the connected standbys and the commits that wait for them.
+
+        A WAL sender belongs to a node by its login role, and acknowledges if it has the application
+        name of a node in this epoch.
+        """
         role, others = sample.role, self._server.settings.others
         nodes = {node_role(node): node for node in others}
         names = {standby_name(node, role.epoch) for node in others}

@@ -6,6 +6,9 @@ recovered as a cluster of its own (see `recover`).
 
 `primacy promote` calls `plan_promotion` and shows the loss. Unless the method is `recover`, it then
 calls `publish` and `move_primary`.
+
+In a `snapshot`, `stores` has the members that answer now, and `nodes` each node's last report,
+which may be old. `text` is always the configuration file, and `dr_nodes` are the site's nodes.
 """
 
 from typing import Any, Literal
@@ -210,9 +213,11 @@ async def publish(config: Config, text: str, context: ControlContext, plan: Prom
     )
     writes: list[Put | Delete] = [Put(CONFIG_KEY, encoded(record))]
     if plan.method == "failover":
+        # An operator's override of the durability policy would hide the file's lower `acks`.
         writes.append(Delete(POLICY_KEY))
     if after.voters != config.voters and not config.store.url:
         await _record_members(config, context)
+        # The store's leader changes its voters to match this target.
         writes.append(Put(TARGET_KEY, encoded(records.target_of(after))))
     compares = (unchanged(CONFIG_KEY, mod), absent(ACTIVE_PREFIX + JOB_GROUP))
     if not (await context.store.txn(Txn(compares, tuple(writes)))).is_success:
@@ -235,7 +240,7 @@ async def _record_members(config: Config, context: ControlContext) -> None:
 async def move_primary(
     after: Config, context: ControlContext, plan: Promotion, timeout_s: float, report: Report
 ) -> NodeId:
-    """Return the site's node once it accepts writes."""
+    """Fail or switch over as needed, and return the site's node once it accepts writes."""
     store = context.store
     clock = context.clock
     context = ControlContext(store, roster(after), clock)

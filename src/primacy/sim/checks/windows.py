@@ -34,6 +34,7 @@ class Group:
 
     name: str
     calls_count: int = 0
+    # The calls in progress. One whose response was lost no longer counts.
     under_way: int = 0
     opens: list[StoreOperation] = field(default_factory=list)
     """All writes so far whose responses were lost."""
@@ -61,9 +62,11 @@ class Histories:
         self.configs_max = 1
         """The most end states of any window, which measures the cost of lost responses."""
         self._now_s = now_s
+        # `sometimes` records that a run has reached a situation, which measures coverage.
         self._sometimes = sometimes
         self._model = StoreModel()
         self._groups: dict[str, Group] = {}
+        # The calls in progress, as a set that keeps their order.
         self._calls: dict[Call, None] = {}
 
     def group(self, name: str) -> Group:
@@ -111,6 +114,7 @@ class Histories:
             self._check(group)
 
     def _check(self, group: Group) -> None:
+        """Check the group's window, and keep its possible end states for the next one."""
         self._sometimes("window of a store history")
         if len(group.window) > 1:
             self._sometimes("window with operations at a time")
@@ -150,7 +154,11 @@ class Histories:
         return window, spared
 
     def _story(self, group: Group) -> str:
-        """Explain a window that cannot be linearized, for the failure's message."""
+        """Explain a window that cannot be linearized, for the failure's message.
+
+        It lists the possible states `before`, the `open` writes, the writes that may have happened
+        `or not`, and the operations that are `wrong` together.
+        """
         smallest, spared = self._smallest(group)
         states = sorted({str(state) for state, _ in group.configs})
         # Show only the open writes that have not taken effect in every possible state.

@@ -1,4 +1,10 @@
-"""Runs a lab script and records one frame per event, for the page to step through."""
+"""Runs a lab script and records one frame per event, for the page to step through.
+
+The *lab* is a web page that animates the election algorithms. A script names an algorithm and timed
+*actions*, such as a crash. A *frame* is one event with the nodes' states after it, and a *flight*
+is one message on its way. A *routine* frame, such as a heartbeat, changes no node's state. A
+*token* is a leader's term or ballot, which Bully and Ring lack.
+"""
 
 from typing import Literal
 
@@ -33,6 +39,7 @@ class NodeState(msgspec.Struct, frozen=True):
     role: str
     summary: str
     is_isolated: bool
+    # Whether it claims to lead, and no majority has moved to a higher term.
     can_act: bool
 
 
@@ -85,6 +92,8 @@ class _Recorder:
     def run(self) -> Recording:
         self._add("action", f"Started {self._script.nodes} nodes.")
         for action in self._script.actions:
+            # An action waits first for its frame, which orders it within an instant, and then for
+            # its time.
             self._advance(self._script.duration_s, min(action.after_frame + 1, FRAMES_MAX))
             self._advance(action.at_s)
             self._actions_done += 1
@@ -101,6 +110,8 @@ class _Recorder:
         cluster, frames = self._cluster, self._recording.frames
         while len(frames) < frames_max and (event := cluster.step(until_s)) is not None:
             sent = sorted({packet.kind for packet in cluster.sent[frames[-1].sent_count :]})
+            # An event is either a node whose timer has fired, or a message that has arrived or is
+            # lost.
             if isinstance(event, Node):
                 sends = f" and sends {', '.join(sent)}" if sent else ""
                 text = f"Node {event.name} times out{sends}."
@@ -150,6 +161,7 @@ class _Recorder:
     def _write(self, nodes: list[Node]) -> None:
         """Each node that believes it leads writes to a storage service that checks tokens."""
         cluster = self._cluster
+        # Single-decree Paxos needs no leader, so any running node may propose.
         is_synod = self._script.algorithm == "synod"
         able = cluster.running() if is_synod else cluster.claimants()
         writers = [node for node in nodes if node in able]

@@ -10,6 +10,10 @@ which applies them exactly as a replica would.
 
 `remove_history` deletes the logs and replication files that each temporary server leaves behind.
 MySQL's restorer is a subclass, which overrides the steps that differ.
+
+A *series* is a major version, such as 11.4. A *chunk* is an archived piece of the log. `relay.last`
+is the GTID domain and sequence of the last transaction in the current relay log, or None if that is
+empty. `lent` lets `owner` use the given paths for the duration of a block.
 """
 
 import re
@@ -116,6 +120,7 @@ class MariaDbRestorer:
         self._is_recorded = True
 
     def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        """Extract the base backup into `output`, after checking that its series is installed."""
         output.mkdir(mode=0o700, exist_ok=True)
         self._programs = self._programs_of(info)
         self._require_version(info.details["version"], output)
@@ -129,6 +134,7 @@ class MariaDbRestorer:
     def replay(
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
+        """Bring the unpacked backup up to `target`, and return the point that was reached."""
         output = output.absolute()
         self._is_recorded = bool(info.settings)
         formats = {name: info.details[name] for name in FORMAT_VARIABLES}
@@ -163,7 +169,10 @@ class MariaDbRestorer:
             report("upgrading the base backup")
             self._programs = self._current
             self._upgrade(output)
+        # `unmet` collects the recorded settings that the temporary servers did not accept.
         unmet: dict[str, str] = {}
+        # `periods` writes the relay log, and pauses before the first transaction of each new
+        # period.
         for sequence in relay.periods(chunks, target, [each.after for each in later]):
             with self._server(output) as server:
                 unmet |= server.unmet
@@ -203,6 +212,7 @@ class MariaDbRestorer:
         return warnings
 
     def check(self, output: Path, report: Report) -> Checked:
+        """Check the tables of the restored data on a temporary server."""
         with self._server(output.absolute()) as server:
             return checks.check_tables(server.sql, report)
 
@@ -212,6 +222,7 @@ class MariaDbRestorer:
 
     @contextmanager
     def opened(self, info: BaseInfo, output: Path) -> Iterator[Callable[[], Connection]]:
+        """Run a server on the restored data, and yield a function that connects to it."""
         del info
         with self._server(output.absolute()) as server:
             yield server.connect
@@ -232,6 +243,7 @@ class MariaDbRestorer:
         return self._server(data)
 
     def commits(self, chunks: Iterator[Chunk]) -> Iterator[LogPoint]:
+        """Yield the position and the time of every commit in the chunks."""
         for chunk in chunks:
             for frame in read_frames(chunk.data, chunk.last.sequence):
                 if frame.sequence:
@@ -267,6 +279,7 @@ class MariaDbRestorer:
         unpack_mbstream(base, output)
 
     def _prepare(self, info: BaseInfo, output: Path, relay: RelayLog) -> None:
+        """Apply the backup's redo log, which makes its files consistent."""
         del info, relay
         for link in output.glob("*/*.isl"):  # It leads to the original's file, not to the copy.
             link.unlink()
@@ -282,6 +295,7 @@ class MariaDbRestorer:
         remove_history(output)
 
     def _file_header(self, description: bytes) -> bytes:
+        """Return the first bytes of a relay log, given its format description event."""
         return MAGIC + description
 
     def _has_base(self, sql: Connection, info: BaseInfo, output: Path) -> bool:

@@ -32,6 +32,7 @@ _ENDINGS = frozenset({events.XID, events.XA_PREPARE})
 _EXAMINED = frozenset({events.TABLE_MAP, *QUERIES, *_ENDINGS})
 _EPOCH_TABLE = b"\x07primacy\0\x06epochs\0"
 """`primacy.epochs` as a table map event names it, with a length before each part."""
+# In a table map event, the names follow a table ID of six bytes and two bytes of flags.
 _TABLE_NAME_OFFSET = 8
 _TRANSACTION_CONTROL = (b"XA END ", b"SAVEPOINT ", b"ROLLBACK TO ")
 
@@ -63,6 +64,7 @@ class Piece:
 @dataclass(slots=True)
 class Transaction:
     gtid: Gtid
+    # The body of the GTID event that begins it.
     gtid_body: bytes
     description: bytes
     """The format description event that applies to it."""
@@ -83,6 +85,7 @@ class Transaction:
 
     @property
     def is_standalone(self) -> bool:
+        """Whether it is a single statement without a COMMIT, as a schema change is."""
         return bool(self.flags & events.STANDALONE)
 
     @property
@@ -147,9 +150,13 @@ def last_logged(data: Path) -> Transaction | None:
 
 
 class _Scanner:
+    """Reads files in turn, and carries an unfinished transaction from one to the next."""
+
     def __init__(self, after: Mapping[int, int]) -> None:
+        # For each domain, the sequence up to which transactions are skipped or already yielded.
         self._after = dict(after)
         self._description = b""
+        # The transaction that is being read. None between transactions and within a skipped one.
         self.current: Transaction | None = None
         self.has_rotated = False
         self._is_after_gap = False
@@ -161,7 +168,11 @@ class _Scanner:
         self.before_gap, self.current = self.current or self.before_gap, None
 
     def scan(self, path: Path, file: IO[bytes], skip_to: int) -> Iterator[Transaction]:
-        """Yield the transactions that end in this file."""
+        """Yield the transactions that end in this file.
+
+        It stops early at a torn or damaged event, or at a transaction that does not follow a gap
+        directly. `has_rotated` then stays false, so the caller notes a gap.
+        """
         self.has_rotated = False
         file_size = os.fstat(file.fileno()).st_size
         end, kind = len(MAGIC), 0
@@ -205,7 +216,10 @@ class _Scanner:
         return body if zlib.crc32(body, zlib.crc32(header)) == checksum else None
 
     def _begin(self, server_id: int, body: bytes) -> bool:
-        """Return False if a transaction before this one may be missing or incomplete."""
+        """Take a GTID event, which begins a transaction unless that is to be skipped.
+
+        Returns False if a transaction before this one may be missing or incomplete.
+        """
         sequence, domain = events.MARIADB_GTID_BODY.unpack_from(body)
         if self.current is not None:
             self.note_gap()
@@ -220,6 +234,7 @@ class _Scanner:
 
 
 def _add_event(transaction: Transaction, piece: Piece, kind: int, body: bytes) -> None:
+    """Add an event to the transaction, and note its tables, its statement and its end."""
     pieces = transaction.pieces
     if pieces and pieces[-1].path is piece.path and pieces[-1].end == piece.start:
         pieces[-1].end = piece.end

@@ -22,10 +22,13 @@ _TRANSACTION_MODES = (
 )
 _LISTS = ("SQL_MODE", "SESSION_TRACK_SYSTEM_VARIABLES")
 """Drivers add to these with `CONCAT(@@sql_mode, ...)`."""
+# After SET, these words begin statements that assign no variable of the session.
 _OTHER_STATEMENTS = ("PASSWORD", "ROLE", "DEFAULT", "RESOURCE", "STATEMENT")
 
 
 class Scope(Enum):
+    """What an assignment applies to. USER is a user variable, `@name`."""
+
     SESSION = auto()
     USER = auto()
     NEXT_TRANSACTION = auto()
@@ -152,6 +155,7 @@ def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
 
 
 def _is_literal(value: list[Token]) -> bool:
+    """Whether it is one literal. A backslash depends on `sql_mode`, so none may occur."""
     if len(value) == 2 and value[0].text in ("-", "+"):
         return value[1].kind == "number"
     if len(value) != 1:

@@ -15,6 +15,9 @@ A *node* of the graph is a letter for a use, followed by a name. The letters in 
 for a call, `r` a read, `w` any write, `i` an insert, `m` an update, `d` a delete, `t` a truncation,
 `o` an operator, `e` a definition and `l` a login. OIDs from 16384 on belong to objects that users
 have created.
+
+A *trait* is something that code may do to a session, such as changing a setting. `Findings` are the
+traits of one object and the nodes that it leads to. A `Probe` runs the router's own queries.
 """
 
 import asyncio
@@ -70,6 +73,11 @@ _BODIES = b"""
 SELECT p.oid, lanname, provolatile, prosrc, array_to_string(proconfig, chr(1))
 FROM pg_proc p JOIN pg_language l ON l.oid = prolang WHERE p.oid = ANY ($1::oid[])
 """
+# In `owners`, `kind` and `name` form the node, `tree` is the object's parsed code, and `way` has
+# the letters of its writes to the tables on which it depends. The result has three kinds of rows:
+# - 'tree', a node, a label, and code that calls one of the built-in functions in $1.
+# - 'edge', a node, and the letters and the name of the nodes to which it leads.
+# - 'unlogged' and the node of an unlogged relation.
 _OWNERS = b"""
 WITH owners (classid, objid, kind, name, label, tree, way) AS (
   SELECT 1255, oid, 'c', proname, proname::text, concat(prosqlbody, proargdefaults),
@@ -175,6 +183,7 @@ class Catalog:
     _graph: CodeGraph = field(default_factory=CodeGraph)
     _bodies: dict[bytes, tuple[bytes, Findings]] = field(default_factory=dict)
     """The version and the findings of each function, by its OID."""
+    # The users' functions, each as its OID, version, name and the size of its body.
     _functions: Rows = field(default_factory=list)
     _others: list[tuple[bytes, bytes, Findings]] = field(default_factory=list)
     """The input of `build_graph` for all objects but the users' functions."""
@@ -203,9 +212,11 @@ class Catalog:
             return latest
 
     async def _refresh(self, probe: Probe, nodes: Set[bytes]) -> Snapshot:
+        """Run the three steps of the module's introduction."""
         batch = query(_FACTS) + query(_UNLOGGED)
         batch += query(_CONFIGURED) if probe.is_superuser else b""
         facts = defaultdict(list)
+        # The first column labels each row. For an unlogged relation it is "filled" or "unknown".
         for kind, *values in await probe.rows(batch, CATALOG_BYTES_MAX):
             facts[kind].append(values)
         if (version := facts[b"version"][0][0]) != self._version:
@@ -256,6 +267,7 @@ class Catalog:
         )
 
     async def _read_bodies(self, probe: Probe, oids: Set[bytes]) -> None:
+        """Read those of these functions that are not known yet, and build the graph again."""
         wanted = [row for row in self._functions if row[0] in oids and row[0] not in self._bodies]
         for start in range(0, len(wanted), FUNCTIONS_AT_ONCE):
             versions = {row[0]: row[1] for row in wanted[start : start + FUNCTIONS_AT_ONCE]}
@@ -303,6 +315,10 @@ def _is_notable(name: bytes) -> bool:
 
 
 def _read_functions(rows: Rows) -> Iterator[tuple[bytes, Findings]]:
+    """Yield the findings of each function in the rows of `_BODIES`.
+
+    The code of a C function cannot be read, so a volatile one is assumed to change and write.
+    """
     for oid, language, volatility, source, settings in rows:
         findings = Findings()
         if language == b"internal":

@@ -11,6 +11,10 @@ The order matters:
 4. Set the timeouts and the encoding, which would have disturbed the earlier calls.
 
 The parameter `first` always has the assignments that must precede a function's own calls.
+
+A *custom* setting has a dot in its name, as in `app.user`. A setting's `Origin` is SESSION if the
+client has set it, LOGIN for a default of its role or database, and ELSEWHERE if the server does not
+say. `backend.call` returns for each call its result, or a `Report` of its error.
 """
 
 from collections.abc import Collection, Set
@@ -52,6 +56,7 @@ class Login:
 
 
 async def read_login(backend: Backend) -> Login:
+    """Ask what a login does on this server. Raises `ConnectionAbortedError` on failure."""
     try:
         names = frozenset(name for (name,) in await Probe(backend, None).rows(query(_LOGIN)))
     except ProbeFailed as error:
@@ -78,6 +83,8 @@ async def restore_state(
     last: Values = {b"role": state.role}
     if backend.parameters.get(b"session_authorization") != state.authorization:
         last = {b"session_authorization": state.authorization, **last}
+    # The first round runs as the login's own user. Each later one first assumes a role, and tries
+    # what is still denied. After the last, a denial is an error.
     for role in (state.role, *roles):  # It may have set something with another role's rights.
         if not (wanted := await _set_permitted(backend, wanted, first)):
             break
@@ -112,6 +119,8 @@ async def _wanted_values(
         current = (await backend.call(calls))[len(first) :]
         for (name, value, origin), now in zip(inherited.values(), current, strict=True):
             is_kept = origin is Origin.LOGIN or name in login.defaults
+            # The new server lacks this custom setting. Define it, but leave out a value that came
+            # from the former server's configuration.
             if now is None and not is_kept:
                 wanted[name] = value if value and name not in configured else None
             elif is_kept and now != value:
@@ -134,10 +143,12 @@ def _interrupts(name: bytes) -> bool:
 
 
 def _reading(name: bytes) -> bytes:
+    """Return a call of `current_setting(name, true)`, which gives NULL for an unknown name."""
     return messages.function_call(_CURRENT_SETTING, name, b"t")
 
 
 def _assignments(values: Values) -> list[bytes]:
+    """Return a call of `set_config(name, value, false)` for each value."""
     return [messages.function_call(_SET_CONFIG, *each, b"f") for each in values.items()]
 
 
@@ -156,6 +167,7 @@ async def _set_permitted(backend: Backend, values: Values, first: Values) -> Val
 
 
 async def _set(backend: Backend, values: Values, first: Values) -> None:
+    """Assign the values, and raise `Unmovable` if any is refused."""
     answers = (await backend.call(_assignments(first) + _assignments(values)))[len(first) :]
     for (name, value), answer in zip(values.items(), answers, strict=True):
         _compare(name, value, answer)

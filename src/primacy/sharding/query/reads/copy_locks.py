@@ -5,6 +5,10 @@ A shared lock, such as that of a foreign key, then needs only the copy at hand.
 Every shard has a *copy* of a reference table. The query also selects the primary keys of the rows
 that it locks, and those rows are then locked on every shard in name order. If it joins a sharded
 table, it first runs without its locks to learn the keys, so that two such queries cannot deadlock.
+
+If the keys cannot be selected, as in a grouped query, the whole query runs on every copy instead.
+That requires it to read only reference tables and to choose the same rows each time. Any other such
+query is refused.
 """
 
 from collections.abc import Iterator, Sequence
@@ -53,6 +57,7 @@ class CopyLocks(Plan):
         is_repeatable = self._is_local and not (self._skips or names.is_volatile(names.tree))
         if not (self._has_keys or is_repeatable):
             raise unlockable(self._locks[0][1])
+        # The query with its key columns, and its plan, from the first execution.
         self._prepared: tuple[str, Plan] | None = None
 
     def _is_identifiable(self, lock: exp.Lock, source: Source) -> bool:
@@ -93,6 +98,7 @@ class CopyLocks(Plan):
         return Result((result.description or ())[:end], [row[:end] for row in rows], len(rows))
 
     def _with_keys(self, tables: list[CopiedTable]) -> tuple[str, Plan]:
+        """Return the query with the tables' primary keys as its last columns, and its plan."""
         names = self._names
         keys = [
             table.output(column, f"{table.quote(source.alias)}.")
@@ -108,7 +114,8 @@ class CopyLocks(Plan):
     def _without_locks(self, text: str) -> str:
         """A query for the rows that will probably be locked, or "" if it would not help."""
         names = self._names
-        # The query then takes its own locks on the shard that is locked first in any case.
+        # A local query runs on `first_shard`. If that is also first by name, its own locks are
+        # already in order.
         is_in_order = (
             self._is_local and min(names.context.map.shards) == names.context.map.first_shard
         )
@@ -125,6 +132,7 @@ class CopyLocks(Plan):
         for table, (lock, _), locked in zip(tables, self._locks, done, strict=True):
             keys = {row[start:][: len(table.key)] for row in rows}
             start += len(table.key)
+            # A NULL key comes from an outer join that found no row.
             new = [each for each in keys - locked if None not in each]
             locked.update(new)
             clause = "FOR NO KEY UPDATE" if lock.args.get("key") else "FOR UPDATE"

@@ -6,6 +6,9 @@ and puts its result into the write. Both are in one transaction, so the rows sta
 
 A write in a WITH clause cannot be taken apart in that way, and `OneShard` only checks that it can
 run as it is.
+
+A plan's `pin` is the table and the parameter that alone decide its shard, if there are such.
+`side_reads` names the tables that the shards only read, and which need a common snapshot.
 """
 
 from functools import cached_property
@@ -56,6 +59,11 @@ class LockThenWrite(Plan):
     def __init__(
         self, names: Names, query: exp.Select, inner: ModifyPlan, *, locks_copies: bool
     ) -> None:
+        """`inner` is the plan of the whole write, which one shard may be able to run alone.
+
+        `locks_copies` rules that out: the subquery locks rows of a reference table, which must be
+        locked on every shard's copy.
+        """
         self._names = names
         self._query = query
         self._inner = inner
@@ -105,6 +113,7 @@ class LockThenWrite(Plan):
             is_list = isinstance(comparison, exp.In) and len(self._columns) > 1
             text = ", ".join(f"({', '.join(row)})" if is_list else ", ".join(row) for row in marks)
         else:
+            # Elsewhere, or without rows, the subquery is replaced by a query of constants.
             run.values["locked"] = Sql(self._select_list(run, marks))
             text = f"SELECT {marker('locked')}"
         editor = Editor(names.text)
@@ -156,6 +165,7 @@ class OneShard(Plan):
         self.pin = None if self._new_keys else self._placement.pin()
 
     def single_shard(self, values: Values) -> str:
+        """Return the one shard that has all the rows, or refuse the statement."""
         shard, *others = self._placement.shards(values)
         if others:
             raise refused("a statement that writes in a WITH clause must stay on one shard")

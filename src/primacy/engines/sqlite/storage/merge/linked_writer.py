@@ -7,7 +7,12 @@ them together with the rows. An unlinked cluster never loads this module.
 To *stamp* a change is to give it a logical time and record that in the row's versions. To *publish*
 it is to add a message to the transaction's log record, where other sites read it. The site writes
 under an *origin*, a number that stands for one unbroken history. A site that was copied or may have
-lost writes takes a new one. For *withheld* rows, see `visibility.py`.
+lost writes takes a new one. A row is *withheld* if it is kept out of its table, usually because
+another site's row has one of its unique values (`visibility.py`).
+
+The recorder *captures* each changed row as an event, and a *mark* is a count of those events.
+`positions` has the latest stamp that this site has seen from each origin. `self.rules` is the SQL
+authorizer, and is unrelated to a table's `rules`, which say how its columns merge.
 """
 
 import secrets
@@ -108,11 +113,13 @@ class LinkedWriter:
         self.visibility.forget()
 
     def on_cut(self, mark: int) -> None:
+        """Forget the stamping of the events after `mark`, which SQLite has undone."""
         while self._handled[-1] > mark:
             self._handled.pop()
             self.on_rollback()
 
     def on_taken(self) -> None:
+        """The transaction has ended, so the count of events starts at 0 again."""
         del self._handled[1:]
 
     def flush(self) -> None:
@@ -144,6 +151,8 @@ class LinkedWriter:
         rewritten = ""
         in_triggers = set()
         for action in facts.actions:
+            # `action.first` is the table, and `action.inside` the trigger that inserts, if any.
+            # Only a table whose key is the rowid (`alias`) needs generated keys.
             table = self.metadata.table(action.first) if action.code == apsw.SQLITE_INSERT else None
             if table is None or table.table.map.alias is None or action.inside.startswith(SITE):
                 continue
@@ -289,6 +298,7 @@ class LinkedWriter:
             table, key, old, _ = change
             if old is None and withheld.conflict_of(table.name, key) is not None:
                 withheld.remove(table.name, key, loss="a new row has replaced the withheld one")
+                # A change is (table, key, old row, new values). This one deletes the withheld row.
                 yield table, key, {}, None
             self.visibility.touch(table, key)
             yield change
@@ -330,10 +340,12 @@ class LinkedWriter:
         return stamp, seen
 
     def _end_message(self, stamp: int, seen: Positions, operations: list[msgspec.Raw]) -> None:
+        """Store this origin's new stamp, and add the message to the transaction's log record."""
         self.metadata.execute(_ADVANCE, (stamp, self.keys.last, self.metadata.origin))
         self._capture.add(Published([stamp], [encode((stamp, seen, operations))]))
 
     def _end_own_writes(self) -> None:
+        """Mark all captured events as handled, or raise if capturing has failed."""
         if self._capture.problem is not None:
             raise self._capture.problem
         self._handled.append(self._capture.count)

@@ -16,6 +16,10 @@ In detail, rows are ordered by the number of their table's ancestors through for
 the stamp of their oldest instance, and then by primary key. Only references to a primary key count.
 A row cannot be stored if, for example, an indexed expression fails. A withheld row notes which row
 caused its verdict. The writer decides after each batch, and before each schema change.
+
+A *stamp* is the logical time of a write. An *instance* is what one insert of a key has created, so
+a row that two sites have inserted has two. A `RowId` is a table's name and a key. A `Verdict` says
+why a row is withheld: its kind, a reason, the row that causes it, and the losing and winning sites.
 """
 
 from collections.abc import Iterator, Sequence
@@ -38,6 +42,7 @@ ROW_ERRORS = (apsw.ConstraintError, apsw.SQLError, apsw.TooBigError, Rejected)
 
 _PINNED = Verdict("", "it waits to be restored, although what kept it out is gone")
 
+# A row's place in the total order: its table's depth, its first stamp, its key, and the row.
 _Order = tuple[int, int, list[tuple[bool, bool, Cell]], RowId]
 
 
@@ -65,6 +70,7 @@ class Visibility:
         """The rows that have to be decided again."""
         self.due_tables: set[str] = set()
         """The tables all of whose withheld rows have to be decided again."""
+        # The rows that have left their tables since the last settling.
         self._taken_out: set[RowId] = set()
 
     def forget(self) -> None:
@@ -119,6 +125,7 @@ class Visibility:
         """
         for table, key, values in self._candidates():
             obstacle = self._barred(table, key, values) or self._probe(table, key, values)
+            # Nothing, or only a later row, is in its way, so the row would return.
             if not isinstance(obstacle, Verdict):
                 instances = self._metadata.take_instances(table.name, key)
                 operation = PinRow(table.name, key, last_write(instances) + 1)
@@ -147,6 +154,8 @@ class Visibility:
 
     def _order(self, row: RowId) -> _Order:
         inserted = self._metadata.read_instances(*row)[0].inserted
+        # The flags put numbers before text and text before blobs, so unlike types are never
+        # compared.
         key = [(type(each) is bytes, type(each) is str, each) for each in row[1]]
         return self._metadata.references.depth(row[0]), inserted, key, row
 
@@ -191,12 +200,16 @@ class Visibility:
     def _verdict_from(
         self, found: Verdict | _Later | None, table: LinkedTable, key: Key
     ) -> Verdict:
+        """Turn a probe's result into the verdict on a row that stays out in any case."""
         if isinstance(found, _Later):
             return found.verdict
         return found or _PINNED._replace(losing_site=self._writer_of(table, key))
 
     def _admit(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
-        """Insert a row, in place of any later rows with which it collides."""
+        """Insert a row, in place of any later rows with which it collides.
+
+        Returns the verdict if it cannot be inserted, and otherwise None.
+        """
         while isinstance(obstacle := self._insert(table, key, values), _Later):
             self.take_out(table, obstacle.key, obstacle.values)
         return obstacle
