@@ -70,6 +70,7 @@ def parse_time(text: str, now_s: float) -> datetime:
 
 
 def _parse_time(text: str, now: datetime) -> datetime:
+    """Parse a Unix time, a relative time, or a date and time of day. Raises `ValueError`."""
     lower = text.lower()
     if lower == "now":
         return now.astimezone()
@@ -92,6 +93,7 @@ def _parse_time(text: str, now: datetime) -> datetime:
         clock = _clock(found)
         zone = _zone(found["zone"] or "", now)
         day = f"{text[: found.start()]} {text[found.end() :]}".strip() or "today"
+    # This is naive only if the text has no zone, and then stands for local time.
     naive = datetime.combine(_date(day, now.astimezone(zone).date()), clock, zone)
     # The two differ for a time that a change of daylight saving time repeats or skips.
     if naive.timestamp() != naive.replace(fold=1).timestamp():

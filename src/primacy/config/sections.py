@@ -360,6 +360,7 @@ class Config(Section):
     def serves_http(self) -> bool:
         """Whether nodes serve SQL over HTTP. An upgrade must not open a port without a login."""
         is_exposed = self.cluster.insecure and self.tls.mode != "require" and not self.users_path
+        # Without TLS or passwords, HTTP is served only if the file asks for it explicitly.
         if is_exposed and "http" not in self.sqlite.model_fields_set:
             return False
         return self.engine.is_builtin and self.sqlite.http
@@ -403,6 +404,7 @@ class Config(Section):
         ca = self.directory / self.tls.ca_file
         cert = self.directory / self.tls.admin_file
         admin = Tls(str(ca), str(cert), cluster=self.cluster.name)
+        # Use the first credentials whose key this user can read.
         choices = (admin, *map(self.node_tls, self.members))
         return next((c for c in choices if os.access(c.key_file or c.cert_file, os.R_OK)), admin)
 

@@ -3,6 +3,9 @@
 Four clients write through the routers, and one writes directly to each server. Acknowledged writes
 are recorded in a ledger outside the cluster. After each fault, every row in the ledger must exist
 on the primary.
+
+A write is *late* if a primary acknowledged it after being replaced. A *round* injects one fault and
+measures its effect.
 """
 
 import asyncio
@@ -124,6 +127,7 @@ class Demo:
         self._console = Console(stderr=options.is_json, highlight=False)
         self._began_s = self._clock.now_s()
         self._results: list[FaultResult] = []
+        # The network, if it is one that faults can partition.
         self._cut: CuttableNetwork | None = None
 
     async def run(self, root: Path) -> int:
@@ -221,6 +225,7 @@ class Demo:
     # ---- running the faults
 
     async def _run_faults(self, cluster: LocalCluster, disk: SmallDisk | None) -> bool:
+        """Start the nodes, play the rounds, and return whether all nodes end with equal rows."""
         self._narrate("demo", f"starting {len(cluster.nodes)} nodes in {cluster.root}")
         observer = ClusterObserver(cluster, clock=self._clock, narrate=self._narrate_observed)
         database = database_of(self._options.engine)(cluster)
@@ -261,6 +266,7 @@ class Demo:
                 self._results.append(await rounds.play(round_))
         finally:
             if writers.stdin is not None:
+                # This tells the clients' process to end.
                 writers.stdin.close()
             await asyncio.to_thread(writers.wait)
 

@@ -4,6 +4,9 @@ That directory is the one in which `primacy init` wrote the configuration and th
 rebuilds it from a host for `primacy config fetch`, and `send_files` copies the other way. *Ours* is
 a file on this machine, and *theirs* one on a host. `config/named_files.py` says which files may be
 copied, so that a host's configuration cannot have a key here read or overwritten.
+
+A *named* file is one to which the configuration refers. It is *reserved* if it is hidden or may
+have a private key, and *portable* if it is not reserved and lies inside the directory.
 """
 
 import base64
@@ -106,6 +109,7 @@ class _Fetch:
         self._replaced: list[str] = []
 
     async def run(self, login: Login) -> Fetched:
+        """Check the host's configuration, and copy it with its files, passwords and SSH logins."""
         directory = self._ours.parent
         if (file := await self._read(self._theirs.name)) is None:
             raise Unavailable(f"it has no {self._theirs}", hint="Name a host of the cluster.")
@@ -179,7 +183,7 @@ class _Fetch:
                 self._write(each.name, *file)
 
     async def _read(self, name: str) -> tuple[bytes, int, float] | None:
-        """Return a file's content, mode and time of modification."""
+        """Return a host's file as content, mode and modification time, or None if it has none."""
         content = b""
         path = str(self._theirs.parent / name)
         while answer := await self._session.call(remote_files.read, path=path, offset=len(content)):
@@ -196,6 +200,7 @@ class _Fetch:
         return None
 
     def _write(self, name: str, content: bytes, mode: int, modified_s: float) -> None:
+        """Write a file here unless it is unchanged, and keep a copy of what it replaces."""
         path = self._ours.parent / name
         if path.exists():
             if (earlier := path.read_bytes()) == content:

@@ -2,6 +2,10 @@
 
 At most one server runs per node. The guard and the server keep running when the agent exits, and
 `attach` finds them again.
+
+The *guard* is the server's parent process, which kills a primary when its lease ends. A
+`GuardSupervisor` is the agent's connection to it. A *launcher* is a separate process that starts
+the guard on the agent's behalf.
 """
 
 import asyncio
@@ -25,11 +29,14 @@ SEARCH_PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
 
 READY_POLL_S = 0.01
 READY_POLL_MAX_S = 0.25
+# A start gets a finding after the first time, and counts as stuck if it is idle for the second.
 START_SHOWN_AFTER_S = 10.0
 START_STUCK_AFTER_S = 60.0
 START_WORK_WITHIN_S = 5.0
 """A server that only retries or refuses connections takes longer to do noticeable work."""
 
+# Files in the guard's directory: the release of primacy that the guard runs, and the server's
+# process ID with the `file_stamp` of its program.
 RELEASE_NAME = "guard.release"
 STAMP_NAME = "program.stamp"
 STARTING_NAME = "starting"
@@ -66,6 +73,7 @@ class ServerProcess:
         self._guarded: GuardSupervisor | None = None
         self._is_starting = False
         self._progress: ProgressWatch | None = None
+        # Reads the server's last output. It is set only while an exit would be unexpected.
         self._last_output: Callable[[], str] | None = None
         self._exit_error = ""
         self._stuck_output = ""

@@ -39,6 +39,7 @@ def check_run(config: Config, node: str) -> None:
         rule = f"the node is already running, as process {agent.pid}"
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
     check_bundle(config, node)
+    # Start from the addresses that the agent has saved, in case the resolver does not answer.
     names.use_file(config.state_dir(node), follows=False)
     _check_own_name(config, node)
     keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
@@ -88,11 +89,13 @@ def _check_own_name(config: Config, node: str) -> None:
     if own.listen or is_loopback(own.host):
         return
     others = {each.host for each in config.nodes.values()} - {own.host}
+    # This starts the lookup and waits briefly. `known` then reads what has been found.
     names.wait_for_first([own.host])
     if not all(map(is_loopback, names.known(own.host).addresses)):
         return
     names.wait_for_first(others)
     is_apart = not all(is_loopback(ip) for host in others for ip in names.known(host).addresses)
+    # The addresses so far may be saved ones, so wait for the resolver before refusing.
     if is_apart and (addresses := names.awaited(own.host)) and all(map(is_loopback, addresses)):
         rule = (
             f"this host resolves the name to {addresses[0]}, where the other nodes cannot reach"
@@ -110,6 +113,7 @@ def _port_problems(config: Config, node: str, keys: Collection[str]) -> Iterator
 
 
 def port_problem(key: str, host: str, port: int) -> Iterator[Problem]:
+    """Yield a problem if the port cannot be bound. `key` is the setting that names it."""
     reason = _refusal(host, port)
     if reason is not None:
         yield Problem(key, str(port), f"{host}:{port}: {reason}")
@@ -143,6 +147,7 @@ def _refusal(host: str, port: int) -> str | None:
 
 
 def _has_router(config: Config, node: str) -> bool:
+    """Whether the node's router is running, by its PID file or by its arguments."""
     own = {"router", node}
     folder = str(config.directory)
 
@@ -178,6 +183,7 @@ def _state_dir_problems(config: Config, node: str) -> Iterator[Problem]:
     elif not os.access(existing, os.W_OK | os.X_OK):
         rule = f"{existing} is not writable for this user. Set cluster.state_dir, or run as root"
         yield Problem(key, shown, rule)
+    # Without the file `MARK_NAME`, the directory does not have this node's data yet.
     elif os.path.ismount(data := Layout(place).data) and not os.path.lexists(data / MARK_NAME):
         rule = (
             f"{data} is a mount point, but a new copy must replace it. Mount the volume at {place}"

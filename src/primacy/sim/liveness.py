@@ -3,6 +3,10 @@
 There must be one writable primary with its own durability record. Every other data node must be a
 healthy replica in the sync set, and every voter that kept its disk must be up to date. The check
 reads disks, connections and the store, not the nodes' own status.
+
+`invariants.primary` is the store's primary record, and the *ledger* has the acknowledged writes and
+each epoch's durability record. Each `_in_` method returns what is lacking there, or an empty
+string.
 """
 
 from collections.abc import Collection, Mapping
@@ -89,6 +93,7 @@ class LivenessCheck:
         if not node.engine.process.is_running or node.engine.is_read_only:
             return f"writes are disabled on {record.node}"
         clock = node.router_process.clock
+        # The router passes clients on only while the deadline page is open for this epoch.
         if not node.page.passes(record.epoch, clock.local_s(self._invariants.world.now_s)):
             return f"the page of {record.node} is {node.page.state} for epoch {node.page.epoch}"
         others = [

@@ -8,6 +8,9 @@ told. A node's result is the first of these that applies:
 - "disputed": it has a part in a difference that could not be decided.
 - "incomplete": it missed some ranges, or a table could not be compared this time.
 - "equal".
+
+A table is *unchecked* if it was not compared, and that is *lasting* if it never can be. A result's
+`reason` says why the node was not compared in full, and is empty if it was.
 """
 
 from collections.abc import Iterable, Mapping
@@ -97,6 +100,7 @@ def node_results(
 
 
 def _verdict(node: NodeId, differences: Iterable[Difference]) -> Result | None:
+    """Return "wrong" or "disputed", or None if no difference counts against the node."""
     verdict: Result | None = None
     for each in differences:
         if node in (each.wrong or ()):
@@ -111,6 +115,7 @@ def equal_groups(progress: Progress, results: Mapping[NodeId, NodeResult]) -> li
     groups: dict[tuple[int, ...], list[NodeId]] = {}
     for node, result in results.items():
         if not result.reason and result.result != "wrong":
+            # The node's group in each difference. Nodes with equal places have always agreed.
             places = tuple(
                 at for each in progress.differences for at, g in enumerate(each.groups) if node in g
             )

@@ -3,6 +3,11 @@
 Applying the same entries in order gives the same state and replies on every member. A transaction
 is atomic, a session's write takes effect once, and the end of a lease deletes its keys in one
 revision. Snapshots hold keys, leases, sessions and the Raft configuration, but no watch history.
+
+The log's *index* counts entries, and the *revision* only those that change keys. A *session*
+remembers the replies to one client's writes, so that a repeated write gets the same reply. The id
+of a session or a lease is the index of the entry that created it. `Applied` is an entry's result:
+the reply, the changes for watchers, and the leases that it has renewed.
 """
 
 from collections.abc import Iterator
@@ -150,6 +155,7 @@ class Kv:
                 assert_never(command)
 
     def _write(self, index: LogIndex, write: Write) -> Applied:
+        """Execute a write, unless its session already has the answer."""
         known = self._sessions.answer_to(write)
         if known is not None:
             return Applied(known)
@@ -196,6 +202,7 @@ class Kv:
         return _lease_lost(lease) if record is None else Renewed(Lease(lease, record.ttl_s))
 
     def _expire(self, lease: LeaseId, renewal: LogIndex) -> Applied:
+        """End a lease if `renewal` is still the index of its last renewal."""
         record = self.leases.get(lease)
         if record is None or record.renewal != renewal:
             return Applied()  # The lease has ended, or was renewed after this was proposed.

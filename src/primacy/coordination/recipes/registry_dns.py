@@ -68,6 +68,8 @@ class Zone:
         # These names have no records, but must exist because names below them do.
         records |= {self._name("_tcp"): set(), self._name("_ip"): set()}
         for each in instances:
+            # An SRV record must point to a name, so an instance with only an IP address is given
+            # one.
             if packed := packed_ip(each.host):
                 target = self._name(f"{packed.hex()}._ip")
                 ips = {str(ip_address(packed))}
@@ -191,4 +193,5 @@ class DnsServer(asyncio.DatagramProtocol):
         with suppress(OSError):  # The last known addresses stay.
             async with asyncio.timeout(RESOLVE_WITHIN_S):
                 found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            # The fifth field is the socket address, which begins with the IP address.
             self._addresses[host] = {str(each[4][0]) for each in found}

@@ -256,6 +256,7 @@ class Guard:
             connection.answer(answer | self.guard_state())
 
     def _execute(self, connection: Connection, message: dict[str, Any]) -> None:
+        """Carry out a request, or raise `Conflict`. Anyone may send `hello` or `status`."""
         operation = str(message["op"])
         if operation == "hello":
             self._attach_agent(connection, int(message["pid"]))

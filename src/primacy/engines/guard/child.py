@@ -16,6 +16,9 @@ The kernel also clears the setting when an AppArmor profile takes effect during 
 therefore enters the server's profile beforehand, if the profile has the `ix` rule that `primacy
 service install` adds. Without that rule, a confined server survives if the guard and the watchdog
 are killed at once, until the agent kills it.
+
+A *subreaper* is a process that adopts its orphaned descendants. `PR_SET_PDEATHSIG` asks the kernel
+for a signal when the parent dies.
 """
 
 import ctypes
@@ -274,6 +277,7 @@ def become_user(account: pwd.struct_passwd | None, profile: str = "") -> None:
 
 
 def account_of(spec: GuardSpec) -> pwd.struct_passwd | None:
+    """Return the user to change to, or None if the database keeps the guard's user."""
     if spec.user is None:
         return None
     try:
@@ -294,6 +298,7 @@ def _check_death_signal_survives(program: str, uid: int) -> None:
     """
     try:
         found = Path(program).stat()
+        # On a file system mounted with nosuid, the program gains nothing.
         is_ignored = os.statvfs(program).f_flag & os.ST_NOSUID
     except OSError:
         return  # The exec will fail in the same way and report the error.

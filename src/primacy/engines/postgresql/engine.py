@@ -7,6 +7,9 @@ standby only by a restart. And each epoch has a timeline of its own, so a standb
 for a timeline which it never reached is restarted before it takes another role.
 
 `to_its_end` runs a blocking call in a thread, and finishes it even if the caller is cancelled.
+
+A primary is *open* while it admits clients, and *closed* otherwise. In a *handover*, it shuts down
+cleanly for a switchover. Sequences are positions in the WAL.
 """
 
 import asyncio
@@ -132,6 +135,7 @@ class PostgresEngine(ReleasedNames):
         return self.server.process.guarded
 
     async def attach(self) -> bool:
+        """Clean up interrupted work, and take over a running server. Returns False if none runs."""
         await to_its_end(self._directory.restore_old)
         if self.server.layout.upgrade.exists():
             await end_conversion(self._settings)
@@ -209,6 +213,11 @@ class PostgresEngine(ReleasedNames):
         """Do nothing: a standby replays pages without comparing them, so it has no mismatch."""
 
     async def seal(self, epoch: Epoch) -> Observation:
+        """Durably refuse epochs below `epoch`, stop receiving, and report the end of the WAL.
+
+        A standby that could be promoted keeps running. Any other server is killed, and its WAL is
+        read from the disk.
+        """
         server = self.server
         self._directory.check_is(ServerState.STOPPED)
         await to_its_end(self._seals.seal, epoch)
@@ -237,8 +246,10 @@ class PostgresEngine(ReleasedNames):
     async def follow(
         self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, upstream: NodeId | None = None
     ) -> None:
+        """Stream from `upstream`, or else from the primary. A former primary is restarted first."""
         source = upstream or primary
         for node in (primary, source):
+            # This raises `Rejected` for an unknown node.
             self._settings.peer(node)
         if acknowledge and source != primary:
             raise Rejected("a cascading replica cannot acknowledge", hint="Follow the primary.")
@@ -296,6 +307,7 @@ class PostgresEngine(ReleasedNames):
             await self.drain()
             await self._primary.promote(epoch)
         history = server.wal.history()
+        # The newest timeline, and the position at which it branches off.
         timeline, start = history.starts[-1]
         if history.epoch != epoch:
             await server.kill()
@@ -320,6 +332,7 @@ class PostgresEngine(ReleasedNames):
         await self._primary.open()
 
     async def disable_writes(self) -> int:
+        """Close the primary, and return the last sequence in its log."""
         return await self._primary.close()
 
     async def prepare_handover(self) -> None:

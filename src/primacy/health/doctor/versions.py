@@ -36,6 +36,7 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
         for name, status in snapshot.nodes.items()
         if status.version and is_reporting(snapshot, name)
     }
+    # Automatic minor updates are jobs of the same kind, in `UPDATE_GROUP`, and do not count.
     is_upgrading = any(
         job.kind == "upgrade" and job.state == "running" and job.group != UPDATE_GROUP
         for job in evidence.jobs
@@ -46,6 +47,7 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
     versions = {status.version for status in nodes.values()}
     primary = snapshot.primary and snapshot.primary.node
     if primary in nodes and (older_nodes := unable_to_follow(nodes, primary)):
+        # The latest change of primary.
         change = snapshot.last
         is_forced = change is not None and change.kind == "failover" and change.node == primary
         why = "was the only node that was safe to promote, and " if is_forced else ""

@@ -79,6 +79,7 @@ async def check_ready(config: Config, context: ControlContext, fault: DrillFault
             if fault != "switchover":
                 _check_slots(snapshot)
             return snapshot.primary
+        # Waiting does not cure a pause, diverged transactions, or a member that does not answer.
         is_lasting = (
             snapshot.pause or snapshot.diverged or len(snapshot.stores) < len(snapshot.members)
         )
@@ -121,6 +122,7 @@ def _check_slots(snapshot: ClusterStatus) -> None:
 
 
 def _missing_members(config: Config, snapshot: ClusterStatus) -> list[str]:
+    """Describe the possible successors that have yet to join the sync set."""
     record = snapshot.durability
     if record is None or not record.acks:
         return []
@@ -148,6 +150,7 @@ class DrillRun:
         self._probe = probe
         self._report = report
         self._result = Drill(at_s=context.clock.wall_s(), fault=fault, old_primary=old.node)
+        # What the drill is waiting for, which a timeout reports.
         self._awaited = "the switchover"
 
     async def run(self, timeout_s: float) -> Drill:
@@ -169,6 +172,7 @@ class DrillRun:
         return result
 
     async def _measure(self, timeout_s: float) -> None:
+        """Cause the fault, wait for a new primary and for the old one, and fill in the result."""
         clock = self._context.clock
         probe = self._probe
         await self._more_writes()
@@ -221,6 +225,7 @@ class DrillRun:
                 raise Conflict("another drill is starting", hint="Wait until it has finished.")
 
     async def _more_writes(self) -> None:
+        """Wait until the probe has had `WARM_UP_WRITES` further writes acknowledged."""
         if self._probe is None:
             return
         rows = self._probe.acknowledged
@@ -232,6 +237,7 @@ class DrillRun:
         await self._until("test writes", has_written)
 
     async def _is_replaced(self) -> bool:
+        """Whether a primary of a new epoch is healthy. If so, it is noted in the result."""
         primary, _ = await read(self._context.store, PRIMARY_KEY, PrimaryRecord)
         if primary is None or primary == self._old or not await self._works(primary.node, primary):
             return False

@@ -65,6 +65,7 @@ class Cursor(driver.Cursor):
         if parameters is None:
             return super().execute(sql, **options)
         if isinstance(parameters, list | tuple) and len(parameters) > PARAMETERS_MAX:
+            # Long lists of values are packed into fewer parameters, to stay within SQLite's limit.
             sql, parameters = packed(sql, parameters)
         return super().execute(_with_sqlite_placeholders(sql), parameters, **options)
 
@@ -161,6 +162,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     @property
     def _must_report_rollback(self) -> bool:
+        """Whether a rollback that the application has not asked for is due to the cluster."""
         if not self._needs_rollback or self.is_rollback_requested or self.connection is None:
             return False
         return bool(self.connection.is_aborted or self._unusual_error)
@@ -201,6 +203,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         super()._rollback()
 
     def _commit(self) -> None:
+        # If the transaction was aborted, the driver's commit raises by itself.
         if self._must_report_rollback and not self.connection.is_aborted:
             raise transaction.TransactionManagementError(NOT_COMMITTED) from self._unusual_error
         super()._commit()
@@ -211,6 +214,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         options: dict[str, Any] = super().get_connection_params() | {"url": url}
         del options["database"]
         options |= {key.lower(): settings[key] for key in ("USER", "PASSWORD") if settings[key]}
+        # A test database does not use the real cluster's login or options.
         if options["url"].endswith(TEST_MARK):
             return {key: options[key] for key in ("url", "detect_types")}
         return options

@@ -57,13 +57,17 @@ _OPTION_NAMES = {"time_zone": "default_time_zone", "tx_isolation": "transaction_
 
 
 def column(connection: Connection, sql: str, *arguments: object) -> list[str]:
+    """Return the first column of a query's rows as text."""
     return [str(next(iter(row.values()))) for row in rows(connection, sql, *arguments)]
 
 
 def findings(
     connection: Connection, engine: str, installed: Version | None, configured: Mapping[str, str]
 ) -> Iterator[Finding]:
-    """`installed` is the version of the cluster's server, and `configured` its variables."""
+    """Yield the obstacles and warnings for the source on `connection`.
+
+    `installed` is the version of the cluster's server, and `configured` its variables.
+    """
     variable_rows = rows(connection, "SHOW GLOBAL VARIABLES")
     variables = {str(row["Variable_name"]): str(row["Value"]) for row in variable_rows}
     version = variables["version"]
@@ -107,6 +111,7 @@ def _replication(
 
 
 def _mariadb(connection: Connection) -> Iterator[Finding]:
+    """Report the accounts that `read_only` would not stop, if there are any."""
     read_only_admin = 1 << 33  # The bit of this privilege in an account's `access` mask.
     query = (
         "SELECT IF(Host = '', QUOTE(User), CONCAT(QUOTE(User), '@', QUOTE(Host)))"
@@ -139,6 +144,8 @@ def _mysql(connection: Connection, variables: Mapping[str, str]) -> Iterator[Fin
 
 
 def _contents(connection: Connection) -> Iterator[Finding]:
+    """Check the source's tables and accounts."""
+
     def tables(query: str) -> list[Table]:
         found = rows(connection, f"{query} ORDER BY 1, 2")
         return [Table(*map(str, row.values())) for row in found]
@@ -177,6 +184,7 @@ def _settings(
     defaults = {**_FILE_FORMAT, **_BEHAVIOUR}
     defaults["sql_mode"] = MYSQL_SQL_MODE if engine == "mysql" else SQL_MODE
     if column(connection, "SELECT 1 FROM information_schema.events LIMIT 1"):
+        # The scheduler's setting matters only if there are events.
         defaults["event_scheduler"] = "OFF"
     for name, default in defaults.items():
         option = _OPTION_NAMES.get(name, name)

@@ -10,6 +10,11 @@ The state is read from the cluster, where one transaction leads from each state 
 - *loading*: the copy is missing, or belongs to the loader. Nobody else can have used it.
 - *copied*: it has its real owner, and its gate refuses writes. It can still be dropped.
 - *open*: it may have writes that the source lacks. Only the clean-up remains.
+
+An *online* import follows the source through a logical replication *slot* until the *cutover*,
+which closes the source and opens the copy. An *offline* one closes the source before it copies. A
+*rehearsal* is a trial without rows. The record's `digest` is a hash of both sides' *definitions*,
+their schemas, as they were last compared. It is empty until the load has ended.
 """
 
 import dataclasses
@@ -129,6 +134,7 @@ class Import:
         """Connect as the superuser, keep other commands out, and refuse another source's import."""
         with self._target.admin() as admin:
             lock_out_other_commands(admin)
+            # Remove what an interrupted rehearsal has left.
             rehearsal.clear(self._record, self._target)
             address = read_ledger(admin, self._record).source_address
             if address != self._record.address:
@@ -148,6 +154,7 @@ class Import:
         return False
 
     def _copy_admin(self) -> Connection:
+        """Connect to the copy as the superuser."""
         return self._target.admin(self._target.database)
 
     def _state(self) -> State:
@@ -185,6 +192,7 @@ class Import:
             following.publish(source, self._record.source, self._report)
 
     def _load(self, source: Connection, admin: Connection) -> None:
+        """Copy the roles, schema and rows at the source's snapshot, and hand the copy over."""
         target = self._target
         dumps = Dumps(self._record, source, target, partial(self._watch_load, source, admin))
         snapshot = value(source, "SELECT pg_export_snapshot()")
@@ -318,6 +326,7 @@ class Import:
             )
 
     def _switch(self, source: Connection, admin: Connection, source_roles: roles.Roles) -> Cutover:
+        """Check that the definitions are still equal, and then carry out the cutover."""
         dumps = Dumps(self._record, source, self._target, self._report)
         loading.close_copy(self._target, self._report)
         with self._copy_admin() as copy_admin, self._target.loader() as copy:

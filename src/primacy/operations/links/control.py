@@ -3,6 +3,9 @@
 A *site* is a cluster that exchanges writes with other clusters, and a *link* receives the changes
 of one other site, its *peer*. A command edits the `SiteRecord` in the store. The side process in
 `service.py` then starts or stops the links, and publishes a `Report` on them.
+
+The record's *topology* says which links are used. In a mesh all are, and in a star only those to
+and from the *hub*.
 """
 
 import asyncio
@@ -134,6 +137,7 @@ class SiteControl:
         self._own = own
         self._clock = SystemClock()
         self._records = Records(store, config.base_secret(), self._clock)
+        # The store's revision of the site's record, as last read or written.
         self._revision = 0
 
     async def load(self) -> None:
@@ -154,6 +158,7 @@ class SiteControl:
         return credentials_of(self.engine.url)
 
     def own_name(self, given: str = "") -> str:
+        """Return the site's name: the recorded one, or else `given`, or else the cluster's."""
         if self.site is not None and given not in ("", self.site.name):
             what = f"the site is already named {self.site.name}, not {check_name(given)}"
             raise Rejected(what, hint="Use that name.")
@@ -189,7 +194,10 @@ class SiteControl:
             raise Rejected(error.what, hint=error.hint) from None
 
     async def resolve(self, name: str | None, keep: str, progress: Callable[[str], None]) -> str:
-        """Settle the conflicts, and restart the links so that the next report is current."""
+        """Settle the conflicts, and restart the links so that the next report is current.
+
+        `name` selects one link, and `keep` says in whose favour to settle. Returns what was done.
+        """
         site = self.record
         # Without a name, take every link that the topology can use. Paused ones are left out.
         names = set([_check_link(site, name)] if name else sources(site, site.links)) - site.blocked
@@ -241,6 +249,8 @@ class SiteControl:
         self.site = None
 
     async def set_paused(self, name: str | None, *, is_paused: bool) -> None:
+        """Pause or resume one link, or all of them if `name` is None."""
+
         def change(site: SiteRecord) -> SiteRecord:
             names = site.links if name is None else [_check_link(site, name)]
             changed = {each: replace(site.links[each], is_paused=is_paused) for each in names}
@@ -283,6 +293,7 @@ class SiteControl:
     async def verify(
         self, names: Sequence[str], *, within_s: float, progress: Callable[[str], None]
     ) -> Comparison:
+        """Compare this site's data with the named peers, or with all if none is named."""
         site = self.record
         urls = {site.name: self.engine.url}
         for name in [each for each in names or sorted(site.links) if each != site.name]:
@@ -296,6 +307,7 @@ class SiteControl:
         )
 
     async def copy(self, target: Path, progress: ProgressSink) -> None:
+        """Copy the primary's data to `target`."""
         primary, _ = await read(self.store, PRIMARY_KEY, PrimaryRecord)
         if primary is None:
             raise Unavailable("the cluster has no primary", hint="Try again.")
@@ -317,6 +329,7 @@ class SiteControl:
 
 
 def _check_link(site: SiteRecord, name: str) -> str:
+    """Return `name`, or raise `NotFound` if the site has no such link."""
     if name not in site.links:
         raise NotFound(
             f"site {site.name} has no link {name[:50]!r}",

@@ -8,6 +8,10 @@ changes the sync set. All of them do so by their usual safe transitions.
 returns what the step is still waiting for, or an empty string once it is done. The `Target` in the
 store names the voters and learners that the Raft leader should establish. A *disk* is the
 incarnation of a member's store directory, which is banned once its node is removed or replaced.
+
+A change has two versions of the configuration file. In `first_text`, nodes that come or go are
+passive, so that they do not count for durability. `final_text` is the result. If `store.url` is
+set, the store is external, and the steps that concern its members do nothing.
 """
 
 import asyncio
@@ -173,6 +177,10 @@ class NodeJob:
         await self._until(run, obstacle)
 
     async def _missing_files(self, wanted: str, version: int) -> str:
+        """Name a reachable node that lacks the file with the digest `wanted`, or return "".
+
+        Raises `Rejected` if a node has refused this `version` of it.
+        """
         seen = await records.files_seen(self._store)
         for name in await records.reachable_members(self._config):
             if name in seen and seen[name].file != wanted:
@@ -279,6 +287,7 @@ class NodeJob:
             )
 
     async def _are_members(self) -> bool:
+        """Whether all of the job's nodes are still members of the store. True if it is unknown."""
         if self._config.store.url:
             return True
         membership = (await self._store.status()).membership
@@ -293,6 +302,7 @@ class NodeJob:
             await self._write(run, [], Put(REMOVED_PREFIX + disk, f"node {name} {what}".encode()))
 
     async def _forget(self, run: JobRun) -> None:
+        """Ban the nodes' disks, give them time to stop, and delete their records."""
         await self._ban_old_disks(run, "was removed from the cluster")
         with contextlib.suppress(TimeoutError):  # A running node would publish its status again.
             async with asyncio.timeout(STOP_WITHIN_S), singles_of(self._before) as singles:
@@ -312,6 +322,8 @@ class NodeJob:
     # ---- the databases
 
     async def _catch_up(self, run: JobRun) -> None:
+        """Wait until the nodes are reachable, and those with data report being healthy."""
+
         async def unreachable() -> str:
             away = set(self._names).difference(await records.reachable_members(self._config))
             return f"waiting for {', '.join(sorted(away))} to start" if away else ""
@@ -335,6 +347,7 @@ class NodeJob:
         await self._until(run, self._move_primary)
 
     async def _move_primary(self) -> str:
+        """The obstacle that switches over if one of the job's nodes is the primary."""
         primary, _ = await read(self._store, keys.PRIMARY_KEY, PrimaryRecord)
         if primary is None or primary.node not in self._names:
             return ""

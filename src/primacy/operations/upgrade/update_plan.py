@@ -2,6 +2,10 @@
 
 The agent that takes the step and the check that explains a wait both call `next_step`. Hosts are
 updated at different times, so each step concerns one node and is chosen afresh.
+
+A *series* is a major version of the database. A node's `replacement` describes the new programs,
+and is *settled* once their files have stopped changing. The `ack_nodes` of a policy are those that
+count for durability, including the primary.
 """
 
 from collections.abc import Iterator
@@ -110,6 +114,7 @@ def unhealthy(evidence: Evidence) -> list[str]:
 
 
 def _policy(evidence: Evidence) -> Policy:
+    """Return the configured policy, with any durability that is set in the store in its place."""
     return configured_policy(evidence.config).under(evidence.status.policy)
 
 
@@ -127,6 +132,7 @@ def _waits_for_others(evidence: Evidence) -> Iterator[Wait]:
             yield Wait(f"{name} has failed", remedy)
     if evidence.status.pause is not None:
         yield Wait("the cluster is paused", "Run `primacy resume`.")
+    # A replica is still held on the old version, for a rollback.
     if evidence.status.held is not None:
         yield Wait("a major upgrade is unfinished", "Run `primacy upgrade --finish`.")
 

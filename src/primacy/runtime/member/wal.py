@@ -10,6 +10,9 @@ creation, and each group commit appends one *record*. Compaction and recovery wr
 and delete the old one. A record's header is checksummed with the segment's random *salt*, so that
 bytes in an entry's data cannot pass for a record. `hard` is the consensus algorithm's durable
 state, such as its term and vote.
+
+A `Persist` is the consensus algorithm's request for one write. A record is *torn* if a crash
+interrupted its writing, which can happen only to the last one.
 """
 
 import os
@@ -396,6 +399,7 @@ def _intact_record_end(
     end = offset + _RECORD_BYTES + length
     if end <= len(data) and zlib.crc32(data[offset + _RECORD_BYTES : end]) == checksum:
         return end
+    # The head is durable before the segment is used, and a record before the next is written.
     if offset < head_end or end < len(data):
         raise _corrupt(path, offset, "a record that was durable is damaged")
     return None

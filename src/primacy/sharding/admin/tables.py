@@ -5,6 +5,10 @@ ranges that it shares with co-located tables. An undeclared table has its rows o
 
 A table's `columns` are empty until it has been created. A `Declaration` is the move that gives a
 table its entry, and its `apply` returns the map as it will be afterwards.
+
+A table's *scheme* says how its rows are spread, such as by hash or by range. A *move* is a step of
+a job that takes rows from one shard to others. `Control` has the current map and a session with
+each shard, and the *guards* are objects on the shards that enforce the map.
 """
 
 from collections.abc import Sequence
@@ -126,8 +130,8 @@ def _change_map(
         return after
 
     if not needs_move():
-        # No transaction can be using a table that does not exist.
-        # `switch` closes the shards while the map changes, which only an existing table needs.
+        # `switch` closes the shards while the map changes. A table that does not exist yet needs no
+        # such pause, because no transaction can be using it.
         switch = partial(control.switch, before.shards)
         (switch if old.columns else control.publish_schema_change)(change)
         return table.name, None
@@ -174,6 +178,7 @@ def _declaration(current: ShardMap, old: Table, request: TableRequest) -> Declar
     """
     name = _keyspace_name(current, request) if request.key else ""
     table = replace(old, scheme=request.scheme, key=request.key, keyspace=name, key_type=None)
+    # The last argument of a `Declaration` is the keyspace to create, or None if none is needed.
     if not name or (name in current.keyspaces and not (request.bounds or request.places)):
         return Declaration(current.first_shard, table, None)
     move = Declaration(current.first_shard, table, _new_keyspace(current, request))

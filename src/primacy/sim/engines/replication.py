@@ -7,6 +7,10 @@ one. If the source does not have that record, the logs have diverged and the rec
 A message is a call of a method at the other end, which the simulated network delays. Each carries
 the number of its connection, so that those of an abandoned one are ignored. `witnesses` are the
 checks of the invariants.
+
+A session begins with `login`, `on_let_in`, `attach` and `on_attached`, in that order. The source
+sends on the network's channel "log", and the receiver on "acks". A record's sequence counts from 1,
+so the length of a log is its last sequence.
 """
 
 from collections.abc import Callable, Mapping
@@ -81,6 +85,7 @@ class Sender:
         self._is_keeping_alive = False
 
     def forget(self) -> None:
+        """Drop all streams without telling the receivers."""
         self._streams.clear()
         self._logins.clear()
         self._is_keeping_alive = False
@@ -108,6 +113,7 @@ class Sender:
         return acked[count - 1] if len(acked) >= count else 0
 
     def holders(self, sequence: int) -> list[NodeId]:
+        """Return the nodes that have acknowledged `sequence`."""
         return [each.node for each in self._streams.values() if each.acked >= sequence]
 
     def login(self, node: NodeId, connection: int) -> None:
@@ -318,6 +324,7 @@ class Receiver:
     def on_records(
         self, connection: int, source: ReplicatingServer, first: int, records: tuple[Record, ...]
     ) -> None:
+        """Append and sync records that begin at the sequence `first`, or reconnect after a gap."""
         engine = self._engine
         if connection != self._connection:
             return

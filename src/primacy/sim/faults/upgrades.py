@@ -8,6 +8,10 @@ takes the next step:
 - A *conversion* is requested of the primary, and the agents carry it out
   (`cluster/planner/plan_upgrade.py`). The job goes back to the old data if the new history does not
   start. Otherwise it releases the replica that holds the old version, or sometimes rolls back.
+
+A conversion begins a new *history* with the converted data, in the same way as a restore in place,
+so the store has a `RestoreRecord` for each *attempt* to start one. The *switch* is the transaction
+that makes that history current. The *held* replica keeps the old data meanwhile.
 """
 
 from collections.abc import Callable, Mapping
@@ -31,6 +35,7 @@ from primacy.sim.core.triggers import Trigger
 from primacy.sim.faults.context import FaultContext
 
 POLL_S = 0.1
+# The job goes back if the starting node's agent has been down for this many lease periods.
 SILENT_TTLS = 1.0
 HELD_MAX_S = 2.0
 """The longest random wait before the held replica is released, or the upgrade is ended."""
@@ -42,10 +47,12 @@ class UpgradeFaults:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
+        # A random generator of its own, so that these draws do not change those of other faults.
         self._lot = context.world.stream("upgrades")
         self._count = 1
         self.is_running = False
         self._is_rolled_back = False
+        # When the agent of the node that starts the new history was last seen running.
         self._seen_s = 0.0
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             "convert": lambda name: self._begin(name, "preparing"),
@@ -92,6 +99,7 @@ class UpgradeFaults:
             return
         ident = f"{record.id}-{tasks.revision}"
         for status in (each for each in due if each.node != view.primary.node):
+            # The task names the run of the server that it ends, so that it restarts only once.
             of = str(status.server_start)
             task = NodeTask(request_id=ident, node=status.node, kind="restart-database", of=of)
             await self._ask(store, records.TASKS_PREFIX + status.node, encoded(task))

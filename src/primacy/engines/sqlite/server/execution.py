@@ -39,6 +39,9 @@ def is_quick(writer: Writer, job: Job) -> bool:
 
     It must be small, use nothing that is private to its connection, and give the same result if it
     is run again.
+
+    A `directive` is a step of two-phase commit, and `overrides` are the pragmas that are still
+    changed on the writer.
     """
     run, pragmas = job.request, job.state.pragmas
     if type(run) is not Run or run.describe or job.directive or writer.client.overrides:
@@ -96,6 +99,7 @@ def run_alone(
         answer = stored or run_inside(writer, run)
         if run.key and stored is None:
             kept.keep(writer, run, answer)
+    # A retry did not run, so give the client the counters of its first attempt.
     if stored is not None:
         client = writer.client
         client.last_rowid = stored.last_rowid

@@ -9,6 +9,11 @@ never reads unacknowledged rows, and a slow client cannot delay the commits befo
 
 Only its row counts and rowids can depend on unacknowledged transactions, and it cannot commit
 without them.
+
+The `Inbox` has the clients' requests, each as a `Job`. Its `held` is the queue of this transaction,
+and `is_wanted` says that another client is waiting for the writer. `group.answers` is empty unless
+other transactions wait for the group's commit. *Quick* work is small enough for the event loop, and
+all other work runs in the writer's thread.
 """
 
 from functools import partial
@@ -138,6 +143,8 @@ class InteractiveTransaction:
                 await inbox.next_wakeup(wants_jobs=not (group.answers or inbox.is_wanted))
             while inbox.held:
                 item = inbox.held.popleft()
+                # `Left` means that the client has gone. Another owner's job is from an ended
+                # transaction.
                 if item.owner is owner:
                     return None if isinstance(item, Left) else item
                 if isinstance(item, Job):
@@ -145,6 +152,7 @@ class InteractiveTransaction:
         return None
 
     def _deadline_s(self, idle_since_s: float) -> float:
+        """Return when the transaction expires, which is sooner while another client waits."""
         is_blocking = self._inbox.is_wanted
         if is_blocking and self._blocking_since_s is None:
             self._blocking_since_s = self._committer.clock.now_s()
@@ -157,7 +165,10 @@ class InteractiveTransaction:
         )
 
     async def _yield_writer(self) -> bool:
-        """Let the group commit first. Returns False if this transaction could not be restored."""
+        """Let the group commit first. Returns False if this transaction could not be restored.
+
+        It is restored by running its requests again, which must give the same answers.
+        """
         await self._undo()
         if self._inbox.is_closed or not await self._group.flush() or self._inbox.is_aborting:
             return False
@@ -177,6 +188,7 @@ class InteractiveTransaction:
             self._committer.runs(None)
 
     def _execute(self, job: Job, run: Run) -> Answer:
+        """Run a request, and turn an error into an answer that says if the transaction goes on."""
         writer = self._writer
         try:
             enter_client(writer, job, is_in_transaction=True)
@@ -202,6 +214,7 @@ class InteractiveTransaction:
         """End the transaction and add it to the group, or prepare it if the job says so."""
         group = self._group
         close = partial(self._scope.__exit__, None, None, None)
+        # A directive is a step of two-phase commit, which here is PREPARE.
         if job.directive:
             self.is_prepared = True
             limit = self._committer.limits.transaction_bytes_max

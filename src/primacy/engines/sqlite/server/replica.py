@@ -8,6 +8,10 @@ failed write to the log ends the process through `on_broken`.
 A mismatch does not show which node is wrong, so the replica stays stopped until the majority has
 decided. Under load, records are applied every `APPLY_EVERY_S`, unless a commit with `ack_on =
 "applied"` or a read is waiting for them.
+
+An *index* numbers a record of the log, and a `Point` is a place in the log with its epoch and
+index. Three things can keep durable records from being applied: the configured *delay*, a *limit*
+that stays until it is changed, and a *hold* that ends by itself.
 """
 
 import asyncio
@@ -106,6 +110,7 @@ class Replica:
         """The last record whose delay is over."""
         self._heartbeat = 0
         """The newest heartbeat that the applier thread has seen."""
+        # Whether the last batch had a record that changes data.
         self._had_data = False
         self._prompt_until_s = self._next_apply_s = 0.0
         self._apply_timer: asyncio.TimerHandle | None = None
@@ -155,12 +160,17 @@ class Replica:
         self._is_more.set()
 
     async def hold(self, until: int, for_s: float) -> None:
-        """Apply nothing beyond `until`, or beyond the batch in progress, for a short time."""
+        """Apply nothing beyond `until`, or beyond the batch in progress, for a short time.
+
+        An `until` of 0 stands for what is applied now, and a `for_s` of 0 only ends an earlier
+        hold.
+        """
         self._release()
         if for_s > 0:
             self._held_at = until or self._applied.index
             loop = asyncio.get_running_loop()
             self._hold_timer = loop.call_later(min(for_s, HOLD_MAX_S), self._release)
+            # This returns once the batch in progress has ended.
             await self._thread.run(lambda: None)
 
     def _release(self) -> None:
@@ -264,6 +274,7 @@ class Replica:
             self._on_broken(str(_first_of(errors)))
 
     async def _keep_applying(self, applier: Applier) -> None:
+        """Apply records as they come. `Unavailable` is retried, and other errors are final."""
         while not self.must_clone:
             await self._is_more.wait()
             self._is_more.clear()
@@ -296,6 +307,7 @@ class Replica:
         delay_s = self._delay_s
         by_s = self._clock.wall_s() - delay_s
         self._arrivals = self._arrivals or Arrivals(self._delay_s)
+        # A record is due by its commit time, or at the latest once it has been here for the delay.
         waited_out = self._arrivals.waited_out(self._log.durable.index, self._clock.now_s())
         after = max(self._due, self._applied.index, waited_out)
         due = await self._thread.run(lambda: last_committed_by(self._log, by_s, after=after))

@@ -51,6 +51,7 @@ class Capture:
         self.maps: dict[int, msgspec.Raw] = {}
         """The encoded description of each table, by its number."""
         self.problem: Exception | None = None
+        # The changes of opaque tables since the last `cut`.
         self.opaque_count = 0
         self.blobs: list[tuple[Table, int, int, list[Value]]] = []
         """Incremental blob writes, including those of FTS5: the table, rowid, column, and a slot
@@ -116,6 +117,7 @@ class Capture:
             self.spool = None
             self.size_bytes = 0
             self._is_lost = False
+        # The mark is among the events in memory. Otherwise it is in the spool.
         elif (start := mark - (self.count - len(self.events))) >= 0:
             self.size_bytes -= _size_of(self.events[start:])
             del self.events[start:]
@@ -143,6 +145,7 @@ class Capture:
         if self._is_lost:
             raise TooLarge("the transaction's changes could not be stored", hint="Roll it back.")
         if self.events:
+            # The flag stays set if `push` raises.
             self._is_lost = True
             spool.push(self.events, self.maps)
             self.events.clear()
@@ -155,6 +158,7 @@ class Capture:
         return spool
 
     def _make_hook(self, *, is_full: bool) -> Callable[[apsw.PreUpdate], None]:
+        """Return the hook. It keeps old rows with `is_full`, and for tables without a rowid."""
         append, number_of = self.add, self._numbers.get
         inserted = apsw.SQLITE_INSERT
 

@@ -16,6 +16,10 @@ Work that was rolled back is not logged, and neither is an update from 0.0 to -0
 
 `capture` holds the changes, or *events*. A changed row is a tuple that begins with its kind, its
 table's number and its rowid (`RowTuple` in `images.py`). `since` is an earlier count of events.
+
+A *group* is the SQLite transaction in which several clients' transactions commit together. A
+*keyed* table is one WITHOUT ROWID. The fourth field of an insert is the row's values. An opaque row
+has its new rowid there, and SQLite's operation code after it.
 """
 
 from typing import Protocol
@@ -82,7 +86,9 @@ class ChangeRecorder:
     ) -> None:
         self._connection = connection
         self.capture = Capture(connection, images=images, limit=limit)
+        # Counts the loads of the schema. Each group begins at 1, so a higher count means a change.
         self._schema_loads = 0
+        # By table number, the encoded description of each table and its name.
         self._raws = self.capture.maps
         self.names: dict[int, str] = {}
         self._counters: counters.State | None = None
@@ -201,6 +207,7 @@ class ChangeRecorder:
     def has_drawn_rowids(self, since: int) -> bool:
         """Whether SQLite may have chosen random rowids, as it does once the largest is taken."""
         names = set[str]()
+        # The tables in which this statement has touched the largest rowid, and may have removed it.
         at_end = set[object]()
         for row in self.capture.rows_since(since):
             if row[2] == ROWID_MAX:

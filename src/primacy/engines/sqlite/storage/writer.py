@@ -136,6 +136,7 @@ class Writer:
         self.shard = ShardStorage(self._connection, self._recording, self._determinism, self._rules)
         self.is_quick = self._runner.is_quick
         self.returns_own_rows = self._runner.returns_own_rows
+        # Whether a deferred foreign key was violated at some point of the open transaction.
         self._had_violations = False
         self._simple = self._runner.simple
         self._start: Mark | None = None

@@ -9,6 +9,11 @@ uses a transaction or savepoint of its own, and rolls it back.
 
 A `Need` is one missing statement. If `is_run` is false, the request only needs its name to exist,
 as DEALLOCATE does. `ANY` is the value of a setting that was computed, and so is not known.
+
+`Wanted` has the needs and their `way`: `IN_BATCH`, `APART` from the client's work, or `IF_POSSIBLE`
+for statements that the request may not need. A statement's `context` and `overrides` are the
+settings under which it was first read: those that the server had reported, and the others. `Probe`
+sends the router's own messages on the session's server connection.
 """
 
 from primacy.routing.moving.postgresql import probe, sql_text
@@ -52,6 +57,7 @@ async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
         await _offer(server, tracker, wanted.needs)
         return b""
     for need in wanted.needs:
+        # The request then goes ahead even if preparing fails, and is not held again.
         need.statement.tried_in = request
     for need in wanted.needs:
         statement = need.statement
@@ -65,6 +71,7 @@ async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
         if result.error is None and need.is_run and not _has_same_result(statement, result):
             raise _ending(statement, "has another result type now")
         if result.error is None:
+            # A statement that only has its name taken is still missing.
             statement.is_missing = not need.is_run
         elif wanted.way is Way.IN_BATCH:
             tracker.on_batch_failed()
@@ -146,6 +153,7 @@ def _batch(need: Need, now: LiteralSettings, *, is_kept: bool) -> bytes:
     batch += messages.close(statement.name)
     if not need.is_run:
         batch += messages.parse(statement.name, b"")
+    # Its text is a PREPARE command, and not that of a Parse message.
     elif statement.types is None:
         batch += query(statement.text)
     else:
@@ -165,6 +173,7 @@ def _stash(name: bytes) -> bytes:
 
 def _differing(statement: Prepared, now: LiteralSettings, *, is_run: bool) -> Settings:
     """Return the statement's original settings that affect its meaning and may differ now."""
+    # A setting that has been assigned only since then had its default, which None stands for.
     former = {
         **dict.fromkeys(dict(now.unreported)),
         **dict(statement.context + statement.overrides),

@@ -44,6 +44,10 @@ _EXTERNAL_CONTENT = re.compile(
 
 
 def load(catalog: Catalog, fetch: Fetch) -> None:
+    """Fill `catalog` from a shard, on which `fetch` runs a query.
+
+    Each relation is registered under its unqualified name, which "" stands for, and under `main`.
+    """
     everything = list(fetch(_OBJECTS))
     objects = [
         row
@@ -192,6 +196,7 @@ def _table(database: apsw.Connection, name: str) -> Relation:
             relation.invisible.add(column)
     if is_rowid:
         relation.unique_keys.append(UniqueKey("PRIMARY KEY", primary_key))
+    # An index's part counts only if it is a column, with its own collation or the binary one.
     comparable = {(c.name, each) for c in relation.columns for each in (c.collation, "BINARY")}
     for _, index, is_unique, origin, _ in indexes:
         if is_unique:
@@ -205,6 +210,7 @@ def _table(database: apsw.Connection, name: str) -> Relation:
         _, _, parent, child_columns, parent_columns, on_update, on_delete, _ = zip(
             *group, strict=True
         )
+        # Whether an action can update a child row. A cascading delete only removes it.
         changes = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith("SET")
         has_action = changes or on_delete[0] == "CASCADE"
         relation.foreign_keys.append(

@@ -6,6 +6,10 @@ the shards then get `i.id IN (...)`. The last step sees no other orders, so it n
 Filtered tables and subqueries, including reference tables, are read first. The other table must be
 tied to them by `=` or `IN`, on integer, text, UUID or date columns of the same type, and there may
 be up to `KEYS_MAX` values.
+
+To *gather* is to fetch rows from the shards for the *last step*, the query that combines them in
+one place. An `Input` is one query whose rows are gathered. A *marker* is a placeholder in its text,
+which gets its SQL from `run.values` once the keys are known.
 """
 
 from collections import deque
@@ -85,6 +89,7 @@ class SemiJoins:
         self.inputs = list(dict.fromkeys(each.keys.input for each in present))
         """In the order in which they are gathered."""
         self.inputs += [e for e in replaced.values() if all(e is not t.input for t in tables)]
+        # For each table, the filters that a join could supply, and those that `present` gives it.
         links = {each.input: list(self._links(each)) for each in tables}
         limits = {t.input: [each for each in present if each.target is t.input] for t in tables}
 
@@ -108,6 +113,7 @@ class SemiJoins:
             self.inputs.append(table.input)
 
     def _links(self, table: GatheredTable) -> Iterator[KeyFilter]:
+        """Yield the filters that the keys of other inputs could put on a table."""
         for column, keys in self._equated(table):
             if (
                 column
@@ -162,7 +168,7 @@ class SemiJoins:
         return InputColumn(gathered, position)
 
     def gather(self, run: Run) -> Iterator[Gathered]:
-        """The caller must read the rows of each input before it asks for the next."""
+        """Yield the inputs' rows in order. The caller must read each before asking for the next."""
         for source in self.inputs:
             limits = [each for each in self._filters if each.target is source]
             if any(run.values[each.marker] == _NO_KEYS for each in limits):
@@ -178,6 +184,7 @@ class SemiJoins:
                 deque(gathered.rows, maxlen=0)  # Only its keys are needed.
 
     def explained(self, step: Step) -> Step:
+        """Return a step of a plan with a readable condition in place of each filter's marker."""
         sql = step.sql
         for each in self._filters:
             origin = f"input{self.inputs.index(each.keys.input) + 1}.{each.keys.name}"
