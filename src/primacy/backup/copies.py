@@ -45,6 +45,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     cluster: str
     engine: str
+    # The random id of the cluster that owns the source archive.
     owner: str
     backups: dict[str, str]
     """The id of the base backup, by the folder of each shard, or under an empty name."""
@@ -136,6 +137,7 @@ class Destination:
         for name, record in records.items():
             if not isinstance(record, Unavailable):
                 readable[name] = record
+            # Skip it only if a newer dated copy can be read, or it is named and any dated one can.
             elif newest and (name < newest or NAMED.fullmatch(name)):
                 warn(f"the copy {name} is skipped: {record.what}")
             else:

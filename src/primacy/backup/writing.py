@@ -14,6 +14,9 @@ No primary overwrites another's objects, so late uploads do no harm. Every data 
 that is not archived yet, so a new primary normally continues without a gap. If it lacks some,
 because it was recently cloned or rewound, a replica supplies it (`adopt`). If none offers it within
 a minute, the archive has a gap (`skip_to`).
+
+A head's *claim* is a random token that identifies its primary's election. Its `restarts` are the
+sequences at which archiving began without the log before them.
 """
 
 import dataclasses
@@ -132,6 +135,7 @@ class LogArchiver:
         A change applies from the last look on, since a statement usually follows the SET that it
         needs. The settings with which a primary is first seen apply to its whole epoch.
         """
+        # The settings were last unchanged at `after`, and are seen as they are now at `seen_at`.
         after, seen_at = self._looked_at, until.sequence
         if after is None:
             after = max([self.head.end.sequence, *self.head.epoch_ends.values()])

@@ -1,4 +1,7 @@
-"""The instructions that `primacy init` prints for starting the new cluster."""
+"""The instructions that `primacy init` prints for starting the new cluster.
+
+A *bundle* is a directory with the configuration and one host's certificates.
+"""
 
 import shlex
 from pathlib import Path
@@ -39,6 +42,7 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
         steps += starts
     else:
         by_hand = [*_copy_steps(config, path, hosts), *starts]
+        # Steps count from 1, and those by hand follow the one that names `primacy deploy`.
         numbers = f"{len(steps) + 2} to {len(steps) + 1 + len(by_hand)}"
         deploy = f"Run `primacy deploy`, which works over SSH, or follow steps {numbers} by hand."
         steps += [deploy, *by_hand]
@@ -74,6 +78,7 @@ def _copy_steps(config: Config, path: Path, hosts: list[str]) -> list[str]:
         )
     if config.seed_path is not None:
         host = config.node(Policy(data_nodes=config.candidates).first_primary).host
+        # The data of a restored cluster has further files beside it, which the pattern includes.
         seed = config.seed_path.name + ("*" if config.cluster.epoch_floor else "")
         steps.append(f"Copy {seed} into the directory of {path.name} on {host}.")
     return steps
@@ -104,6 +109,7 @@ def start_step(config: Config, node: str, file_name: str = CONFIG_NAME) -> str:
 
 
 def _login_steps(config: Config, path: Path, user: str) -> list[str]:
+    """Say how to log in to the database, as the administrator and as `user` if there is one."""
     engine = config.engine
     if engine.has_users_file:
         login = f" --user {user} --password-file {user}.password" if user else ""

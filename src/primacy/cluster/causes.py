@@ -48,6 +48,7 @@ class CauseRecorder:
         self._snapshots = snapshots
         self._clock = clock
         self._ttl_s = ttl_s
+        # The store's latest term, and when a new one last began. Neither concerns the epoch.
         self._term = 0
         self._elected_at_s = float("-inf")
         self._recent: deque[tuple[float, Event]] = deque(maxlen=DELAYS_KEPT)
@@ -87,13 +88,18 @@ class CauseRecorder:
                 self._waiting.put_nowait((self._clock.now_s(), report))
 
     async def run(self, store: Store, is_enabled: Callable[[], bool]) -> None:
-        """Write reports until cancelled. Only a node's first report of an epoch is kept."""
+        """Write reports until cancelled. Only a node's first report of an epoch is kept.
+
+        A report is dropped while `is_enabled` returns False.
+        """
         while True:
             at_s, report = await self._waiting.get()
             await self._clock.sleep(SETTLE_S)
             # Whatever has cost a primary its lease happened within about two leases.
             delays = self._delays(since_s=at_s - 2 * self._ttl_s)
             await self._write(store, replace(report, delays=delays), is_enabled)
+            # A report without a code is the successor's. It may also know why the old agent
+            # stopped.
             if not report.code and (former := self._of_stopped_agent(report.epoch)) is not None:
                 await self._write(store, former, is_enabled)
 

@@ -3,6 +3,10 @@
 A *mark* is a record in the store that says a node's data is suspected. A clone's origin matters
 because it repeats any fault of its donor: it may inherit the donor's mark, and it has no *vote* in
 a comparison of the copies until it has earned one. `replication/suspicion.py` has the rules.
+
+A mark says that the data is *wrong*, or only *disputed* if the faulty side is unknown. The engine's
+*finding* is damage that its own check has found. Data that a clone replaces is *kept* for an
+operator if it may have something that the cluster lacks. The `builder` makes the planner's `View`.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -124,6 +128,7 @@ class DamageHandler:
         self._builder.diverged.clear()  # The engine may have stopped the server meanwhile.
 
     async def inherit_mark(self, _: do.InheritMark, view: View) -> None:
+        """Give this node's new copy the mark that its donor's data has."""
         clone = Member(view.node, view.incarnation or Incarnation(""))
         await self._wait_for_revision(await suspects.inherit_mark(self._store, clone))
 
@@ -202,8 +207,10 @@ def _is_first_copy(view: View, policy: Policy) -> bool:
     """Whether this node takes its first copy of a history that it has been part of all along."""
     store = view.store
     is_known = view.node in store.copies or view.node in store.reached
+    # Such a passive node is being added or removed, and so was not there from the start.
     if is_known or view.node in policy.passive - policy.never_promote:
         return False
+    # The history has not got beyond its first epoch.
     return store.durability is None or store.epoch <= min(store.branches, default=store.epoch)
 
 

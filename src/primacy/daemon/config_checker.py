@@ -39,7 +39,10 @@ _OUTPUT_SETTING = re.compile(r".*(log|pid).*file", re.I)
 
 
 def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) -> Answer:
-    """Check only what changes, so that an existing fault does not stand in the way of a repair."""
+    """Return what stands in the way of the new file on this host. `before` is the current one.
+
+    Only what changes is checked, so that an existing fault does not stand in the way of a repair.
+    """
     after, problems = parsed(request.text, before.directory)
     if after is None or problems or (problems := refusals(before, after)):
         return Answer(node=node, problems=tuple(problems))
@@ -94,6 +97,7 @@ def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[
     engine = after.cluster.engine
     for name, value in getattr(getattr(after, engine), "settings", {}).items():
         key = f"{engine}.settings.{name}"
+        # Of a list of paths, only the first is checked.
         path = Path(re.split("[,:]", str(value))[0])
         if key in keys and path.is_absolute() and _PATH_SETTING.fullmatch(name):
             needed = path.parent if _OUTPUT_SETTING.fullmatch(name) else path
@@ -112,6 +116,7 @@ def _try_archive(
     if (label := read_label(storage)) is not None:
         check_owner(label, request.archive_owner, storage.url)
         Archive(storage, passphrase_of(config.backup, config.directory))
+    # The cluster already has an archive at this URL, so it must not look empty from here.
     elif request.archive_url == config.backup.url:
         raise NotFound(f"there is no {LABEL} at {storage.url}", hint="Mount the archive.")
     is_new = storage.is_directory and not Path(storage.url).exists()

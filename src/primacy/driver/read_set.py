@@ -3,6 +3,9 @@
 A deferred transaction reads from a snapshot, and others may commit before it first writes. It can
 carry on from the newer state only if all that the program has read is still true. So `still_holds`
 repeats each query, and compares digests of its rows and of its calls of the client's functions.
+
+A result is kept as a `ReceivedRows`, the digest of the rows that the program has fetched, or of the
+error that it got. *Flags* are the values of the pragmas that affect queries.
 """
 
 import re
@@ -76,6 +79,7 @@ class ReadSet:
         self._repeated: ReceivedRows | None = None
         """The previous result of the last query, if that has run before."""
         self._size_bytes = 0
+        # The result to which `add_page` adds.
         self._fetching: ReceivedRows | None = None
 
     @property
@@ -174,6 +178,7 @@ def _holds(
     )
     fetch = partial(core.fetch, generation=core.generation)
     try:
+        # `skip` reads as many rows as the program had, and compares them. `rest` is what follows.
         rest, is_same = yield from earlier_result.skip((yield from core.run(request)), fetch)
         if is_same and earlier_result.is_complete and rest.cursor and not rest.rows:
             rest = yield from fetch(rest.cursor)

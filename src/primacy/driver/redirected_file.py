@@ -3,6 +3,9 @@
 With `primacy.redirect`, a program that opens a SQLite file gets a connection to a cluster instead.
 Three things must still behave as for that file: `mode=ro` forbids writes, `PRAGMA database_list`
 names the file, and VACUUM INTO writes its copy on the program's own host.
+
+A method that returns `Steps` is a generator whose I/O the driver's runner performs. `Core` is the
+connection's session, with its pragmas and its transaction.
 """
 
 import os
@@ -93,6 +96,7 @@ class RedirectedFile:
     def _write_copy(
         self, vacuum: Statement, query: str, write: Callable[[object, str], None]
     ) -> Steps[Done]:
+        """Carry out VACUUM INTO: have the server compute the file's name, and write it here."""
         core = self._core
         if core.trace is not None:
             core.trace([vacuum])
@@ -133,6 +137,7 @@ def with_path(sql: str, path: str) -> str:
         return listing
     if first_word(sql) not in ("SELECT", "WITH") or "pragma_database_list" not in words:
         return sql
+    # Drop the parentheses of `pragma_database_list()`, because a WITH query takes its name.
     for at in reversed(range(len(words))):
         if words[at : at + 3] == ["pragma_database_list", "(", ")"]:
             sql = sql[: tokens[at].end] + sql[tokens[at + 2].end :]

@@ -108,6 +108,7 @@ class TcpTransport:
         self._server: asyncio.Server | None = None
         self._tasks = asyncio.TaskGroup()
         self._network = network
+        # The task that keeps each peer connected. `_outgoing` has only the open connections.
         self._links: dict[NodeId, asyncio.Task[None]] = {}
 
     def set_peers(self, peers: Mapping[NodeId, Address]) -> None:
@@ -236,6 +237,7 @@ class TcpTransport:
         except Rejected as error:
             self.refuse(error.what)
             return None
+        # The node that the peer's certificate names, or None without TLS.
         holder = identity_of(transport)
         if holder is not None and holder.name != hello.sender:
             self.refuse(f"{hello.sender} presented the certificate of {holder}")
@@ -252,6 +254,7 @@ class TcpTransport:
         return None
 
     def refuse(self, reason: str) -> None:
+        """Count and report a refused connection. The caller closes it."""
         self.counts.refused_connections += 1
         self._sink(Event("connection-refused", {"why": reason[:200]}))
 

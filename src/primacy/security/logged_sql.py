@@ -83,6 +83,7 @@ def clean_server_log(text: str, engine: str, *, is_cut: bool) -> str:
     If it `is_cut`, it may begin in the middle of a literal, so its first message is dropped.
     """
     if engine == "postgresql":
+        # A line that begins with a tab continues a record. As an index, `is_cut` skips the first.
         return "\n".join(_clean_postgresql(re.split(r"\n(?!\t)", text)[is_cut:]))
     messages = text.split("\n") if engine == "sqlite" else _MYSQL_MESSAGE.split(text)
     return "\n".join(clean_message(each, engine) for each in messages[is_cut:])
@@ -135,6 +136,7 @@ def _clean_postgresql(records: list[str]) -> list[str]:
         sql = record[start:]
         cleaned[message_start:] = [_without_echoes(each, sql) for each in cleaned[message_start:]]
         if unparsed and unparsed in sql:  # The rest may be a literal that lacks its quotes.
+            # The empty literal is then shown as removed.
             sql = sql.partition(unparsed)[0] + "''"
         cleaned.append(record[:start] + _clean_statement(sql, "postgresql"))
     return cleaned

@@ -9,6 +9,9 @@ compares that on all nodes.
 
 The store also holds the lease, so the backlog is bounded as it is recorded. Dropping a table
 removes its keys, since no node has it afterwards. Many single definitions are merged into one key.
+
+A *definition* is the schema of one object. A `Range` is a table with optional bounds on its key.
+One definition is the range of `OBJECTS` from that object's key to itself.
 """
 
 from collections.abc import Collection, Sequence

@@ -87,7 +87,10 @@ def copy(  # noqa: PLR0913 - one parameter per option.
 
 
 def _planned_again(attempt: Callable[[], Outcome]) -> Outcome:
-    """Repeat an attempt that misses an object, which the cluster may have merged or pruned."""
+    """Repeat an attempt that misses an object, which the cluster may have merged or pruned.
+
+    The error of the last attempt is raised.
+    """
     for _ in range(ATTEMPTS - 1):
         with suppress(NotFound):
             return attempt()
@@ -113,6 +116,7 @@ def _destination(url: str, credentials_file: Path | None) -> Destination:
 
 
 def _source(url: str, key_file: Path | None, credentials_file: Path | None) -> Source:
+    """Return the archive to copy. Its function opens a shard's folder, or for "" the URL itself."""
     database = database_archive(url, None, key_file, credentials_file)
     # For a sharded database, take the name of the shard whose archive has the restore points.
     holder = database.holder.partition("?")[0].rpartition("/")[2] if database else ""
@@ -161,6 +165,7 @@ def _facts(destination: Destination, name: str, record: Copy) -> dict[str, Any]:
 def _copies(
     url: str, config: Path | None, credentials_file: Path | None
 ) -> tuple[Destination, dict[str, Copy]]:
+    """Return the destination and its complete copies. There are none if `url` is an archive."""
     destination = _destination(url, files_for(url, config, None, credentials_file)[1])
     found = {} if destination.is_archive() else destination.read(_warn)
     return destination, {name: each for name, each in found.items() if each is not None}

@@ -86,6 +86,7 @@ def remove(
     as_json: JsonOption = False,
 ) -> None:
     """Stop exchanging changes with a site. The data is kept."""
+    # Exactly one of the two must be given.
     if leave == (name is not None):
         raise Rejected("name one link, or use --all", hint="See `primacy link status`.")
     _change(config, lambda c: c.leave() if name is None else c.remove(name), as_json=as_json)
@@ -177,6 +178,7 @@ def verify(
         echo_json(msgspec.to_builtins(comparison))
     else:
         _show_comparison(comparison)
+    # `different` has the tables whose rows differ, and `definitions` the objects whose SQL does.
     what = printable(
         f"the sites differ in {', '.join([*comparison.different, *comparison.definitions])}"
     )
@@ -200,6 +202,7 @@ def _show_comparison(comparison: Comparison) -> None:
         echo(f"All tables are identical at {', '.join(comparison.sites)}.")
     if comparison.different:
         rows = [
+            # `each` is the table's row count and checksum, or None if the site lacks the table.
             [name, site, *(map(str, msgspec.structs.astuple(each)) if each else ("missing", ""))]
             for name in comparison.different
             for site, tables in comparison.sites.items()
@@ -257,6 +260,8 @@ def _credentials(url: str, password_file: Path | None) -> Credentials:
 def _run(
     config: Path | None, work: Callable[[SiteControl], Awaitable[T]], own: Credentials | None = None
 ) -> T:
+    """Run `work` on the site of this configuration. `own` is its login to its own database."""
+
     async def run() -> T:
         async with site_control(loaded(config), own) as control:
             return await work(control)

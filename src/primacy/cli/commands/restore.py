@@ -105,6 +105,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     # If the URL is a destination of `backup copy`, choose the copy that covers the time.
     url = chosen_copy(url, config, credentials_file, time_s)
     files = (key_file, credentials_file)
+    # With --shard, the URL is that of the *holder*, the cluster that has the shard map.
     if sharded_archive := database_archive(url, config, *files, is_holder=bool(shards)):
         if to_position is not None or base is not None:
             raise Rejected(
@@ -125,6 +126,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
 
 
 def _check_in_place(*unused: object) -> None:
+    """Raise `Rejected` if any of these options, which --in-place does not take, is given."""
     if any(each is not None for each in unused):
         raise Rejected(
             "--in-place cannot be combined with a URL, --output, --key-file or --credentials-file",
@@ -149,6 +151,8 @@ def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) ->
     for problem in catalog.problems:
         complain(f"warning: {problem}; this restore does not need it")
     point = result.point
+    # The store's keys as of the restored point, with the engine and its settings. They are saved in
+    # a *companion* file beside the output.
     keys = result.keys
     warnings: list[Any] = [*point.warnings, *catalog.restore_warnings, *keys.warnings]
     if any(key == MAP_KEY for key, _ in keys.keys):

@@ -7,6 +7,10 @@ Proposals go to each follower in `Accept` messages, several at a time, and a slo
 majority reports it as durable. Heartbeats are numbered in *rounds*. A follower's reply names the
 first slot that it has missed, and the leader sends again from there, or sends a snapshot if that
 slot has been compacted.
+
+A *slot* is a position in the log, and a *ballot* one leader's term. `acceptor` is this member's own
+log: its slots up to `base` are compacted, those up to `chosen` decided, and `last` is the highest.
+Messages and other effects are appended to `group.effects`.
 """
 
 from collections import deque
@@ -52,12 +56,14 @@ class Leader:
     def __init__(
         self, group: Group, acceptor: Acceptor, limits: Limits, recovered: list[bytes], now_s: float
     ) -> None:
+        """`recovered` has the values that phase 1 found for the slots after the chosen ones."""
         self._group = group
         self._acceptor = acceptor
         self._limits = limits
         self._ballot = acceptor.promised
         self._followers = {peer: _Follower(acceptor.chosen + 1, now_s) for peer in group.peers}
         self._unchosen_bytes = self._round = self._read_round = 0
+        # Reads wait for the next round to begin, and are then being confirmed by `_read_round`.
         self._waiting_reads: list[int] = []
         self._confirming_reads: list[int] = []
         # The final no-op shows the store when this ballot has taken effect.
@@ -98,6 +104,7 @@ class Leader:
             self._group.send(peer, beat)
 
     def on_reply(self, peer: NodeId, reply: Accepted | HeartbeatReply, now_s: float) -> None:
+        """Note a follower's progress, go back if it reports a gap, and send it more."""
         follower = self._followers[peer]
         follower.heard_at_s = now_s
         follower.durable = max(follower.durable, reply.durable)
@@ -168,6 +175,7 @@ class Leader:
             follower.inflight.append((follower.next_slot - 1, sum(map(len, values))))
 
     def _rewind(self, follower: _Follower, slot: int) -> None:
+        """Send again from `slot`."""
         follower.next_slot = slot
         follower.rewound_in_round = self._round
         follower.inflight.clear()

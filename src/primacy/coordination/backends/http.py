@@ -1,7 +1,7 @@
 """The HTTP client of the etcd, Consul, Kubernetes and Cloud Storage backends.
 
 After a failure it moves to the next host. A request that may have arrived is sent again only if
-the caller has marked it as repeatable.
+the caller has marked it as repeatable, or it is a GET.
 """
 
 import socket
@@ -55,6 +55,7 @@ class Http:
         self.base = bases[0]
         """The scheme, host and port to which requests are currently sent."""
         self.proxy: str | None = None
+        # Returns the Authorization header, or an empty string. A backend may replace it.
         self.authorization: Callable[[], Awaitable[str]] = self._bearer_token
         self._bases = bases
         self._reply_s = REPLY_S if len(bases) == 1 else FAILOVER_REPLY_S
@@ -101,6 +102,7 @@ class Http:
         arguments["proxy"] = self.proxy
         if not self.url.servers:  # The others were looked up when the store was opened.
             await wait_for_first([urllib.parse.urlsplit(self.proxy or self.base).hostname or ""])
+        # The error to raise if all hosts fail. It becomes `Busy` once one has answered at all.
         problem, kind = "", Unavailable
         for _ in self._bases:
             base, may_have_arrived = self.base, True

@@ -89,6 +89,7 @@ class LeaseStamps:
 
     def __init__(self, now_s: float, table: LeaseTable, entries: Sequence[Entry] = ()) -> None:
         """Treat every renewal recovered from the snapshot and the log as appended now."""
+        # By log index for the entries that are not applied yet, and then by lease.
         self._appended_s: dict[LogIndex, float] = {}
         self._renewed_s: dict[LeaseId, float] = {}
         self._heap: list[tuple[float, LeaseId, LogIndex]] = []
@@ -133,6 +134,7 @@ class LeaseStamps:
 
     def lead(self, *, has_renewals_in_memory: bool) -> None:
         """Begin to end leases, now that all entries of earlier terms have been applied."""
+        # Until `unknown_until_s`, any lease may have been renewed without this member's knowledge.
         if has_renewals_in_memory:
             unknown_s = self.noted.unknown_until_s
             self._renewed_s = {each: max(unknown_s, at_s) for each, at_s in self._renewed_s.items()}

@@ -3,6 +3,9 @@
 One key holds the time of the last claimed tick and only moves forward. Clock differences therefore
 change when a tick starts, but never start it twice. The key also lists the long gaps between
 claims, so that the schedule goes on after a clock that was far ahead has been corrected.
+
+A *tick* is one time at which the schedule fires, and a host *claims* it by writing the key. A
+tick's *token* is the store's revision of that write, so it rises with each claim.
 """
 
 import re
@@ -90,6 +93,7 @@ class Schedule:
         now = datetime.fromtimestamp(time_s, self._zone)
         times_of_day = CronSim(self._text, now.replace(tzinfo=None))
         minute, hour = self._text.split()[-5:-3]  # A field for seconds may come first.
+        # As in cron, a schedule counts as hourly only if its minute or hour begins with `*`.
         if len(times_of_day.hours) == 24 and "*" in (minute[0], hour[0]):
             return (int(each.timestamp()) for each in CronSim(self._text, now))
         return map(self._first_occurrence_s, times_of_day)
@@ -152,6 +156,7 @@ class _Claims:
         self._schedule = schedule
         self._attempt = (0, "")
         """The tick and id of a claim whose outcome is not known yet."""
+        # The latest claimed tick when this host last looked.
         self._latest_seen_s: int | None = None
 
     async def claim(self, tick_s: int) -> int | None:
@@ -172,6 +177,7 @@ class _Claims:
         while True:
             last = await get(self._store, self._key)
             latest_s, last_id, gaps = _parsed(last.value if last else b"")
+            # An earlier attempt has succeeded, although its answer was lost.
             if last is not None and last_id == claim_id:
                 return last.mod
             if tick_s > latest_s:

@@ -7,6 +7,10 @@ New data is built in `incoming` (see `engines/directory.py`), in one of three wa
 `mariadb-install-db`, by a clone, or from a *seed*, which is an existing server's directory or the
 output of a restore. A seed loses its logs and replication state, and gains primacy's tables and
 accounts. `prepare` runs before every start, and writes the option file and the start script.
+
+The *mark* is the file that says to which cluster, node and incarnation a directory belongs. An
+argument `further` has additional SQL statements, such as those that create the first user.
+`settings.further` has the server variables from the configuration.
 """
 
 import os
@@ -259,6 +263,7 @@ class Directory(DataDirectory[ServerMark]):
         return [programs.server, "--no-defaults", *programs.server_options, *self._stored_options()]
 
     def _stored_options(self) -> list[str]:
+        """The configured variables that affect how data is stored, as options."""
         return [
             f"--{name}={unquoted(text)}"
             for name, text in self._settings.further.items()
@@ -288,6 +293,10 @@ class Directory(DataDirectory[ServerMark]):
 
 
 def _run_while_it_progresses(argv: list[str], script: str) -> tuple[int, str]:
+    """Run a program with `script` as its input, and return its exit code and output.
+
+    It is killed, and `Unavailable` is raised, after `INSTALL_S` without progress.
+    """
     pipe = subprocess.PIPE
     with subprocess.Popen(
         argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, errors="replace"

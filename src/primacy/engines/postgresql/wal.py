@@ -8,6 +8,8 @@ A *fork* is the LSN at which a timeline begins. This module also writes the hist
 a promotion choose the timeline of its epoch.
 
 A segment's name has 24 hexadecimal digits, of which the first eight are its timeline.
+
+`History.starts` lists each timeline with its fork, oldest first.
 """
 
 import os
@@ -157,6 +159,8 @@ class Wal:
         """Make the next promotion begin the timeline of `epoch`."""
         history = self.history()
         timeline = history.next_timeline(epoch)
+        # This is the first epoch on this data. After a restore, a file names the lowest ID that the
+        # original cluster has not used.
         if not history.epochs:
             with suppress(FileNotFoundError):
                 timeline = max(timeline, int(self._pgdata.with_name(FIRST_TIMELINE).read_text()))
@@ -176,6 +180,7 @@ class Wal:
         control = await self._programs.control_data(self._pgdata)
         size = int(control["Bytes per WAL segment"])
         first = known or self._backup_start() or parse_lsn(control["Latest checkpoint location"])
+        # The newest timeline may have no record yet, so go back until one has.
         for timeline, start in reversed(self.history().starts):
             report = await self.dump(timeline, max(first, start), size, "--stats")
             if found := re.search(r"WAL statistics between \S+ and (\S+):", report):
@@ -229,7 +234,7 @@ class Wal:
         *options: str,
         on_line: Callable[[str], None] | None = None,
     ) -> str:
-        """Run pg_waldump from `start` to the end of one timeline."""
+        """Run pg_waldump from `start` to the end of one timeline. `size` is that of a segment."""
         files = self.segments(timeline, start, size)
         if not files or _is_blank(files[0]):
             return ""

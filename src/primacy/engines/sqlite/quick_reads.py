@@ -60,6 +60,7 @@ class QuickReader:
         self._budget_s = budget_s
         self._values_max = values_max
         self._queries: dict[str, Query] = {}
+        # When the running query's budget ends, or 0 until `_is_overdue` has started it.
         self._until_s = 0.0
         # The authorizer sets `_was_prepared`, because SQLite calls it only while it prepares.
         self._was_prepared = self._is_own_query = False
@@ -67,6 +68,7 @@ class QuickReader:
             listing = "SELECT name, builtin FROM pragma_function_list"
             added = set(connection.execute(listing)) - set(plain.execute(listing))
             standard = {name for name, _ in plain.execute(listing)}
+        # Whether the connection has a function of its own under one of SQLite's names.
         self.replaces_builtins = any(name in standard for name, _ in added)
         self._excluded = _EXCLUDED_FUNCTIONS | {name for name, _ in added}
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, value_bytes_max)  # Also bounds each function.
@@ -116,6 +118,7 @@ class QuickReader:
 
     def _new_query(self, sql: str) -> Query:
         if len(sql) > 4 * REMEMBERED_CHARS_MAX or not is_query(sql) or first_word(sql) == "EXPLAIN":
+            # This entry is not kept, so such a text is skipped every time.
             return Query(skips=1)
         if len(self._queries) >= QUERIES_MAX:
             self._queries.clear()
@@ -163,6 +166,7 @@ class QuickReader:
             return apsw.SQLITE_OK
         self._was_prepared = True
         reads = code in (apsw.SQLITE_SELECT, apsw.SQLITE_READ)
+        # The connection's own authorizer returns 0, which is SQLITE_OK, if it has no objection.
         if reads and self._rules and self._rules(code, first, second, rest[0], rest[1]):
             return apsw.SQLITE_DENY
         is_excluded = (code == apsw.SQLITE_FUNCTION and second in self._excluded) or (

@@ -6,6 +6,10 @@ The driver's `Control` carries these statements to the shards, but follows the c
 Python's DB-API. This module adds what a PostgreSQL client expects: implicit blocks, the failed
 state, command tags and warnings. The patterns are matched against a statement's `outline`, which
 has a space after every token.
+
+A block is *implicit* if the gateway has opened it, and not the client's BEGIN. A transaction's
+`participants` are the shards that it has used so far. The *anchor* is the shard to ask when any
+would do. The *scope* is the role and search path under which statements are planned.
 """
 
 import re
@@ -79,6 +83,7 @@ class Blocks:
             self._executor.begin_read_only_snapshot()
 
     def end(self, *, commits: bool) -> None:
+        """Leave the block, and commit if `commits`. What has not been committed is rolled back."""
         executor = self._executor
         self.is_open = self.is_implicit = self.is_failed = executor.is_in_transaction_block = False
         try:

@@ -94,6 +94,7 @@ def without_own_objects(query: str) -> str:
 def _rewritten(query: str) -> str:
     """Return the new query, or "" if it needs no change."""
     if setting := _COMPUTED_SETTING.fullmatch(query):
+        # Replace the column `name` with the literal from the WHERE clause.
         return setting.expand(r"\1\3\2")
     tokens = list(without_comments(query, _ENGINE))
     names = [identifier(e, _ENGINE) if e.kind in ("word", "quoted") else e.text for e in tokens]
@@ -110,6 +111,7 @@ def _rewritten(query: str) -> str:
     )
     # If the query has a WITH clause, ours go right after its WITH or WITH RECURSIVE.
     skipped = 0 if tokens[0].keyword != "WITH" else 1 + (names[1:2] == ["recursive"])
+    # Only text after the WITH is removed, so `start` is valid in `body` too.
     body = _unqualified(query, tokens, names, used)
     start = tokens[skipped - 1].end if skipped else 0
     return f"{query[:start]} {queries}, {body[start:]}" if skipped else f"WITH {queries} {body}"
@@ -136,6 +138,7 @@ def _catalogs(names: list[str]) -> dict[str, str]:
         elif before != "." and name in _FILTERS["pg_catalog"] and after != ["as", "("]:
             used[name] = "pg_catalog"
         elif before in ("from", "join", "with", "recursive") or (before == "," and after[0] != "."):
+            # The query defines this name, or reads another table of that name.
             taken.add(name)
     return {name: schema for name, schema in used.items() if name not in taken}
 

@@ -6,6 +6,10 @@ A read goes to the replica only if all of these hold, and otherwise to the prima
 2. Both connections have the same settings. A `Tracker` on each follows its statements.
 3. The replica is recent enough, and has reached the *token*: the position of the last own write.
 4. The SQL only reads, and only what every node has. `_divert` checks this when the query runs.
+
+A connection's state has its `settings`, a digest of the statements that have changed it in
+`changes`, and in `called` the functions whose effects have yet to be looked up in the `Catalog`.
+The router's methods return None to leave a decision to Django's other routers.
 """
 
 import asyncio
@@ -95,6 +99,7 @@ class ReplicaRouter:
             self._track(connection, is_new=True)
 
     def _track(self, connection: Any, *, is_new: bool = False) -> Tracker:
+        """Return a connection's tracker, after installing it if necessary."""
         for wrapper in connection.execute_wrappers:
             if isinstance(wrapper, Tracker):
                 return wrapper
@@ -125,6 +130,7 @@ class ReplicaRouter:
         if reach is Reach.SESSION:
             state.note_unknown_change()
         state.called.clear()
+        # An empty digest means that no statement has changed the primary's connection.
         return state.settings == other.settings and state.changes in (b"", other.changes)
 
     def _divert(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
@@ -174,4 +180,5 @@ def _value(connection: Any, statement: str) -> str | None:
     except Error:
         connection.close()
         return None
+    # On SQLite, the position is the token that the driver has received with the answer.
     return str(connection.connection.token if statement == SQLITE_POSITION else value)

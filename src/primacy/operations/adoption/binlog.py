@@ -6,6 +6,9 @@ source's last GTID, it stops replicating and can be installed as the node's data
 
 `api.py` describes the methods. `mariadb.py` and `mysql.py` make the copy, and supply the statements
 in which the two servers differ.
+
+The *source* is the running server that the cluster replaces. To *fence* it is to stop its writes. A
+node's copy lies in its `incoming` directory until it is installed.
 """
 
 import threading
@@ -140,6 +143,7 @@ class BinlogSource(Source):
             yield Finding("the password is too long for replication", remedy)
 
     def replicas(self) -> list[str]:
+        """Describe the source's other replicas, which are not nodes of this cluster."""
         config = self.config
         nodes = config.data_nodes if config.secret_path.exists() else ()  # Not in a dry run.
         cluster_server_ids = {_server_id(config.secret(), node) for node in nodes}
@@ -157,6 +161,7 @@ class BinlogSource(Source):
             return str(value(connection, self.position_query))
 
     def fence(self, within_s: float) -> str:
+        """Stop the source's events and writes, end its clients, and return its last position."""
         deadline_s = self.clock.now_s() + within_s
         with connected(self.url) as connection:
             self._was_writable = not is_read_only(value(connection, "SELECT @@read_only"))
@@ -208,6 +213,7 @@ class BinlogSource(Source):
             )
 
     def unfence(self) -> str:
+        """Undo what `fence` has changed, and describe the source's state in a sentence."""
         with connected(self.url) as connection:
             if self._was_writable:
                 rows(connection, self.read_only_statement, 0)
@@ -306,6 +312,7 @@ class BinlogReplica(Replica):
         await self._server.start()
 
     async def follow(self) -> None:
+        """Keep replication running. Raises `Unavailable` with the reason while it is not."""
         self._is_finished = False
         try:
             await self._keep_following()
@@ -335,6 +342,10 @@ class BinlogReplica(Replica):
         return bool(await self._server.value(self.reached_query, position))
 
     async def finish(self, position: str) -> bool:
+        """If the copy has reached `position`, stop replicating and return True.
+
+        Its scheduled events then get the states that they have on the source.
+        """
         if not await self.has_reached(position):
             return False
         if not self._is_finished:
@@ -358,6 +369,7 @@ class BinlogReplica(Replica):
             return {each: each.status == "ENABLED" for each in read_events(connection)[0].events}
 
     async def install(self) -> Incarnation:
+        """Add the agent's account, forget the source, and make the copy the node's data."""
         server = self._server
         for statement in (
             "CREATE USER IF NOT EXISTS %s@localhost",

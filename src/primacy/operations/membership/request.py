@@ -1,4 +1,9 @@
-"""Checks a change of nodes against the running cluster, and starts or resumes its job."""
+"""Checks a change of nodes against the running cluster, and starts or resumes its job.
+
+This is the command's side of `primacy node`, and `steps.py` has the job. A `NodeChange` names the
+action and its nodes. Its `text` is the configuration file as it was before the change, which is
+filled in here. Repeating a command continues its unfinished job.
+"""
 
 import asyncio
 import contextlib
@@ -112,6 +117,7 @@ async def refresh_file(store: Store, config: Config, path: Path) -> None:
             raise
     if record is not None and is_node_change(load(path), record):
         with contextlib.suppress(OSError):  # The file may be read-only for this user.
+            # This writes the store's version of the configuration to the file.
             await asyncio.to_thread(take_over, path, record)
     if record is not None and is_node_change(config, record):
         adopt_nodes(config, checked(record.text, config.directory))
@@ -132,6 +138,7 @@ async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
 
 
 async def _check(store: Store, config: Config, change: NodeChange) -> None:
+    """Raise unless the files agree, and the cluster keeps its majority and its durability."""
     after = checks.check_request(config, change)
     await require_level(store, Level.V2, "changing nodes")
     if change.action == "add" and await is_site(store, config):

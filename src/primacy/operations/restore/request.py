@@ -52,6 +52,7 @@ async def directed(jobs: Jobs, goal: Goal) -> Goal:
     is_forward = job_goals[0].is_forward if job_goals else archive_end is not None
     if is_forward:
         return msgspec.structs.replace(goal, is_forward=True)
+    # An empty target means the end of the archive.
     if goal.target == Target():
         raise Rejected(
             "a restore in place needs --to-time or --to-position",
@@ -80,6 +81,7 @@ async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
 
 
 async def check_cluster(config: Config, store: Store) -> None:
+    """Raise `Rejected` if this cluster cannot be restored in place at the moment."""
     await require_level(store, Level.V4, "a restore in place")
     if (await store.range(MAP_KEY)).items:
         raise shard_refusal()
@@ -106,6 +108,8 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
     """Have a node check the goal against the archive. Nothing is changed."""
     store = jobs.store
     view = await read_view(store)
+    # Ask the node of a restore in progress, or else the primary. Without a primary, a node that can
+    # be restored on takes precedence.
     node = view.restore.node if view.restore else view.primary.node if view.primary else None
     is_forward = goal.is_forward
     if view.primary is None and (
@@ -133,7 +137,7 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
 
 
 async def _origins(jobs: Jobs, view: StoreView) -> dict[int, Position]:
-    """Where the histories that restores and a rollback have begun got their data."""
+    """By the first epoch of each restored history, the position from which it got its data."""
     origins = {}
     for job in await jobs.all():
         if job.kind == KIND and {"epoch", "position"} <= job.data.keys():
@@ -164,6 +168,8 @@ async def _let_archive_catch_up(jobs: Jobs) -> None:
 
 
 async def _answer(jobs: Jobs, request: Order, report: Report) -> Preview:
+    """Leave the order for its node, and return the preview or raise the node's failure."""
+
     async def show(order: Order) -> None:
         report(f"{order.node}: {order.progress or 'waiting for its backup process'}")
 

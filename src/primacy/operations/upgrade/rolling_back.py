@@ -11,6 +11,9 @@ So `view.restore` exists while writes are to be stopped, and has `stopped_at` on
 
 The job checks that the replica can take over before step 1, and again before step 3. If the replica
 is lost after all, the cluster carries on with the data of its last primary.
+
+Each step is a function that is called with a fresh view until it returns `DONE`. `Waiting` says
+what it still waits for. `Converting`, the base class, has the steps of the upgrade itself.
 """
 
 from msgspec.structs import replace
@@ -44,6 +47,7 @@ class RollingBack(Converting):
     def __init__(self, config: Config, store: DeclaredStore, job: Job) -> None:
         super().__init__(config, store, job)
         self._held_replica = NodeId(job.params["held"])
+        # The times of the archiver's reports that have been seen, each of which ends a round.
         self._archiver_reports_s: set[float] = set()
 
     def steps(self) -> list[Step]:
@@ -71,6 +75,7 @@ class RollingBack(Converting):
         return Waiting("enabling writes")
 
     async def save_log(self, run: JobRun, view: StoreView) -> Outcome:
+        """Give the archiver time to catch up, and have the primary save the log to be discarded."""
         end = view.restore and view.restore.stopped_at
         if view.primary is None or not end or end.epoch != view.primary.epoch:
             return Waiting("waiting for a primary")
@@ -97,6 +102,7 @@ class RollingBack(Converting):
         return state.has_archived(end) or len(self._archiver_reports_s) >= ARCHIVER_ROUNDS
 
     async def roll_back(self, run: JobRun, view: StoreView) -> Outcome:
+        """Begin the history of the old version, and wait until a primary has started."""
         record = stored_record(view)
         if not record.is_rolled_back:
             if waiting := await self._check_takeover(run, view):

@@ -6,6 +6,15 @@ reads in order, and end the session when the epoch ends or the node is excluded.
 
 `server.py` passes events to `step`, and carries out the effects that it returns. `messages.py`
 shows the order of the messages.
+
+1. The receiver sends `Hello` with its last record, and both sides prove that they know the secret.
+2. The source looks that record up. It answers `Gone` if its log no longer reaches back so far, and
+   `Parted` if it has another record there or none. The receiver then asks for further points, to
+   find where the logs diverge.
+3. Otherwise it answers `Welcome`, and sends records while the receiver reports its progress.
+
+A `Point` identifies a record by its epoch, its *index* in the log and a checksum of the log up to
+it.
 """
 
 import math
@@ -238,6 +247,7 @@ class SourceSession:
 
     @property
     def wake_at_s(self) -> float:
+        """When the session next needs a `Ticked` event."""
         match self.state:
             case SourceState.CLOSED:
                 return float("inf")

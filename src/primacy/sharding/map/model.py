@@ -2,6 +2,10 @@
 
 Every scheme turns a key into a *position*, a byte string. A *keyspace* divides all positions into
 ranges, each owned by one shard. Tables of one keyspace are split and moved together.
+
+A table's *scheme* says how it is distributed. `range` and `time` keep the order of the keys, while
+`hash`, `region` and `tenant` hash them. A `reference` table has a full copy on every shard, and an
+`unsharded` one has its rows on the first.
 """
 
 from bisect import bisect_right
@@ -121,6 +125,7 @@ class Keyspace(msgspec.Struct, frozen=True, dict=True):
         return tuple(sorted({each.shard for each in self.ranges}))
 
     def index(self, position: bytes) -> int:
+        """Return the index of the range that contains a position."""
         return bisect_right(self.starts, position) - 1
 
     def owner(self, position: bytes) -> str:
@@ -153,6 +158,7 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def blocked(self) -> list[str]:
+        """The tables that are blocked by an interrupted schema change."""
         return [name for name, table in self.tables.items() if table.is_blocked]
 
     def shard(self, name: str) -> Shard:

@@ -5,6 +5,11 @@ The driver follows failovers and classifies errors, so little is left to do here
 The server's commands for this are special statements, defined in `sqlwire/shards.py`. The session
 uses the driver's I/O-free `Core` with a blocking runner, so that it can send the check of the fence
 in the same request as the statement. `base.py` describes the methods.
+
+The *fence* makes the shard refuse a statement that was routed with an outdated map. A `version`
+argument is the map version of the statement, or 0 for no check. `in_transaction` means that the
+caller has opened a transaction, and `has_begun` that the server has too. A `Branch` is this shard's
+part of a two-phase commit.
 """
 
 import re
@@ -53,6 +58,7 @@ class _Core(Core):
         """
         channel = self._channel
         now_s = self._now_s()
+        # The server knows the connection's state, and no move to a direct connection is due.
         is_ready = self._state_generation == self.generation and now_s < self._shortcut.due_s
         if channel is None or not is_ready or self.abandoned.must_settle:
             return None
@@ -125,6 +131,7 @@ class SqliteSession(ShardSession):
         return self._run(statement, version, write=True)
 
     def _run(self, statement: Statement, version: int, *, write: bool) -> Result:
+        """Send a statement. The first of a transaction carries the fence check and begins it."""
         statements = [statement]
         begin = _NONE
         core = self._core
@@ -189,6 +196,7 @@ class SqliteSession(ShardSession):
             )
 
     def is_synchronous(self) -> bool:
+        """Whether commits currently wait for a replica."""
         return bool(self.query(shards.ACKS)[0][0])
 
     def prepared(self) -> list[Branch]:
@@ -202,9 +210,11 @@ class SqliteSession(ShardSession):
         return [Branch(*each.groups()) for each in matches if each]
 
     def decide(self, transaction: str) -> bool:
+        """Record an abort unless there is a decision. Returns True if the decision is to commit."""
         return bool(self.query(shards.ABORT, (transaction,))[0][0])
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
+        """Commit or roll back a prepared branch."""
         name: Parameters = (":".join(branch),)
         self.query(shards.COMMIT if commit else shards.ROLLBACK, name)
 

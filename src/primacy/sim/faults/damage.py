@@ -2,6 +2,10 @@
 
 A fault waits until the previous one has been repaired. A client stands in for `primacy verify` and
 for the queries that meet a bad page, and decides a dispute as an operator would.
+
+A comparison *marks* the copies that it suspects. They are in *dispute* if they differ and no side
+has a majority. A `Member` is a node with the incarnation of its data, whereas `node.member` is its
+member of the store.
 """
 
 import copy
@@ -192,6 +196,7 @@ class DamageFaults:
 
     async def _compare(self, store: Store, clock: Clock) -> bool:
         """Compare the copies of the running servers, and return whether a dispute remains."""
+        # The copies by their wrong value, `flip`, which is 0 for a correct copy.
         groups: dict[int, list[Member]] = {}
         for each in sorted(self._members(), key=str):
             engine = self._context.nodes[each.node].engine
@@ -227,6 +232,7 @@ def _reinit(member: Member) -> Put:
 
 
 def _copied(files: MemberFiles) -> MemberFiles:
+    """Copy the disk of a store's member, so that later writes do not change the copy."""
     other = copy.copy(files)
     other.entries, other.rotten = list(files.entries), set(files.rotten)
     return other

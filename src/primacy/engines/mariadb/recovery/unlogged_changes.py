@@ -97,6 +97,7 @@ class LogTail:
 
     empty_tables: set[TableName] = field(default_factory=set)
     """The tables that have had no rows since they were created or truncated."""
+    # The number of statements about databases, events, accounts, routines or sequences.
     object_changes: int = 0
     may_be_waiting: bool = False
     """Whether a change of accounts or routines is so near the end that it may have been waiting."""
@@ -112,6 +113,7 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
     routines to the end of that run of the server.
     """
     tail = LogTail()
+    # The server ID of the last such change, and the groups of commits that it has logged since.
     author, groups = 0, set[int]()
     for each in log:
         code = each.statement.head() if each.statement else []
@@ -145,7 +147,8 @@ def _note_statement(
     elif kind is Kind.ACCOUNT_OR_ROUTINE:
         return
     elif not is_definition or not {"SELECT", "VALUES", "RENAME", "IMPORT"}.isdisjoint(words):
-        empty.clear()  # It may have brought rows that no table map announces.
+        # A statement may have inserted rows without naming their table in the log.
+        empty.clear()
     elif words[:2] == ["CREATE", "TABLE"]:
         empty.add(leading_name(code[2:]).within(schema))
 
@@ -190,6 +193,7 @@ def doubts(
         yield "a change of partitions"
     has_changed = before.objects != after.objects
     is_unlogged = has_changed and not tail.object_changes
+    # With several logged changes, a new checksum does not prove that the last one took effect.
     has_taken_effect = has_changed and tail.object_changes == 1
     if before.databases:  # A logged change may have been followed by one that is not.
         is_unlogged |= tail.has_event_change or before.events != after.events

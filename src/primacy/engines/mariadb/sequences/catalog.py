@@ -5,6 +5,8 @@ A new primary needs these to move each sequence past the values already given ou
 It searches the tables' definition files, and remembers what it has found in each. Asking
 `information_schema` would open every table, and would run the functions of views as the agent.
 Everything here blocks.
+
+A server *reserves* a sequence's values in blocks, and stores only the end of the block.
 """
 
 import os
@@ -86,8 +88,10 @@ class _Definition:
     """What one `.frm` file says. `name` and `columns` are filled in when first needed."""
 
     path: Path
+    # The file's inode and time of change.
     version: tuple[int, int]
     is_sequence: bool
+    # Whether the file mentions `nextval(`, so that a column may have it as its default.
     has_next_value: bool
     name: TableName | None = None
     columns: list[Column] | None = None
@@ -98,6 +102,7 @@ class _Folder(NamedTuple):
     is_settled: bool
     """Whether two readings found the same `changed_ns`. One could miss a change in that tick."""
     definitions: Mapping[str, _Definition]
+    # The sequences, and the tables that may use one.
     relevant: list[_Definition]
 
 
@@ -136,7 +141,7 @@ class Catalog:
 
 @cache
 def catalog_of(data: Path) -> Catalog:
-    """Return the agent's catalog. The audit keeps it filled, so that a promotion is quick."""
+    """Return the agent's catalog, which a periodic check keeps filled for a quick promotion."""
     return Catalog(data)
 
 
@@ -200,6 +205,7 @@ def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[T
         return _read_together(connection, names[:middle]) | _read_together(
             connection, names[middle:]
         )
+    # The last column is only there for the check by LASTVAL.
     return {names[index]: State(*values) for index, *values, _ in found}
 
 

@@ -7,6 +7,11 @@ For example, a peer changes a value from 1 to 2 while this site changes it to 3.
 "1 to 2", but this site logs the same transaction as "3 to 2". Below, `sent` is a transaction as the
 peer has logged it, and `logged` as this site has. Each link remembers how far it is checked.
 Call these functions while holding `channels.exclusive`.
+
+A *site* is one of the linked servers, and writes under a GTID *domain* of its own. A *position* is
+the last sequence of each domain, and a `Place` is a location in this site's binary log. `Versions`
+decodes the row changes of a transaction. A *repair* is a transaction that settles conflicts by
+writing the winning rows.
 """
 
 import json
@@ -40,7 +45,11 @@ def end(sql: Connection, link: str) -> None:
 
 
 def check(own: Server, peer: Server, link: str) -> bool:
-    """Record the conflicts among newly applied transactions. Return False if more remain."""
+    """Record the conflicts among newly applied transactions. Return False if more remain.
+
+    In each other site's domain, it compares the transactions that both servers have and that have
+    not been checked, up to `TRANSACTIONS_PER_CHECK` of them.
+    """
     if (checked := _checked(own.sql, link)) is None:
         return True
     peer_positions = catalog.positions(peer.sql)

@@ -1,4 +1,9 @@
-"""Builds the status that a server reports to its agent, without touching the disk."""
+"""Builds the status that a server reports to its agent, without touching the disk.
+
+The status is a `Shown` message. It is collected from the current role (`Roles`), the log, and the
+*pull server*, which sends the log to the replicas that are *attached* to it. The *pipeline* runs a
+primary's writes, and is *held* while one client's open transaction has the only writer.
+"""
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.control import (
@@ -50,6 +55,7 @@ class StatusReporter:
             role=roles.now,
             under_way=roles.under_way,
             epoch=state.epoch if primary_role is None else primary_role.epoch,
+            # The index of the epoch's first record.
             row=0 if primary_role is None else primary_role.row,
             first=log.first,
             end=log.end,
@@ -128,6 +134,7 @@ def _upstream(replica: Replica) -> Upstream:
         lag_bytes=status.lag.size_bytes,
         lag_s=status.lag.delay_s,
         path=status.path,
+        # The last common record if the logs have diverged.
         parted_after=status.parted.common if status.parted is not None else None,
         purged_to=status.purged,
     )

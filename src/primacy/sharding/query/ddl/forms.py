@@ -48,7 +48,10 @@ def significant(sql: str, engine: str) -> list[Token]:
 
 
 def kind_of(sql: str, engine: str) -> tuple[str, str]:
-    """The verb and the kind of object, such as ALTER and TABLE. Refuses an unknown kind."""
+    """The verb and the kind of object, such as ALTER and TABLE. Refuses an unknown kind.
+
+    The kind is empty for COMMENT, TRUNCATE and a few forms of DROP.
+    """
     first_tokens = [each for each, _ in zip(without_comments(sql, engine), range(30), strict=False)]
     start = " ".join(each.keyword or re.sub(r"\s", "_", each.text) for each in first_tokens) + " "
     kinds = f"{_COMMON}|{_POSTGRESQL}" if engine == "postgresql" else _COMMON
@@ -63,7 +66,10 @@ def kind_of(sql: str, engine: str) -> tuple[str, str]:
 
 
 def check_mysql_action(action: list[Token]) -> None:
-    """MariaDB and MySQL cannot undo ALTER TABLE, so its actions are judged beforehand."""
+    """Refuse one action of an ALTER TABLE unless it is known to leave the rows on their shard.
+
+    MariaDB and MySQL cannot undo ALTER TABLE, so its actions are judged beforehand.
+    """
     text = " ".join(each.keyword or each.text.upper().strip("'`") for each in action)
     is_option = not re.match("ADD|DROP|MODIFY|CHANGE|ALTER|RENAME|ORDER", text)
     has_other_engine = is_option and re.search(r"\bENGINE (?:= )?+(?!INNODB)", text)
@@ -96,6 +102,8 @@ def renames(sql: str, engine: str) -> list[tuple[Name, Name]]:
     for action in split_list(sql[tokens[end - 1].end :], engine):
         words = top_level(action, engine)
         is_rename = len(words) > 1 and words[0].keyword == "RENAME"
+        # The table is renamed by `RENAME TO new`, `RENAME AS new` or `RENAME [schema.]new`. The
+        # other forms rename a column or an index.
         if is_rename and (
             words[1].keyword in ("TO", "AS") or len(words) == 2 or words[2].text == "."
         ):

@@ -7,6 +7,9 @@ A *declaration* is the shard map's entry that says how a table is distributed. A
 counts as unsharded. After `ALTER TABLE orders RENAME TO sales`, queries of `sales` would thus read
 only the first shard. `after_renames` and `after_change` find the entries that are needed, and
 `announce` stores them. An entry without `columns` is that of a table which does not exist.
+
+A `Name` is a pair of a schema and a table. A relation's `parent` is the table of which it is a
+partition, and `inherits` names its parents by inheritance.
 """
 
 from collections.abc import Callable
@@ -26,10 +29,12 @@ _REBUILD_NAME_CHARS_MAX = 50
 
 
 def declaration(shard_map: ShardMap, name: str) -> Table:
+    """Return the map's entry for a name, or an unsharded one without columns."""
     return shard_map.table(name) or Table(name=name)
 
 
 def is_alike(one: Table, other: Table) -> bool:
+    """Whether two declarations distribute rows in the same way."""
     return (one.scheme, one.key.lower(), one.keyspace) == (
         other.scheme,
         other.key.lower(),
@@ -47,11 +52,13 @@ def after_renames(
     shard_map: ShardMap, catalog: Catalog, pairs: list[tuple[Name, Name]]
 ) -> list[Table]:
     """The declarations that a statement's renames need, on an engine without schemas."""
+    # For each new name, the declaration of the table that ends up with it.
     origins: dict[str, Table] = {}
     for old, new in pairs:
         relation = catalog.find(*old)
         name = relation.name if relation else old[1]
         table = origins.pop(name, None) or (relation and declaration(shard_map, name))
+        # The new name is qualified, and the catalog has no table under that database.
         is_elsewhere = new[0] and not any(catalog.find(new[0], each) for each in catalog.relations)
         if table and is_elsewhere and table.scheme != "unsharded":
             raise refused(f"{table.name} cannot be moved to another database", _COPY)
@@ -101,7 +108,10 @@ def _with_columns(table: Table, relation: Relation) -> Table:
 
 
 def _carried(shard_map: ShardMap, table: Table, name: str) -> list[Table]:
-    """The declaration that the rows of `table` need under the name `name`."""
+    """The declaration that the rows of `table` need under the name `name`.
+
+    The list is empty if none is needed. Refuses a name that is taken or declared differently.
+    """
     target = declaration(shard_map, name)
     if is_alike(table, target) or (target.scheme == "unsharded" and not target.columns):
         is_needed = table.scheme != "unsharded" and not target.columns
@@ -138,6 +148,7 @@ def _rebuilt(table: Table) -> str:
 def _check_partition(
     was: Table, parent: Table, relation: Relation, has_rows: Callable[[str], bool]
 ) -> None:
+    """Refuse to attach a table whose rows may not be where its new parent would put them."""
     if not is_alike(was, parent) and (was.scheme != "unsharded" or has_rows(relation.name)):
         raise refused(
             f"{relation.name} cannot be attached to {parent.name}, because its rows are"

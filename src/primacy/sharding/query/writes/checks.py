@@ -67,13 +67,18 @@ def _trigger_problem(context: Context, table: Table, code: str) -> str:
             other = context.table_of(relation)
             writes = token.keyword in ("INTO", "UPDATE") or tokens[index - 1].keyword == "DELETE"
             is_alike = (other.scheme, other.keyspace) == (table.scheme, table.keyspace)
+            # Reading a reference table is safe, because every shard has a copy.
             if not is_alike and (writes or other.scheme != "reference"):
                 return f"uses {relation.name}, which is distributed differently"
     return ""
 
 
 def check_reads_only_target(context: Context, relation: Relation, assigned: dict[str, str]) -> None:
-    """The rows of MySQL's INSERT ... SELECT reach the shards without the tables they came from."""
+    """Refuse an ON DUPLICATE KEY UPDATE that reads a column of another table than its target.
+
+    The rows of MySQL's INSERT ... SELECT reach the shards without the tables they came from.
+    `assigned` has the SQL of the clause's values.
+    """
     values = parse(f"SELECT {', '.join(assigned.values())}", context.engine).expressions
     for node in own_nodes(*values):
         if not isinstance(node, exp.Column) or node.name.upper() == "DEFAULT":

@@ -7,6 +7,11 @@ An *origin* is the number under which a site writes, a *stamp* is a write's logi
 *positions* are the latest stamp applied from each origin. A row's versions are a list of
 *instances* (see `rows.py`). A row from before linking has none stored, and counts as inserted at
 stamp 0. docs/contributors/protocols/merge.md describes each table.
+
+A *site* is one of several linked clusters. A column's *rule* says how concurrent values are merged,
+and is by default last writer wins (`LWW`). A row is *withheld* if it is kept aside because it
+cannot be stored in its table, as under a UNIQUE constraint. The *lineage* changes whenever the site
+may have lost writes.
 """
 
 from collections.abc import Callable, Iterator
@@ -91,8 +96,10 @@ class Metadata:
         self.origin = 0
         self.lineage = ""
         self.positions: Positions = {}
+        # The name of the site that writes under each origin.
         self.sites: dict[int, str] = {}
         self.renames: list[PastRename] = []
+        # By table and column. An empty column stands for the whole table.
         self.rules: dict[tuple[str, str], str] = {}
         self.withholding: set[str] = set()
         """The tables that may have withheld rows."""
@@ -205,6 +212,7 @@ class Metadata:
         return _decode_instances(b"".join(data for (data,) in parts))
 
     def read_instances(self, table: str, key: Key) -> list[Instance]:
+        """Read the state of an existing row without changing what is stored."""
         data = b"".join(data for (data,) in self.execute(_LOAD, (table, encode(key))))
         return _decode_instances(data) if data else [Instance(0)]
 

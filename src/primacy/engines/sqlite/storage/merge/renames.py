@@ -6,6 +6,9 @@ changes its writer had seen, and the *unseen* renames are applied to its names o
 
 The other site may also create a different `a` of its own. The rename is then *detached*: it gets
 that message's stamp too, and so counts as seen in all messages that follow from it.
+
+A *site* is one of several linked clusters, and a *message* a change that another site, its
+*writer*, has made. A *stamp* is a change's logical time.
 """
 
 from collections.abc import Callable
@@ -54,6 +57,7 @@ class Renames:
         return path
 
     def all_unseen(self, parent: str | None, message: Message) -> list[PastRename]:
+        """The renames of all tables, or of one table's columns, that the writer did not know of."""
         renames = self._metadata.renames
         return [past for past in renames if past.parent == parent and _is_unseen(past, message)]
 
@@ -73,6 +77,7 @@ class Renames:
         """
         while (path := self.unseen(parent, name, message)) and not fits(path[0].definition):
             self.detach(path[:1], message)
+        # The object keeps its name, which must not be one that another has got here meanwhile.
         for past in [] if path else self.all_unseen(parent, message):
             if past.new == name:
                 what = f"one site created {name} while another renamed {past.old} to that name"
