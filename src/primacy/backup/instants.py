@@ -7,6 +7,8 @@ over that time.
 The passages at which the clock jumped are ignored. If exactly one remains, the restore stops there.
 Otherwise it is refused, and the error offers the positions. For a skipped time, the second position
 is early by the error with which `clock_steps.py` has measured the jump.
+
+A *step* (`ClockStep`) is one such setting of the clock, forward or back.
 """
 
 from collections.abc import Iterator

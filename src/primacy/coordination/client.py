@@ -32,6 +32,7 @@ from primacy.coordination.url import StoreUrl, parse_url
 from primacy.errors import Conflict, Unavailable
 
 F = TypeVar("F", bound=Callable[..., Any])
+# A held lock, and the means by which its holder is told of a loss.
 _Holding = tuple[HeldLock[asyncio.Event], LossNotice]
 
 FILES_PER_LOCK = 3
@@ -241,11 +242,13 @@ class _HoldingThread:
         self._thread = LoopThread(self._keep)
 
     async def _keep(self) -> None:
+        """Acquire the lock in the thread, and hold it until `release` resumes the thread."""
         async with self._hold() as holding:
             self._acquired.append(holding)
             await self._thread.pause()
 
     def acquire(self) -> HeldLock[threading.Event]:
+        """Start the thread, and wait until it has the lock. Raises the error if it fails."""
         self._thread.__enter__()
         try:
             self._thread.wait_for_pause()

@@ -54,12 +54,14 @@ WATCH_S = 60.0
 LEVEL_POLL_S = 0.1
 HOLD_EVERY_S = 3.0
 PROOF_POLL_S = 2.0
+# The archive counts as behind once its lag exceeds `backup.log_every_s` by this much.
 BEHIND_S = 10.0
 RETRY_MIN_S = 2.0
 RETRY_MAX_S = 900.0
 
 
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
+    """Run the duties, once the cluster's feature level allows backups."""
     directory = parts.config.state_dir(parts.node)
     shutil.rmtree(directory / base_job.SCRATCH, ignore_errors=True)
     shutil.rmtree(directory / PROOF_SCRATCH, ignore_errors=True)
@@ -187,6 +189,7 @@ class _Node:
             self._parts.events(Event("backup-taken", {"id": job.data["id"]}))
 
     async def archive_while_primary(self) -> None:
+        """Wait until this node is the primary, and archive its log until that ends."""
         election = await self._election()
         # The archive records steps of the clock, including that from the former primary's to this.
         own_offset_s = self._clock.wall_s() - self._clock.now_s()
@@ -204,7 +207,10 @@ class _Node:
             await asyncio.wait(tasks)
 
     async def _election(self) -> KeyValue:
-        """Wait until the primary record names this node and its epoch has opened."""
+        """Wait until the primary record names this node and its epoch has opened.
+
+        The result is the store's item with that record.
+        """
         while True:
             found = await self._store.range(PRIMARY_KEY)
             awaited, within_s = PRIMARY_KEY, WATCH_S

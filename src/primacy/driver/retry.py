@@ -51,6 +51,7 @@ class Attempts:
         """What the transaction's function last returned."""
         self._deadline_s = monotonic_s() + timeout_s
         self._pause_s = PAUSE_MIN_S
+        # The error of the latest attempt whose outcome is unknown, if there was one.
         self._unknown: Exception | None = None
 
     def run(self, attempt: Callable[[], T]) -> T:
@@ -142,7 +143,7 @@ def transactional(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> A
 
 
 def _is_nested(connection: "Connection | AsyncConnection") -> bool:
-    """A sharded connection has only `in_transaction`."""
+    """Whether a transaction is already in use. A sharded connection has only `in_transaction`."""
     return bool(getattr(connection, "_has_begun_work", connection.in_transaction))
 
 

@@ -1,4 +1,9 @@
-"""The parts of PostgreSQL's protocol that the router reads or writes itself. No I/O."""
+"""The parts of PostgreSQL's protocol that the router reads or writes itself. No I/O.
+
+`RefusalDialogue` tells a client why the router has no server for it. `CancelledCommitDetector`
+notices that a commit has stopped waiting for the replicas, which the server reports only with a
+warning, followed by success.
+"""
 
 import ssl
 import struct
@@ -49,6 +54,7 @@ class RefusalDialogue:
         The database accepts any certificate of the authority, so the router does too."""
         self._session: TlsSession | None = None
         self._pending = b""
+        # The requests for encryption that the client has not made yet. Each is allowed once.
         self._requests = {SSL_REQUEST, GSS_REQUEST}
         self.is_done = False
         self.cancel_request = b""
@@ -95,6 +101,7 @@ class RefusalDialogue:
         return b"" if self._session is None else self._session.close()
 
     def _answer(self) -> bytes:
+        """End the dialogue, and return the error, or b"" if the packet is a cancel request."""
         self.is_done = True
         if self._pending[4:HEADER_BYTES] != CANCEL_REQUEST:
             return self._error
@@ -155,6 +162,11 @@ class CancelledCommitDetector:
         return False
 
     def _read_notice(self, earlier: bytes, data: bytes, start: int, end: int) -> bool:
+        """Read a notice's part `data[start:end]`, and return whether it ends the warning.
+
+        `earlier` is the notice's tail from former chunks. `end` is past the data if more is to
+        come.
+        """
         tail = (earlier + data[start:end])[-len(CANCELLED_COMMIT) :]
         is_complete = end <= len(data)
         self._notice_tail = None if is_complete else tail

@@ -2,6 +2,8 @@
 
 Both ends prove that they know the password without sending it. Neither the users file nor a
 recorded login is enough to log in. Protecting later traffic needs TLS.
+
+The *transcript* consists of the login's messages so far. Both ends sign it.
 """
 
 import base64

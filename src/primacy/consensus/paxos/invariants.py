@@ -5,6 +5,9 @@ not trust a member's own view of what is durable or chosen.
 
 A value is chosen for a slot once a majority has durably voted for it in one ballot. The central
 check is that no higher ballot then proposes another value for that slot.
+
+The types are shared with Raft, and have its names. A `Term` is a ballot, and an `Entry` is a vote,
+whose `index` is the slot and whose `term` is the ballot.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -32,6 +35,8 @@ class PaxosHistory:
         self._voters: dict[tuple[int, Term], set[NodeId]] = {}
         """For each slot and ballot, the members whose vote is durable."""
         self._chosen: dict[int, Entry] = {}
+        # For each member: the write that its disk has not confirmed yet, the highest ballot that it
+        # has durably promised, and the highest slot for which it has durably voted.
         self._writes: dict[NodeId, Persist] = {}
         self._promised: dict[NodeId, Term] = {}
         self._last_vote: dict[NodeId, int] = {}

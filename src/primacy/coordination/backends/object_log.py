@@ -81,7 +81,10 @@ class ObjectLog:
         self._take_snapshot()
 
     def follow(self, data: bytes | None) -> dict[bytes, object] | None:
-        """Apply the stored value. Return the replies by request id, or None if some were missed."""
+        """Apply the stored value. Return the replies by request id, or None if some were missed.
+
+        `data` is None if the object does not exist.
+        """
         is_new = self.kv.index == 1  # Only the entry that opens the session has been applied.
         if data is None and is_new:
             return {}

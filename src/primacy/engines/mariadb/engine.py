@@ -78,6 +78,7 @@ class MariaDbEngine(BinlogEngine):
         self._other_domains: set[Gtid] | None = None
 
     async def attach(self) -> bool:
+        """Take over a running server, and report known damage. Returns whether one runs."""
         is_found = await super().attach()
         self._checks.report_finding()
         self.damage.report(self.catalog.finding or await self.damage.check_definitions())
@@ -139,6 +140,7 @@ class MariaDbEngine(BinlogEngine):
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """Begin the epoch unless the node is torn, and log a loss that remains."""
         await self._complete_start()
         if self._loss() is not None:
             await self._settle_loss(await self._server.status())
@@ -154,10 +156,12 @@ class MariaDbEngine(BinlogEngine):
         return sequence
 
     async def start(self, *, as_primary: bool) -> None:
+        """Start the server, and then repair and check what a crash may have left incomplete."""
         await super().start(as_primary=as_primary)
         unreadable = ""
         if stems := await to_its_end(incomplete_tables, self._settings.layout.data):
             unreadable = await self._unfinished.run(partial(reunite_partitions, stems))
+        # An empty text means that there is no damage to report.
         self.damage.report(unreadable or await self.damage.check_definitions())
         await self._finish_links()
         await self._checks.run()
@@ -185,6 +189,7 @@ class MariaDbEngine(BinlogEngine):
         await super().enable_writes()
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
+        """Undo the diverged transactions, and compare their tables with the primary's."""
         self._seals.check_not_refused(epoch)
         await self._complete_start()
         rewind = await self._rewinder.prepare(found)
@@ -198,6 +203,7 @@ class MariaDbEngine(BinlogEngine):
         self._emit("rewound", count=found.count, tables=len(rewind.tables))
 
     async def _health(self) -> tuple[Status, bool]:
+        """Check health. The flag says whether a replica's own writes are being examined."""
         await self._schema_lock.check(is_primary=self._seals.notes.led_epoch > 0)
         try:
             status, is_undecided = await super()._health()
@@ -232,8 +238,10 @@ class MariaDbEngine(BinlogEngine):
         return await save_diverged(settings, branches, known)
 
     async def _fetch(self, donor: NodeId, progress: ProgressSink) -> str:
+        """Copy the donor's data for a clone, and return the copy's GTID position."""
         return await fetch(self._settings, self._directory, donor, progress)
 
     async def _log_end(self) -> tuple[int, str]:
+        """Return the sequence and the GTID of the last logged transaction, or 0 and ""."""
         last = await asyncio.to_thread(last_logged, self._settings.layout.data)
         return (last.gtid.sequence, str(last.gtid)) if last else (0, "")

@@ -82,6 +82,7 @@ def _tables_with_triggers(connection: Connection) -> set[object]:
 def _fault(
     connection: Connection, name: str, definition: str, history: Collection[EpochRow]
 ) -> Fault | None:
+    """Return what is wrong with a table's definition or rows, or None if it is sound."""
     try:
         actual = rows(connection, f"SHOW CREATE TABLE primacy.{name}")[0].get("Create Table")
         if actual is None:
@@ -149,7 +150,10 @@ def _restore(connection: Connection, damage: Damage, history: Collection[EpochRo
 
 
 def _restore_history(connection: Connection, history: Collection[EpochRow]) -> None:
-    """One statement adds the rows, so that no replica has only some of them."""
+    """Make the table `epochs` equal to `history`, unless that is empty.
+
+    One statement adds the rows, so that no replica has only some of them.
+    """
     if history:
         values = [value for row in history for value in (row.epoch, row.node, row.sequence)]
         places = ", ".join(["(%s, %s, %s)"] * len(history))

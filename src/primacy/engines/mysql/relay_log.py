@@ -6,6 +6,8 @@ looks no further back than the last file with a rotation event of the source. So
 what is really incomplete, and then appends a file with nothing but such an event.
 
 All functions block.
+
+An event is *torn* if a crash has left it short or with wrong contents.
 """
 
 import os
@@ -47,7 +49,12 @@ _UUID_FIELD, _NUMBER_FIELD, _TAG_FIELD, _SIZE_FIELD = 1, 2, 3, 8
 
 @dataclass(slots=True)
 class _File:
-    """What one file has before its first torn event."""
+    """What one file has before its first torn event.
+
+    `end` is the offset at which the intact events end. `last_gtid` is the last GTID event, or
+    empty. The *tail* is the file's part of the last transaction, and begins at the offset
+    `tail_start`.
+    """
 
     path: Path
     description: bytes = b""
@@ -80,6 +87,7 @@ def close_relay_log(layout: Layout, owner: Owner) -> None:
     else:
         return
     first = tail[0]
+    # `decode_gtid` returns the GTID and the transaction's size.
     is_complete = sum(each.tail_bytes for each in tail) >= decode_gtid(first.last_gtid)[1]
     if last_complete := first.last_gtid if is_complete else first.gtid_before:
         relayed = parse_set(GtidNotes.load(layout).relayed)
@@ -110,6 +118,7 @@ def _listed_files(index: Path) -> list[Path]:
 
 
 def _scan(path: Path) -> _File:
+    """Read a file up to its first torn event, and note where its last transaction begins."""
     file = _File(path)
     previous_gtid, previous_bytes = b"", 0
     for kind, event in _intact_events(path):

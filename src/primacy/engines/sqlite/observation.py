@@ -62,6 +62,7 @@ def applied_as_far_as_known(notes: NodeState, received: Position, applied: Posit
 
 def observation(shown: Shown, known: Known) -> Observation:
     """Build the observation of a server that responds and is not stuck."""
+    # With `is_held`, a client's open transaction has the writer, and so delays the heartbeat.
     return Observation(
         state=ServerState.RUNNING,
         incarnation=known.incarnation,
@@ -89,6 +90,7 @@ def observation(shown: Shown, known: Known) -> Observation:
 def _replication(shown: Shown, notes: NodeState) -> Replication:
     upstream = shown.upstream
     error = _error(shown, notes)
+    # The stored mismatch counts only for as long as the data is unfit.
     mismatch = shown.mismatch if shown.must_clone else notes.unfit and notes.mismatch
     if upstream is None:
         return Replication(error=error, mismatch=mismatch, delay_s=shown.delay_s)
@@ -131,6 +133,7 @@ def _error(shown: Shown, notes: NodeState) -> str | None:
 
 
 def _detail(shown: Shown) -> str:
+    """Describe the server's most serious trouble for an operator, or return ""."""
     upstream = shown.upstream
     if shown.trouble:
         return shown.trouble

@@ -53,6 +53,7 @@ class QuickReader:
     def __init__(
         self, connection: apsw.Connection, *, budget_s: float, value_bytes_max: int, values_max: int
     ) -> None:
+        """`value_bytes_max` limits one value's size, and `values_max` their number in a result."""
         self.query = Query()
         """The query of the latest result."""
         self._connection = connection

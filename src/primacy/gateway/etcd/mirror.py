@@ -2,6 +2,9 @@
 
 Reads and watches of etcd clients are served from it, which keeps their cost out of the agent's
 process. A linearizable read asks the store's leader only for its revision.
+
+`history` holds the versions of the applications' keys. Keys under the `RESERVED` prefixes are not
+part of it. They hold primacy's own records, such as the users' grants and the etcd leases.
 """
 
 import asyncio
@@ -70,6 +73,7 @@ class Mirror:
         await self.reach((await self.store.range(COMPACTED_KEY)).revision)
 
     async def reach(self, revision: int) -> None:
+        """Wait until the mirror has all changes up to `revision`."""
         while self.history.revision < revision:
             await self._advanced.wait()
 
@@ -79,6 +83,7 @@ class Mirror:
         self._advanced.clear()
 
     async def _reload(self) -> None:
+        """Start again from a snapshot, after the watch has ended or its revision was compacted."""
         snapshot = await read_snapshot(self.store, "")
         self.history = History()
         self.leases = {}
@@ -87,6 +92,7 @@ class Mirror:
         # Leases come first, so that each key can be given its lease's etcd id.
         for item in sorted(snapshot.items, key=lambda each: not each.key.startswith(LEASES_PREFIX)):
             self._apply(item.key, item, item.mod)
+        # The changes up to this revision are no longer known one by one.
         self.history.trimmed = snapshot.revision
         self._advance(snapshot.revision)
         self._wake_watchers()
@@ -101,6 +107,7 @@ class Mirror:
                 self._apply_record(key, item)
             return
         if item is None:
+            # A version without further fields is a deletion.
             self.history.add(Version(to_bytes(key), revision))
         else:
             lease = self._lease_ids.get(item.lease, item.lease)
@@ -121,6 +128,7 @@ class Mirror:
                 self.leases[key] = msgspec.structs.replace(record, lease=item.lease)
                 self._lease_ids[item.lease] = record.id
         elif key == COMPACTED_KEY and item is not None:
+            # A client has given up the revisions below this one.
             self.history.compacted = min(int(item.value), item.mod)
 
 
@@ -146,12 +154,14 @@ class Caller(NamedTuple):
             raise Failure.DENIED.error()
 
     def find_lease(self, lease_id: int) -> LeaseRecord | None:
+        """Return an etcd lease, or None if there is none. Raises if it is another user's."""
         record = self.mirror.leases.get(f"{LEASES_PREFIX}{lease_id}")
         if record is not None and self.user not in (None, record.user):
             raise Failure.DENIED.error()
         return record
 
     def store_lease(self, lease_id: int) -> LeaseId:
+        """Return the store's lease that implements an etcd lease. Raises if there is none."""
         if (record := self.find_lease(lease_id)) is None:
             raise Failure.NO_LEASE.error()
         return record.lease

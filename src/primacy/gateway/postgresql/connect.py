@@ -61,6 +61,7 @@ class _Password:
     """Answers the shard's request for authentication, and records that there was one."""
 
     def __init__(self, user: str, password: str, *, is_private: bool) -> None:
+        """`is_private` means that the connection uses TLS or does not leave this host."""
         self._user = user
         self._password = password
         self._is_private = is_private
@@ -84,7 +85,10 @@ class _Password:
 
 
 def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
-    """Try each host in turn. Raises `SqlError` if one refuses the login."""
+    """Try each host in turn. Raises `SqlError` if one refuses the login.
+
+    Raises `Disconnected` if no host can be used as the primary.
+    """
     hosts = str(options.get("host", "")).split(",")
     ports = str(options.get("port", "")).split(",")
     names.wait_for_first(hosts)

@@ -3,6 +3,9 @@
 A *rehearsal* tries the import in the cluster without the tables' rows. The checks here concern what
 it cannot try: the login's rights on the source, replication, and the conditions for the rehearsal
 itself. The source is only read. `admin` is always the superuser's connection to the cluster.
+
+`about(names, problem, remedy)` yields a finding only if there are any names. `target.owner()` is
+None unless the cluster already has the database. The *login* is the role in the source's URL.
 """
 
 from collections.abc import Iterator, Mapping
@@ -128,6 +131,7 @@ class Verdict(NamedTuple):
 
 
 def check(record: Record, target: Target, report: Report) -> Verdict:
+    """Run the checks and the rehearsal, after removing what an earlier rehearsal has left."""
     try:
         with record.connect() as source, target.admin() as admin:
             lock_out_other_commands(admin)

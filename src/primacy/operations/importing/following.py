@@ -83,6 +83,8 @@ WHERE slot_name = ({_SLOT_NAME})"""
 
 
 class Slot(NamedTuple):
+    """The state of the source's slot. It *is lost* if WAL that it needs has been removed."""
+
     is_active: bool
     is_lost: bool
     behind_bytes: int
@@ -132,6 +134,7 @@ def _create_publication(
     listed = SQL(", ").join(composed("ONLY {}.{}", *each) for each in sorted(tables))
     scope = composed("FOR TABLE {}", listed) if tables else SQL("")
     creation = "CREATE PUBLICATION {} {} WITH (publish = {})"
+    # `briefly` changes the schema without holding up the source's writers for long.
     gate.briefly(source, composed(creation, name, scope, Literal(changes)))
 
 
@@ -222,13 +225,15 @@ def stream_version(*sides: Connection) -> object:
 
 
 def error_count(cluster: Connection) -> int:
+    """Return how often the subscription has failed to apply a change."""
     return int(value(cluster, _APPLY_ERRORS) or 0)
 
 
 def catch_up(source: Connection, copy: Connection, within_s: float, report: Report) -> None:
     """Wait until the copy has all that the source has committed so far.
 
-    The slot shows that a subscriber has committed it, and the copy that it is that subscriber.
+    Both sides are asked. The slot shows only that some subscriber has committed the changes, and
+    the copy's own position shows that it is the one that has received them.
     """
     position = value(source, "SELECT pg_current_wal_insert_lsn()::text")
     source.execute(_FLUSH_WAL)

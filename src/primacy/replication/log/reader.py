@@ -2,6 +2,10 @@
 
 A read that overlaps a truncation is discarded. For this to work, the writer must update shared
 state under `_state` before it changes a file, and must replace lists instead of modifying them.
+
+Records are numbered from 1 by their *index*. A `Point` identifies a record together with its epoch.
+A *segment* is one file of the log, and its `head.before` is the point before its first record. A
+*span* gives the primary and the first index of one epoch.
 """
 
 import errno

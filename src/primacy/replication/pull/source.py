@@ -322,6 +322,7 @@ class SourceSession:
         return [ReadPoints((hello.point.index,))]
 
     def _refusal(self, hello: Hello) -> tuple[Refusal, str] | None:
+        """Return why this receiver is not served, as a code and a text, or None if it is."""
         own, served = self._identity, self._source_epoch
         if hello.log_version < own.log_version:
             reason = f"{hello.node} reads records up to version {hello.log_version}, this log has "

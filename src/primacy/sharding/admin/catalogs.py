@@ -4,6 +4,8 @@ The first shard is the original, and the others are changed to match it. `plan_r
 statements for the user's approval. `repair_catalogs` plans again under the schema lock, and runs
 them only if they are still the same. While a job moves rows, only *rights* can be repaired: roles,
 owners and privileges.
+
+A `Dump` is one shard's catalog as a list of *entries*, such as a table, a role or a privilege.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -60,7 +62,10 @@ class CatalogRepair(msgspec.Struct, frozen=True):
 
 
 def compare_catalogs(control: Control, names: list[str]) -> tuple[list[str], list[str]]:
-    """Return the differences from the first of the shards, and notes on what was not compared."""
+    """Return the differences from the first of the shards, and notes on what was not compared.
+
+    If a catalog cannot be dumped, only the definitions that the planner knows are compared.
+    """
     if len(names) < 2:
         return [], []
     try:

@@ -2,6 +2,10 @@
 
 Each shard's *identity table* holds the map's id and the shard's name. It shows later whether a new
 address leads to the same database.
+
+`control.publish` changes the shard map, and then makes the given shards refuse its earlier
+versions. `control.switch` also closes them while the map changes. `store_authority` keeps a shard's
+CA certificates in the store.
 """
 
 import re
@@ -67,6 +71,7 @@ async def add_shard(
             raise Conflict("another first shard was added meanwhile", hint="Try again.")
     current = await read_map(store)
     if len(current.shards) > 1:
+        # Update the guards, which refuse the use of a table on a shard that lacks its rows.
         await operate(store, url, protect)
     # Version 0 means that the first shard's tables have not been read into the map yet.
     return current if current.schema_version else await publish_schema(store, url)
@@ -130,6 +135,7 @@ def remove_shard(name: str, control: Control) -> ShardMap:
             if name in each.shards or any(name == shard for _, shard in each.pending):
                 hint = f"Move them first with `primacy shard merge {name}`."
                 raise Rejected(f"{name} still owns ranges", hint=hint)
+        # A prepared transaction's decider is the shard that records its outcome.
         if any(b.decider == name for each in old.shards for b in control.session(each).prepared()):
             raise Unavailable(f"{name} decides a transaction that is in doubt", hint="Try again.")
         return replace(old, shards={k: shard for k, shard in old.shards.items() if k != name})

@@ -8,6 +8,9 @@ would reach only the shard that runs it, so each kind needs a further step:
 - A new password of the connection's own user is kept for later logins.
 - `setval()` runs on the first shard, which has the sequences.
 - The id counters of a table start again if the statement has left it empty.
+
+With `executor.begins_at_write`, the first write opens a transaction, as in the DB-API. A `Step("",
+...)` has no SQL of its own, and only carries something that is to happen at the commit.
 """
 
 from contextlib import nullcontext, suppress
@@ -79,6 +82,7 @@ def _hold_back(executor: Connection, run: Run, notification: Notification) -> Re
         arguments = (f"pg_catalog.unnest(ARRAY[{each}]::pg_catalog.text[])" for each in lists)
         sql = f"SELECT pg_catalog.pg_notify({', '.join(arguments)}) AS {notification.column}"
     transaction = executor.transaction
+    # Use a shard that is already in the transaction, if there is one.
     shard = next(iter(transaction.participants), run.context.map.first_shard)
     # The empty name is that of primacy's own savepoints.
     transaction.savepoint("")

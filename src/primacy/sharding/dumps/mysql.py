@@ -7,6 +7,8 @@ adds the accounts.
 Equal objects must have equal texts, so whatever rightly differs between shards is removed: the next
 AUTO_INCREMENT value, a DEFINER that is the shard's own registered user, and the SIGNAL that
 `guards/mysql.py` has put in front of a routine's body.
+
+The *registered user* is the one in the shard's URL, as whom primacy logs in.
 """
 
 import re
@@ -103,6 +105,8 @@ class MySqlDump(Dump):
         return [*self._objects, *self._accounts]
 
     def entries_for(self, other: Self) -> list[Entry]:
+        """Return the entries that `other` must have, under its own database's name."""
+
         def renamed(text: str) -> str:
             return text.replace(f" {self._database}.", f" {other._database}.")
 
@@ -120,6 +124,7 @@ class MySqlDump(Dump):
         return [*self._objects, *accounts]
 
     def removal(self, entry: Entry) -> Sequence[str]:
+        """Return the statements that remove an entry. Tables, sequences and accounts get none."""
         if entry.kind == "GRANT":
             return mysql_accounts.removal(entry)
         if entry.kind in ("", "ACCOUNT", "TABLE", "SEQUENCE"):
@@ -128,7 +133,10 @@ class MySqlDump(Dump):
         return [f"DROP {entry.kind} IF EXISTS {name}"]
 
     def replacement(self, wanted: Entry, actual: Entry) -> tuple[Sequence[str], Sequence[str]]:
-        """Replace in one statement where possible, so that a failure leaves the old version."""
+        """Replace in one statement where possible, so that a failure leaves the old version.
+
+        The result has the statements that remove `actual`, and those that create `wanted`.
+        """
         if wanted.kind == "ACCOUNT":
             return (), mysql_accounts.alter_user(wanted, actual)
         if not wanted.kind or not wanted.create:

@@ -2,11 +2,12 @@
 
 These servers cannot make a table unreadable while it can still be altered, truncated and dumped. A
 trigger therefore refuses inserts, and each routine that names the table gets a SIGNAL in front of
-its body. Routers never send a shard a statement that names the table itself.
+its body. These are the *guards*. Routers never send a shard a statement that names the table
+itself.
 
-They also hide triggers from a user without the `TRIGGER` privilege, although the planner needs
-them. Each schema change therefore copies their code, and that of the routines and views that they
-use, into the table `_primacy_shard_trigger_code`.
+The servers also hide triggers from a user without the `TRIGGER` privilege, although the planner
+needs them. Each schema change therefore copies their code, and that of the routines and views that
+they use, into the table `_primacy_shard_trigger_code`.
 """
 
 import re
@@ -46,6 +47,8 @@ class MySqlGuards(TriggerGuards):
         """Guard the routines that name one of `tables`, and remove the guard from the others.
 
         The original text comes from the `first` shard, so an interrupted change can be repeated.
+
+        Without `may_create`, as while a job runs, guards are only removed.
         """
         if not catalog.routines:
             return
@@ -62,6 +65,7 @@ class MySqlGuards(TriggerGuards):
                 self._replace(first, f"{kind} {self.session.quote(name)}", absent[:1])
 
     def copy_hidden_code(self, catalog: Catalog) -> bool:
+        """Bring the table of trigger code up to date, and return whether it has changed."""
         if not catalog.sees_triggers:
             return False
         session = self.session

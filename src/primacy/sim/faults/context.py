@@ -50,6 +50,7 @@ class FaultContext:
         self.network = network
         self.nodes = nodes
         self.names = sorted(nodes)
+        # The names of the nodes that have a database.
         self.data = [name for name in self.names if nodes[name].has_data]
         self.ttl_s = ttl_s
         self.timeout_s = timeout_s
@@ -199,6 +200,7 @@ class FaultContext:
         low_s: float = 0.05,
     ) -> None:
         """Pause processes like SIGSTOP, and resume them after `low_s` to `longest_s` seconds."""
+        # A process that is restarted meanwhile has another generation, and is not resumed.
         generations = [(each, each.generation) for each in processes if each.is_running]
         for each, _ in generations:
             self.world.pause(each)
@@ -234,7 +236,10 @@ class FaultContext:
         low_s: float = 0.05,
         high_s: float | None = None,
     ) -> None:
-        """Temporarily block only these flows, as a firewall rule or a failed interface would."""
+        """Temporarily block only these flows, as a firewall rule or a failed interface would.
+
+        A *flow* is one kind of traffic on a link, such as "log" or "raft".
+        """
         cut = [(source, target, flow) for source, target in links for flow in flows]
         self.network.flow_cuts.update(cut)
         undo = self.network.flow_cuts.difference_update

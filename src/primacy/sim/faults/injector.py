@@ -2,6 +2,9 @@
 
 Most faults hit the current primary or the store's leader. Every random choice goes through
 `FaultContext`, which records it so that the run can be replayed and shrunk.
+
+To *shrink* a run is to remove faults for as long as it still fails. A `Striking` is one scheduled
+fault, with its time, its kind, its node and its own random streams.
 """
 
 import random
@@ -132,6 +135,7 @@ class FaultInjector:
         ambushes = FaultSequences(
             context, outages=outages, cuts=cuts, damage=self._damage, flights=flights
         )
+        # By name, the function that injects each fault at a given node.
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             **outages.kinds,
             **cuts.kinds,

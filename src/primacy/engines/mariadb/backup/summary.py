@@ -7,6 +7,9 @@ archiver that a chunk has no write of an application.
 
 The input consists of frames (`frames.py`). In table map and row events, the first six bytes are the
 table's id, and in a table map the names begin at byte 8.
+
+A *frame* holds the events of one transaction. One with sequence 0 holds the format description
+event instead, which says whether events end in a checksum.
 """
 
 import re
@@ -110,7 +113,10 @@ def _statements(frame: Frame, checksum_bytes: int) -> Iterator[str]:
 
 
 def _events(frame: Frame, checksum_bytes: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and body of each event. A long body is cut off."""
+    """Yield the type and body of each event. A long body is cut off.
+
+    `frame.copy(None, size)` skips that many bytes.
+    """
     while frame.remaining:
         _, kind, _, size, _, _ = events.HEADER.unpack(frame.read(events.HEADER.size))
         size -= events.HEADER.size
@@ -139,6 +145,7 @@ def _decompressed(payload: Frame) -> Frame:
 
 
 def _packed_integer(frame: Frame) -> int:
+    """Read a length-encoded integer, whose first byte is its value or stands for its size."""
     first = frame.read(1)[0]
     size = {252: 2, 253: 3, 254: 8}.get(first)
     return int.from_bytes(frame.read(size), "little") if size else first

@@ -128,6 +128,7 @@ class Committer:
         self._log = log
         self._node = node
         self._epoch = epoch
+        # It protects `running`, which changes in the writer's thread too.
         self._watched = threading.Lock()
 
     def interrupt(self, job: Job) -> None:
@@ -189,6 +190,7 @@ class Committer:
             for payload in (change.parts.drain() if change.parts else [change.payload])
         )
 
+        # This returns the appended record, or b"" after the last one.
         def append_next() -> bytes:
             if log.end.index % PARTS_PER_SYNC == 0:
                 log.sync()

@@ -6,6 +6,9 @@ and whether any account needs a certificate.
 
 Each `SharedReadings` lets the sessions that ask at the same time share one query. Its key is None
 where there is only one thing to read. Results for all connections are keyed by connection ID.
+
+The *inventory* describes the server's stored code, unknown functions and sequences. A `Count` has a
+lower bound, and says whether that is exact.
 """
 
 import hashlib
@@ -104,7 +107,7 @@ class Inspector:
         """By the digest of its source, so that only changed code is read again."""
 
     async def answer(self, question: questions.ServerQuestion, clock: Clock) -> questions.Answer:
-        """Raises `ConnectionError`."""
+        """Answer a router's question. Raises `ConnectionError` if the server cannot be read."""
         match question:
             case questions.ListVariables(connection_id):
                 known = await self._variables.get(None, partial(self._run, _read_variables), clock)

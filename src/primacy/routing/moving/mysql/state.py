@@ -53,12 +53,14 @@ def select(expressions: Sequence[bytes]) -> bytes:
 
 
 async def values(server: Channel, expressions: Sequence[bytes]) -> list[bytes | None]:
+    """Return the value of each expression as bytes, or None for NULL."""
     return (await server.query(select(expressions))).rows[0] if expressions else []
 
 
 async def read_settings(
     server: Channel, names: Sequence[bytes], scope: bytes = b"session"
 ) -> dict[bytes, bytes]:
+    """Return the values of system variables, as SQL expressions."""
     return decode_settings(names, await values(server, [b"@@%b.%b" % (scope, n) for n in names]))
 
 
@@ -149,10 +151,12 @@ def unlimited(query: bytes, engine: str) -> bytes:
 
 
 def time_limit_of(engine: str) -> bytes:
+    """Return the name of the system variable that limits a statement's time."""
     return b"max_statement_time" if engine == "mariadb" else b"max_execution_time"
 
 
 def position_of(engine: str) -> bytes:
+    """Return the SQL expression for the GTID position that the server has applied."""
     return b"@@global.gtid_current_pos" if engine == "mariadb" else b"@@global.gtid_executed"
 
 

@@ -116,6 +116,7 @@ def _trigger_for(table: LinkedTable, number: int) -> str:
 
 def with_generated_key(sql: str, table: LinkedTable) -> str:
     """Rewrite a valid INSERT into a table with an INTEGER PRIMARY KEY."""
+    # `listed` is the list of columns, or None. `source` is the VALUES clause or the query.
     listed, source = parts_of_insert(sql)
     head = sql[: (listed or source[0]).start]
     tail = sql[source[-1].end :]
@@ -143,6 +144,7 @@ def with_generated_key(sql: str, table: LinkedTable) -> str:
     head += f"({', '.join(map(quoted, columns))})"
     if is_one_row:
         return f"{head} VALUES({', '.join(values)}) {tail}"
+    # Without `WHERE 1`, SQLite would take the ON of an upsert for part of a join.
     return (  # MATERIALIZED makes the keys follow the query's ORDER BY.
         f"{head} WITH primacy_rows({', '.join(given)}) AS MATERIALIZED "
         f"({sql[source[0].start : source[-1].end]}) "
