@@ -7,6 +7,10 @@ are checked, and then copied in their stored form.
 
 The source is only read, and is not trusted. An extension adds objects after the copy's end, and
 changes nothing that a restore to an earlier point reads.
+
+The *label* identifies an archive, and the *head* records how far its log reaches. Both have a
+*spare* copy. A base backup's data is in *parts*, some of which it may share with earlier backups,
+and its *manifest*, a `Base`, makes it visible. A `Catalog` is a listing of all these.
 """
 
 import dataclasses
@@ -76,6 +80,7 @@ class Copier:
         # A backup may have been begun if it uses every part that is already in the copy.
         begun = [it for it in bases if all(map(it.uses, filter(is_part, copied_names)))]
         base = (begun or bases)[-1]
+        # `bits` has one bit for each part of an earlier backup that this one uses.
         count = base.parts + sum(each.bits.bit_count() for each in base.shared.values())
         missing = (name for name in _parts(base) if name not in copied_names)
         sizes = in_order(lambda name: self._transfer(copy, name), missing)

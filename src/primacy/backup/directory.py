@@ -18,7 +18,7 @@ from primacy.runtime.files import PRIVATE, new_file, sync_directory
 STAGING = "staging/"
 PAGE_OBJECTS = 1000
 CREATE_WITHIN_S = 10.0
-"""An empty file that is older belongs to a process that died while it created the object."""
+"""A reservation older than this was left by a process that died while it created the object."""
 
 _TRANSIENT = frozenset(
     {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EHOSTDOWN, errno.ENOTCONN}

@@ -21,6 +21,10 @@ one is therefore due as soon as that one is older than half of `every_s`.
 The backup's first object is its index, which lists each segment with all its layers, at most six. A
 restore therefore needs no other backup's manifest or index. It makes one request for each layer,
 and compares every block with its hash.
+
+The `Catalog` is a listing of the archive, and a `Base` is one backup's manifest. A segment's *map*,
+at the start of its first layer, has each block's hash and says which layer holds it. To *mark* an
+object is to record in the archive that it is lost or damaged.
 """
 
 import io
@@ -72,6 +76,7 @@ def choose_parent(catalog: Catalog, node: str, now_s: float, full_every_s: float
 
     A backup of the same node is preferred, since the pages of two nodes can all differ.
     """
+    # A parent needs the marker object which says that it may be shared, and no doubt about it.
     usable = [
         each
         for each in catalog.bases

@@ -2,6 +2,9 @@
 
 A request that fails in a way that may pass is repeated for minutes. Its timeout starts short, so
 that a request that hangs is soon replaced, and doubles until it suits the link.
+
+A *conditional* write creates an object only if it does not exist. The URL's option `UNCONDITIONAL`
+says that a bucket lacks those. Names that begin with `STAGING` are temporary objects.
 """
 
 import io
@@ -179,6 +182,7 @@ class Storage:
             ) from error
 
     def _is_writable(self) -> bool:
+        """Whether an ordinary write succeeds, which is tried with a temporary object."""
         with suppress(Unavailable):
             self.put(probe := STAGING + secrets.token_hex(8), io.BytesIO())
             self.delete(probe)

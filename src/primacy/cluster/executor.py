@@ -5,6 +5,16 @@ plans again.
 
 Each handler is named after its action, which `actions.py` describes. What the planner has to know
 afterwards is noted in the `ViewBuilder`, and `steps` times a failover for `primacy history`.
+
+Some actions need a word of explanation:
+
+- `Drain` applies all that a new primary has received, `BeginEpoch` writes its epoch row, and `Open`
+  enables its writes.
+- `Arm` gives the lease's deadline to the guard, whose interface is the engine's `guardian`. `Adopt`
+  resumes the lease of a primary that kept running while its agent restarted.
+- A change of the sync set is a `Transition`. `Mark` writes its marker row, and `Swap` then replaces
+  the durability record, unless `Abandon` ends the change first.
+- In a switchover, the primary *offers* a *handover* by publishing the end of its log.
 """
 
 from collections.abc import Awaitable, Callable
@@ -219,6 +229,7 @@ class Executor:
         await self._divergence.ended(view, "cloned")
 
     async def _relink(self, action: do.Relink, view: View) -> None:
+        """After an upgrade or its rollback, reuse this node's old files instead of cloning."""
         await self._upgrades.relink(action, view)
         await self._restores.note_new_data(view.store.first_epoch)
 
@@ -261,6 +272,7 @@ class Executor:
 
     async def _demote(self, action: do.Demote, view: View) -> None:
         """Demote the server, or kill it unless it is read-only with no commit in flight."""
+        # The server has already stopped for the handover, so no commit can be in flight.
         if view.engine.has_handed_over:
             await self._engine.demote()
             await self._lease.release()

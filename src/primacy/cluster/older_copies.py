@@ -7,6 +7,10 @@ has lost records. The store lags by a fraction of a second; `plan_former` closes
 A *seal* is the end of its log as a node publishes it for an election. `is_restarted` says that a
 server has not replicated since it started, which is the only time at which its files can be an
 older copy. `is_cut` says that the node has truncated or rewound its log on purpose.
+
+`store.reached` has those published positions. A node's *shortfall* describes the records that it
+has lost, and is empty if it has lost none. `store.tracks_damage` says that the feature level allows
+these records.
 """
 
 from primacy.cluster.view import StoreView, View
@@ -71,6 +75,7 @@ def own_shortfall(view: View) -> str:
         is_new = view.damage.is_restarted
         return shortfall(store, member, engine.received, is_cut=engine.is_cut) if is_new else ""
     seal = store.seals.get(view.node)
+    # Only a seal for an epoch that has not been claimed yet shows the present end of the log.
     if seal is None or seal.incarnation != engine.incarnation or seal.epoch <= store.epoch:
         return ""
     return seal_shortfall(store, seal)

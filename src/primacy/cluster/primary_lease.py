@@ -5,6 +5,9 @@ deadline within half the TTL; time during which this process was stalled does no
 
 Before calling `release`, close the deadline page and make sure that the database has exited or is
 read-only.
+
+A `LeaseKeeper` does the renewals, and the engine's `guardian` is the interface to the guard, or
+None while no guard is running. To *arm* the guard is to give it the first deadline of an epoch.
 """
 
 import asyncio
@@ -38,7 +41,9 @@ class PrimaryLease:
         self._events = events
         self._keeper: LeaseKeeper | None = None
         self._changed = asyncio.Event()
+        """Set when a lease has been taken or released, which wakes `run`."""
         self._extended = asyncio.Event()
+        """Set when there is a new deadline to pass to the guard."""
         self.claimed_epoch = Epoch(0)
         """The epoch that is claimed with this lease, or 0 if none is yet."""
         self.armed_epoch = Epoch(0)
@@ -153,7 +158,10 @@ class PrimaryLease:
     # ---- renewing
 
     async def run(self, wake: Callable[[], None]) -> None:
-        """Renew the current lease and pass each new deadline to the guard, until cancelled."""
+        """Renew the current lease and pass each new deadline to the guard, until cancelled.
+
+        `wake` is called whenever a lease has been lost or released.
+        """
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._feed_guard(), name="lease-guard")
             while True:

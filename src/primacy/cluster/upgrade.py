@@ -11,6 +11,11 @@ so that a rollback can start from its data.
 
 See docs/contributors/protocols/upgrade.md. The job in `operations/upgrade/` and the simulator use
 this module.
+
+The *switch* is the upgrade's commit point. The record's `awaited` names the replicas, and the
+`ARCHIVE`, that must reach the primary's last write before it. A *history* is one line of the log.
+Each switch begins a new one, with the transaction of a *restore in place*, which makes all nodes
+start again from one node's data.
 """
 
 from collections.abc import Callable
@@ -39,6 +44,7 @@ def replica_to_hold(policy: Policy, primary: NodeId) -> NodeId | None:
         and node not in policy.never_promote | policy.delayed
         and len(acknowledging - {node}) >= policy.acks
     ]
+    # Take the one that ranks lowest as a successor, and of equals the last by name.
     return min(sorted(spare, reverse=True), key=policy.weight, default=None)
 
 

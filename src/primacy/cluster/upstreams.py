@@ -6,6 +6,10 @@ protocol refuses temporary cycles and the replica retries.
 
     upstreams = {d: c}    a --> b          c down:  a --> b    b and c down:
                           a --> c --> d             a --> d    a --> d, acknowledging
+
+`policy.upstreams` maps each *cascading* replica to the replica that it is configured to follow,
+here d to c. An arrow is the flow of the log from the primary a. `policy.ack_nodes` are the nodes
+that are normally eligible for the sync set, and the *passive* ones never are.
 """
 
 import math
@@ -143,6 +147,7 @@ class FailedUpstreams:
         if self._unserved is None or self._unserved[0] != upstream:
             self._unserved = upstream, now_s
         since_s, patience_s = self._unserved[1], self._patience_s.get(upstream, UNSERVED_AFTER_S)
+        # It has already been counted as failed during this outage.
         has_failed = self._failed_at_s.get(upstream, -math.inf) >= since_s
         if has_failed or replication.is_purged or now_s - since_s >= patience_s:
             self._failed_at_s[upstream] = now_s

@@ -3,6 +3,11 @@
 `Records` is the agent's copy of the store, and gives the `StoreView`. `ViewBuilder` adds what this
 node knows about itself. The planner has no memory and no clock, so both note when each condition
 began (`..._since_s`), and the view says how long it has lasted (`..._for_s`).
+
+A node is *fit* while it is a healthy, direct replica of the primary. A copy of the primary is
+*futile* if the replica has not stayed healthy after it. An *unexpected* client is one that
+acknowledges commits from outside the sync set. A primary is *opening* until the durability record
+has its epoch.
 """
 
 import math
@@ -112,6 +117,7 @@ class Records:
         self._branches: dict[Epoch, BranchRecord] = {}
         self._diverged: dict[str, DivergedRecord] = {}
         self._drained: dict[NodeId, int] = {}
+        """By node, the revision of the last request for which its router has reported a drain."""
         self._damage = damage_records.DamageRecords(now_s)
         self.history: dict[Epoch, tuple[HistoryRecord, Revision]] = {}
         self.growing: dict[str, KeyValue] = {}
@@ -120,6 +126,7 @@ class Records:
         self._detector = FailureDetector(now_s)
         self._unfit_since_s: dict[NodeId, float] = {}
         self._vacant_since_s: float | None = now_s
+        """Since when there has been no primary, or None while there is one."""
         self._handover_since_s = now_s
         self._switchover_since_s = now_s
         self._durability_since_s = now_s
@@ -333,21 +340,27 @@ class ViewBuilder:
         self._agent = agent
         self.engine = Observation(state=ServerState.ABSENT)
         self.data_epoch = self.copied_epoch = Epoch(0)
+        """The epoch last seen in the present data, and that from which it was cloned after a
+        restore in place. Each is 0 if there is none."""
         self._state_since_s = now_s
         self._error_since_s: float | None = None
         self._blocked_since_s: float | None = None
         self.diverged: dict[Epoch, Diverged] = {}
         self.transition: Transition | None = None
+        """The change of the durability record that this primary has begun, if any."""
         self._opening_since_s: float | None = None
         self._row_since_s: float | None = None
+        """Since when this opening primary has had its epoch row recorded."""
         self._following = FollowingWatch()
         self._unexpected_since_s: float | None = None
         self._cut_at_s: dict[str, float] = {}
         self.locked_out: set[str] = set()
+        """The unexpected clients that the primary has reported and this server has locked out."""
         self._failed_upstreams = FailedUpstreams()
         self._futile_copies = 0
         self._copied_at_s: float | None = None
         self._futile_span_s = 0.0
+        """The time from the first futile copy to the last."""
         self._healthy_since_s: float | None = None
         self.damage = DamageView(is_restarted=True)
 
@@ -387,7 +400,12 @@ class ViewBuilder:
         self.engine = observation
 
     def _observe_soundness(self, seen: Observation) -> None:
-        """Update the facts in `damage` that follow from an observation."""
+        """Update the facts in `damage` that follow from an observation.
+
+        `is_restarted` holds from the server's start until it replicates or accepts writes. A
+        *mismatch* is a log record that does not fit this node's rows, and `mismatch_by` is the end
+        of the log when that was found.
+        """
         damage, previous = self.damage, self.engine
         is_serving = seen.replication.is_receiving or not seen.is_read_only
         is_down = seen.state not in (ServerState.RUNNING, ServerState.HUNG)
@@ -411,6 +429,10 @@ class ViewBuilder:
         wall_s: float,
         failing: Mapping[str, ActionBackoff],
     ) -> View:
+        """Return the planner's view, after updating the conditions that depend on the store.
+
+        `failing` has the actions whose last attempts failed, by name.
+        """
         if self.transition is not None and self.transition.base_mod != store.durability_mod:
             self.transition = None  # The record has changed, by this swap or another write.
         if store.primary is not None:

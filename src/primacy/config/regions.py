@@ -4,6 +4,10 @@ A purpose replica is reserved for one job, such as backups. A location is a node
 objectives are `rpo_s` and `rto_s`: how many seconds of writes a failure may lose, and for how long
 it may interrupt them. The *active* nodes count for durability, and the *candidates* are those of
 them that a failover may promote.
+
+`dr_site` is the site for disaster recovery, and `dr_nodes` are its data nodes that have no purpose.
+`config.ack_sites` has each node's site if acknowledgements must come from outside the primary's,
+and is otherwise empty.
 """
 
 from collections.abc import Iterator
@@ -84,6 +88,7 @@ def objective_problems(config: Config) -> Iterator[Problem]:
         target_s = getattr(config.durability, key)
         if target_s is None:
             continue
+        # A second copy of the data suffices for `rpo_s`, even if it is never promoted.
         if len(config.candidates) < 2 and (key == "rto_s" or len(config.data_nodes) < 2):
             rule = "it needs a second node that can become primary"
         else:
@@ -93,6 +98,7 @@ def objective_problems(config: Config) -> Iterator[Problem]:
 
 
 def _why_rpo_unmet(config: Config, rpo_s: float) -> str:
+    """Return why a failure could lose more than `rpo_s` of writes, or "" if it cannot."""
     if rpo_s >= ASYNCHRONOUS_RPO_MIN_S:
         return ""
     otherwise = f"or an rpo_s of at least {ASYNCHRONOUS_RPO_MIN_S:g}"
@@ -106,6 +112,7 @@ def _why_rpo_unmet(config: Config, rpo_s: float) -> str:
 
 
 def _why_rto_unmet(config: Config, rto_s: float) -> str:
+    """Return why a failover could take longer than `rto_s`, or "" if it fits."""
     if not config.store.url and len(config.voters) < 3:
         return "automatic failover needs three voters. Add a node or a witness"
     parts_s = {"lease": config.lease_ttl_s, "promotion": PROMOTION_S}

@@ -2,6 +2,9 @@
 
 The *active* nodes are the data nodes that count for durability. A *cascading* replica has an
 `upstream`, another replica from which it receives the log.
+
+The *members* are all nodes, and a *witness* is one without a database. `config.acks` is
+`durability.acks` resolved to a number.
 """
 
 import ipaddress
@@ -18,6 +21,7 @@ from primacy.replication.topology import way_up
 
 
 def cross_problems(config: Config) -> Iterator[Problem]:
+    """Yield the violations of all rules in a configuration whose single keys are valid."""
     yield from _text_problems(config.model_dump(mode="json"))
     yield from _engine_problems(config)
     yield from _address_problems(config)
@@ -42,6 +46,7 @@ def _text_problems(value: object, key: str = "") -> Iterator[Problem]:
 
 
 def _engine_problems(config: Config) -> Iterator[Problem]:
+    """Check that the engine exists and supports the configured durability and router mode."""
     name = config.cluster.engine
     acks = config.durability.acks
     ack_on = config.durability.ack_on
@@ -89,6 +94,7 @@ def _foreign_problems(config: Config) -> Iterator[Problem]:
 
 
 def _address_problems(config: Config) -> Iterator[Problem]:
+    """Reject a port that is used twice on a host, and listening beyond loopback without TLS."""
     taken: dict[tuple[str, int], str] = {}
     for name in config.members:
         node = config.nodes[name]
@@ -236,6 +242,7 @@ def _durability_warnings(config: Config) -> Iterator[str]:
         return
     data = len(config.active_nodes)
     acks = config.acks
+    # Writes are blocked, and never continue asynchronously, if replicas are missing.
     is_strict = acks != 0 and config.durability.on_timeout == "block"
     if note := layout_note(data, acks=acks, on_timeout=config.durability.on_timeout):
         yield f"{note}."
@@ -245,6 +252,7 @@ def _durability_warnings(config: Config) -> Iterator[str]:
             " blocked."
         )
     promotable_count = sum(not config.nodes[name].never_promote for name in config.data_nodes)
+    # Some nodes are `never_promote`, and a commit needs every one of the others.
     if is_strict and data > promotable_count == acks + 1:
         number = "two" if promotable_count == 2 else promotable_count
         yield (
@@ -262,6 +270,7 @@ def _durability_warnings(config: Config) -> Iterator[str]:
 
 
 def _port_warnings(config: Config) -> Iterator[str]:
+    """Warn of missing authentication and encryption, unless TLS is required."""
     if config.tls.mode == "require":
         return
     users_key = config.engine.users_key

@@ -3,6 +3,10 @@
 `check_group` compares the members' current logs. `RaftHistory` observes every step, so it can also
 check that data was durable when it was acknowledged. It relies on effects and disk replies, not on
 a member's own record of what is durable.
+
+An *incarnation* is the random identity of one member's disk. A *configuration* (`Membership`) lists
+the voters, and `is_stored` if it comes from a log entry. While it changes by *joint consensus*,
+`outgoing` has the former voters, and a commit needs a majority of both lists.
 """
 
 from collections.abc import Collection, Sequence
@@ -33,6 +37,7 @@ from primacy.model import LogIndex, NodeId, Term
 class Invariant:
     name: str
     scope: str
+    """Whom the property concerns: the whole group, or a single member, voter or leader."""
     statement: str
     source: str
 
@@ -77,6 +82,7 @@ def check_group(members: Collection[Raft]) -> None:
 
 
 def _check_pair(one: Raft, other: Raft) -> None:
+    """Check that two logs never agree again after they differ, and differ only if uncommitted."""
     first = max(one.log.base_index, other.log.base_index) + 1
     last = min(one.last_index, other.last_index)
     committed = min(one.commit_index, other.commit_index)
@@ -141,6 +147,7 @@ class _Disk:
         """The last index covered by a snapshot."""
         self._first = 1
         self._terms: list[int] = []
+        """The term of each entry, from the index `_first` on."""
 
     @property
     def last(self) -> int:
@@ -171,6 +178,9 @@ class _Disk:
         """Like `lacks_of`, but allow for any prefix of `unanswered` having reached the disk.
 
         Modifies `earlier`.
+
+        `unanswered` are the writes that were requested but not confirmed before the restart. They
+        may have replaced confirmed entries, which is then no loss.
         """
         first = lost = self.lacks_of(earlier)
         for write in unanswered:
@@ -209,6 +219,7 @@ class RaftHistory:
         """Term of a leader -> (index, term) of the last entry that it committed."""
         self._applied: dict[int, Entry] = {}
         self._reads: dict[tuple[NodeId, int], int] = {}
+        """By member and read id, the highest commit index when the read was requested."""
         self.commit_index = 0
         """The highest commit index of any leader."""
 
@@ -330,6 +341,7 @@ class RaftHistory:
             _require(name, holds or watched.hard_term > message.term, f"{member} campaigns")
 
     def _vote(self, voter: NodeId, term: int, candidate: NodeId) -> None:
+        """Record a vote, and check that the voter has given no other in this term."""
         first = self._vote_of.setdefault((term, voter), candidate)
         _require("one-vote-per-term", first == candidate, f"{voter}: {first}, {candidate}, {term}")
 
@@ -356,6 +368,7 @@ class RaftHistory:
 
     def _note_configuration(self, entry: Entry, prev_term: int) -> None:
         """Record the configuration in effect at an entry, and check any change that it makes."""
+        # The index is 0 while the initial configuration applies.
         index, old = self._configurations.get((entry.index - 1, prev_term), (0, self._initial))
         new = membership_in(entry.data)
         if new is not None:

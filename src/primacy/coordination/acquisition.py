@@ -3,6 +3,10 @@
 `holding.py` creates an `Acquisition` for each wait. It repeats the backend's single attempts and
 rides out short outages. Locks are not re-entrant, so this module also records which `Caller` holds
 each lock, and raises `AlreadyHeld` if a caller would wait for itself.
+
+A `Candidate` is the backend's side of one wait: its `acquire` makes a single attempt and returns
+the fencing *token* or None, and its `wait` returns when another attempt is worthwhile. A
+`timeout_s` of None waits without limit, and 0 does not wait for another holder.
 """
 
 import asyncio
@@ -176,6 +180,7 @@ class Acquisition:
                 self._failure = Unavailable(
                     error.what, hint="The lock was not acquired. Try again."
                 )
+                # A busy service has answered, so it gets the longer limit.
                 if isinstance(error, Busy) and timeout_s is None and not has_answered:
                     has_answered = True
                     give_up_s = clock.now_s() + OUTAGE_S
@@ -196,6 +201,7 @@ class Acquisition:
     async def _wait_for_turn(self, timeout_s: float | None) -> None:
         """Wait until another attempt is worthwhile, or raise if the caller must not wait."""
         name, hint = self._name, "Try again later."
+        # A holder is unconfirmed while the backend needs more time to tell whether it is alive.
         if timeout_s == 0 and not self._candidate.is_holder_unconfirmed:
             raise Conflict(f"another process holds {name}", hint=hint)
         if timeout_s is None:

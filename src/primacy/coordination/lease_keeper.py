@@ -83,6 +83,10 @@ class LeaseKeeper:
         self._timer: asyncio.TimerHandle | None = None
         self._obstacle = "the task that renews it was cancelled or has not run"
         self.state = LeaseState(clock, self._deadline_from(sent_at_boottime_s))
+        """The deadline and the reason of a loss.
+
+        It reads the clock itself, so it is always current.
+        """
         self.state.explain(self._expiry())
         self.lost: asyncio.Event = AsyncLost(self.state)
         on_extended(self.deadline_boottime_s)
@@ -179,6 +183,7 @@ class LeaseKeeper:
     async def _rest(self, pause_s: float) -> None:
         """Sleep for `pause_s`, or until the deadline passes or the lease ends."""
         while pause_s > 0 and not self._over.is_set():
+            # The loop's timers stand still while the host is suspended, so look at the clock often.
             slept_s = min(pause_s, LOOK_S)
             try:
                 async with asyncio.timeout(slept_s):
@@ -225,6 +230,7 @@ class LeaseKeeper:
             self._scopes.pop(scope, None)
             if not self._scopes and self._timer is not None:
                 self._timer.cancel()
+        # The lease was released or abandoned, and not lost.
         was_let_go = self._over.is_set() and self.lost_reason is None
         if not (was_let_go or self.is_held):
             raise self._loss()

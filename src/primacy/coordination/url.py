@@ -15,6 +15,7 @@ from primacy.errors import Rejected
 from primacy.model import Address
 
 EMBEDDED = "primacy-store"
+"""The scheme of the store that primacy's own nodes run."""
 URL_CHARACTERS_MAX = 8192
 HOSTS_MAX = 32
 SECRET_BYTES_MAX = 65_536
@@ -148,6 +149,7 @@ def parse_url(text: str) -> StoreUrl:
     user, _, password = login.partition(":")
     members = _members(name, hosts)
     options = _options(name, query)
+    # The backends that take a login are those that have this option.
     if login and "password_file" not in SCHEMES[name].options:
         raise Rejected(f"{name}:// takes no user or password", hint=_options_hint(name))
     if password:
@@ -176,6 +178,7 @@ def _members(scheme: str, text: str) -> dict[str, Address]:
             raise Rejected("the store URL has an invalid host or port", hint=_FORM)
         address = Address(found[2] or found[3], port)
         members[found[1] or str(address)] = address
+    # A backend that offers only locks takes a single host.
     most = HOSTS_MAX if SCHEMES[scheme].cluster_lease_s else 1
     if len(members) > most:
         raise Rejected(f"the {scheme}:// URL has too many hosts", hint=f"The limit is {most}.")
@@ -194,6 +197,7 @@ def _options(scheme: str, query: str) -> dict[str, str]:
                 hint=_options_hint(scheme),
             )
         options[key] = value
+    # With a TLS file, `tls=false` would contradict it.
     allowed = ("true",) if options.keys() & _FILES else ("true", "false")
     if options.get("tls", "true") not in allowed:
         raise Rejected("the option tls is invalid here", hint=f"Use {' or '.join(allowed)}.")

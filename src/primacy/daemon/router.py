@@ -6,6 +6,10 @@ because clients wait for it after a crash.
 This module builds the `Router` of the package `routing` from the configuration. To use several
 cores, the first process forks *siblings* that serve the same ports. It alone writes the pid file
 and watches the others, and all of them end when one does.
+
+The agent learns from the pid file which router is running. Its *note* is a digest of the router's
+settings, by which the agent sees that they are outdated. A *gate* holds PostgreSQL's replies after
+an interrupted commit, and `mode` is the state of session mode, or None for plain TCP.
 """
 
 import asyncio
@@ -183,6 +187,10 @@ def _declare(parts: Components) -> None:
 
 
 async def _router(parts: Components, shared: _Shared, *, has_pid_file: bool) -> None:
+    """Run one process's router and its background tasks, until cancelled.
+
+    Without `has_pid_file`, it keeps trying to write that file.
+    """
     limits, siblings = _limits(parts), shared.siblings
     async with AsyncExitStack() as stack:
         store = await stack.enter_async_context(
@@ -223,7 +231,10 @@ async def _serve_status(parts: Components, router: Router, index: int) -> None:
 
 
 async def _retry_pid_file(parts: Components) -> None:
-    """Retry writing the pid file, by which the agent recognizes this router and its settings."""
+    """Retry writing the pid file, by which the agent recognizes this router and its settings.
+
+    It also repeats `_declare` if that has failed.
+    """
     path = router_pid_file(parts.config, parts.node)
     while not write_pid_file(path, router_digest(parts.config)):
         await parts.clock.sleep(DISK_FULL_RETRY_S)
@@ -239,6 +250,7 @@ def _limits(parts: Components) -> ListenerLimits:
     configured = parts.config.router.max_connections
     wanted = configured or CONNECTIONS_MAX
     usual = ListenerLimits()
+    # `refusals_max` limits the excess clients that are connected only to be sent their error.
     files = allow_open_files(2 * wanted + usual.refusals_max + ROUTER_FILES) - ROUTER_FILES
     possible = min(wanted, max(1, files // 2))
     if possible < (configured or WARN_BELOW_CONNECTIONS):

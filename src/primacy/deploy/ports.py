@@ -32,6 +32,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         for node in goal.nodes_on(host)
         if node not in idle[host]
     ]
+    # The addresses at which the other hosts should reach the temporary listeners.
     targets: list[Address] = []
     obstacles: list[Obstacle] = []
     own_loopback: dict[str, str] = {}
@@ -50,6 +51,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         errors = await probe(host, remote.listen, list(addresses))
         obstacles.extend(_port_obstacles(host, errors))
         targets.extend(to for own, to in addresses.items() if to and not errors[own])
+        # A node that listens on its host's name is unreachable if that resolves to loopback.
         by_name = [own for own, to in addresses.items() if own == to and not is_literal(own.host)]
         if by_name and (bound := (await probe(host, remote.loopback, by_name))[by_name[0]]):
             own_loopback[host] = bound

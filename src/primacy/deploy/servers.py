@@ -2,6 +2,9 @@
 
 A `Server` says which programs and packages a host needs, builds the URLs that are printed for
 applications, and creates the application's user. The base class is that of SQLite.
+
+A *series* is a major version, such as `16` or `10.11`. `user` in a URL's methods is the
+application's database user, and if it is empty the URL has a placeholder.
 """
 
 import glob
@@ -77,6 +80,7 @@ async def running_version(config: Config) -> ServerVersion:
         return ServerVersion(series)
     if series_name(upgrade.version) == series:
         return ServerVersion(series, upgrade.bin_dir)
+    # The cluster does not run the upgrade's version, so take the directory from before it.
     return ServerVersion(series, "".join(upgrade.earlier_bin_dirs[-1:]))
 
 
@@ -84,6 +88,7 @@ class Server:
     """The built-in SQLite server, whose users are in the file that each node receives."""
 
     url_advice = ""
+    """A note to print with `url`, about the drivers for which its timeouts are meant."""
 
     def needs(self, config: Config) -> Needs:
         return Needs(user="primacy" if config.sqlite.user == "auto" else config.sqlite.user)
@@ -144,6 +149,7 @@ class Postgresql(Server):
         )
 
     def needs_for(self, config: Config, version: ServerVersion) -> Needs:
+        # A new cluster that starts from existing data needs that data's version.
         seeded = config.seed_path and postgresql.data_version(config.seed_path)
         series = version.series or str(seeded or "")
         if not series or config.postgresql.bin_dir:
@@ -255,6 +261,7 @@ class MariaDb(Server):
     def create_user(
         self, config: Config, primary: str, name: str, password: str, *, resets: bool = False
     ) -> bool:
+        """Create the user and its database, and return False if it has a database grant already."""
         import pymysql
 
         from primacy.engines.mariadb.accounts import agent_user

@@ -64,6 +64,7 @@ def _tables(ask: Ask, only: str) -> dict[bytes, tuple[Value, bool]]:
 def _statements(
     ask: Ask, kinds: dict[bytes, tuple[Value, bool]], *, is_whole: bool
 ) -> Iterator[str]:
+    # Ordinary tables come first, then virtual ones, then indexes and views, and triggers last.
     schema = [
         (kind, str(name), str(sql), *kinds[_folded(table)])
         for kind, name, table, sql in ask(

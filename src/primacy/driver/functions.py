@@ -9,6 +9,9 @@ A registration is *shadowing* if the server has a built-in of the same name. Wit
 own `lower`, for example, `SELECT lower(a)` is sent as `SELECT primacy_client_lower(a)`, and the
 result's column gets its original name back. A call inside a view or trigger cannot be renamed. So
 `_check` looks for the built-in in the output of `EXPLAIN`, and refuses a statement that uses it.
+
+A method that returns `Steps` is a generator: it yields the I/O that it needs, and its caller
+performs it. A statement's `rows` are its sets of parameters, one for each execution.
 """
 
 import math
@@ -85,6 +88,7 @@ class _Registration:
         return call.name == self.name and self.argument_count in (-1, call.argument_count)
 
     def refusal(self, core: Core, *, is_built_in: bool = False) -> StatementRefused:
+        """Return the error for a statement that needs this registration but cannot use it."""
         if self.kind == "collation":
             limitation = "a client's collations are not supported"
         elif is_built_in:
@@ -142,6 +146,7 @@ class ClientFunctions:
         self._register(registration, is_wanted=code is not None and not _is_equivalent(code))
 
     def _register(self, own: _Registration, *, is_wanted: bool) -> None:
+        """Add the registration or, if it is not wanted, remove an earlier one that it replaces."""
         key = (own.kind, own.name, own.argument_count)
         if is_wanted:
             self._registered[key] = own
@@ -150,9 +155,11 @@ class ClientFunctions:
 
     def needs_server(self, sql: str) -> bool:
         """Whether a query must not bypass `run` as a local read."""
+        # None counts too, because an unexamined registration may turn out to be shadowing.
         return self._shadowing != [] or (self._has_integer_floor and "floor" in sql.lower())
 
     def run(self, request: RunRequest) -> Steps[Done]:
+        """Rewrite and check the statements, send them, and restore the names of the columns."""
         if self._shadowing is None:
             self._shadowing = yield from self._find_shadowing()
         original = request
@@ -196,6 +203,7 @@ class ClientFunctions:
             if entry.function is None or entry.alias is None or entry.name not in text:
                 continue
             if entry.name not in OPERATORS and _is_called(entry.name, text):
+                # Its calls are renamed. `OPERATORS`, such as LIKE, cannot be, and keep their names.
                 statements = [Statement(_with_alias(s.sql, entry), s.rows) for s in statements]
                 functions.append(entry.alias)
             elif any(uses_function(each.sql, entry.name) for each in statements):
@@ -233,6 +241,10 @@ class ClientFunctions:
         return replace(request, statements=statements)
 
     def _find_shadowing(self) -> Steps[list[_Registration]]:
+        """Return the shadowing registrations, and set `_distinct`.
+
+        One that the server's configuration has too is in neither list, so the server's is used.
+        """
         listing = yield from self._listing()
         shadowing, distinct = [], []
         for each in list(self._registered.values()):
@@ -302,6 +314,7 @@ class ClientFunctions:
         parameters: Parameters | None = None,
         functions: tuple[ClientFunction, ...] = (),
     ) -> Steps[list[Row]]:
+        """Run a query of the driver's own, and return all its rows."""
         core = self._core
         asked = RunRequest(
             [Statement(sql, [parameters or []])],
@@ -328,6 +341,7 @@ def _is_called(name: str, text: str) -> bool:
 
 
 def _is_named(own: _Registration, sql: str) -> bool:
+    """Whether the statement's own text uses the function or collation."""
     if own.kind == "function" and own.name not in ("glob", "match", *OPERATORS):
         return any(own.matches(call) for call in calls_in(sql))
     return any(each.kind != "string" and name_of(each) == own.name for each in code_tokens(sql))

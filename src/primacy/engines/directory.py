@@ -48,7 +48,10 @@ def new_incarnation() -> Incarnation:
 
 
 class DataDirectory(Generic[M]):
-    """The data directory of one node. Its methods block, so call them in a thread."""
+    """The data directory of one node. Its methods block, so call them in a thread.
+
+    `marks` is the engine's class of `Mark`. `layout` has the paths of the three directories.
+    """
 
     def __init__(
         self, layout: Layout, *, cluster: str, node: str, engine: str, marks: type[M]

@@ -17,6 +17,11 @@ The *epoch row* is the first record that a primary writes in its epoch. Under ru
 primary may be promoted again without counting seals, provided that its log is intact. A log is
 *cut* if it may have been truncated. The data is *torn* while it may not match the log, as during a
 rewind.
+
+The state is in `notes`. `sealed_epoch` is the oldest epoch that the node still accepts,
+`following_epoch` the one whose primary it follows, and `led_epoch` the one that it has led itself,
+from the sequence `led_from`. `is_written_on` marks a direct write on a replica. `unfit` says why
+the log cannot be applied, and `mismatch` names a record that does not fit the rows.
 """
 
 from collections.abc import Callable

@@ -47,6 +47,7 @@ def check_trusted(programs: Iterable[Path], state_dir: Path, owner: Owner = None
     inspection = _Inspection(state_dir.resolve())
     files = {inspection.program(each): each for each in programs}
     libraries = {path for file in files for path in _linked(file, owner)}
+    # A prefix is the directory above `bin`, both by a program's real path and by the given one.
     for prefix in {each.parent.parent for pair in files.items() for each in pair}:
         libraries.update(_loadable(prefix))
     for path in sorted(libraries):
@@ -106,6 +107,7 @@ class _Inspection:
         try:
             real = self._resolve(path)
         except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
+            # The first part of the path that is missing or cannot be reached.
             real = Path(error.filename)
         self._check_holder(real if real.is_dir() else real.parent, path)
 
@@ -118,6 +120,7 @@ class _Inspection:
             raise Rejected(what, hint="Install the programs elsewhere.")
 
     def _resolve(self, path: Path, links_left: int = LINKS_MAX) -> Path:
+        """Return the real path. Raises `Rejected` if another user controls any step of the way."""
         current = Path("/")
         for part in path.parts[1:]:
             entry = current.parent if part == ".." else current / part
@@ -154,6 +157,7 @@ class _Inspection:
         return ""
 
     def _has_no_other_member(self, gid: int) -> bool:
+        """Whether only administrators belong to the group."""
         try:
             listed = set(grp.getgrgid(gid).gr_mem)
         except KeyError:

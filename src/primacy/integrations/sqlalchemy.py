@@ -104,6 +104,7 @@ class PrimacyDialect(SQLiteDialect):
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
         connection = self.get_driver_connection(dbapi_connection)
+        # The other levels use the driver's default, in which a write begins a transaction.
         connection.autocommit = level == "AUTOCOMMIT" or driver.LEGACY_TRANSACTION_CONTROL
 
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
@@ -254,6 +255,8 @@ def transactional(
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        # The receipt identifies the transaction across all attempts. `claim` records it, and
+        # returns True if an earlier attempt has committed, whose result is then returned.
         def attempt(attempts: Attempts, args: Any, kwargs: Any) -> Any:
             with source.begin() as unit:
                 connection = unit if isinstance(unit, Connection) else unit.connection()
@@ -291,6 +294,7 @@ def transactional(
 
 
 def _check_active(unit: Any) -> None:
+    """Raise if a failed flush has rolled back the session, which would then commit nothing."""
     if not getattr(unit, "is_active", True):
         raise PendingRollbackError(
             "The transaction was rolled back because a flush failed, and that error was caught."

@@ -52,6 +52,8 @@ def node_processes(state_dir: Path, node: str, config: Path) -> list[ProcessName
     """Return every process of a node, including helpers and children, with the agent first."""
 
     def belongs(arguments: list[str]) -> bool:
+        # An agent or router names the configuration and the node. The other processes name a path
+        # in the state directory.
         is_named = {str(config), "--node", node} <= {*arguments}
         return _is_ours(arguments, config if is_named else state_dir)
 
@@ -64,6 +66,7 @@ def processes_under(directory: Path) -> list[ProcessName]:
 
 
 def _runs(command: str, node: str) -> Callable[[list[str]], bool]:
+    """Return a test for the arguments of `primacy COMMAND` for this node."""
     spellings = {node, f"--node={node}", f"-n{node}"}
     return lambda arguments: command in arguments and not spellings.isdisjoint(arguments)
 
@@ -82,6 +85,7 @@ def _is_ours(arguments: list[str], path: Path) -> bool:
 
 
 def _families(leaders: Iterable[ProcessName]) -> list[ProcessName]:
+    """Return the processes with their sessions and descendants, in order, except this one."""
     found: dict[ProcessName, None] = {}
     for leader in leaders:
         if leader not in found:

@@ -99,10 +99,12 @@ class Side(asyncio.Protocol):
         self.held = bytearray()
         """Data received from this end and not yet forwarded."""
         self._in_transit: deque[Callable[[], None]] = deque()
+        """What has come from this end and is still being delayed, oldest first."""
         self.has_ended = False
         """Whether this end has finished sending."""
         self.is_end_forwarded = False
         self.is_lost = False
+        """Whether this end's connection has closed or failed in both directions."""
         self.unacknowledged = 0
         """The number of segments forwarded while the reverse direction was cut."""
         self.is_full = False
@@ -187,6 +189,7 @@ class Pair:
             self._relay.pairs.discard(self)
 
     def _connect(self) -> None:
+        """Start to connect to the server once no cut is in the way, unless the client has left."""
         one = self._relay_port.client
         other = self._relay_port.server
         port = self._relay_port.port
@@ -212,6 +215,7 @@ class Pair:
             self._forget()
 
     def _forget(self) -> None:
+        """Drop a connection that never reached the server, and reset the client's end."""
         self.server.has_ended = self.server.is_lost = True
         if self.client.transport is not None:
             self.client.transport.abort()

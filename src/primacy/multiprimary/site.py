@@ -6,6 +6,11 @@ a read-only user and on a replica.
 `api.py` defines sites, origins and positions. A *rule* says how conflicting writes to a table or
 column are settled. A row is *withheld* if a constraint keeps it out of its table after a merge. It
 then stays in a conflict record until it is restored or discarded.
+
+A *site* is a cluster with a primary of its own, and its *peers* are the sites that it is linked to.
+An *origin* numbers one site's unbroken history of writes. A *message* has writes of one origin, and
+its *stamp* is their logical time. A site's *positions* are the latest stamp that it has from each
+origin.
 """
 
 import math
@@ -100,6 +105,7 @@ class SiteState(msgspec.Struct, frozen=True):
     cursors: dict[str, str]
     """How far each peer's change feed has been read."""
     conflicts: int
+    """The number of conflict records that have not been cleared."""
     can_withhold: bool = False
     """Whether the site has feature level 4, which UNIQUE constraints need."""
     older_sites: frozenset[str] = frozenset()
@@ -147,6 +153,7 @@ class Site:
             from_json(sites, dict[int, str]),
             msgspec.json.decode(cursors),
         )
+        # These are `can_withhold` and `older_sites`.
         levels = (WITHHELD,) in tables, from_json(older, frozenset[str])
         return SiteState(
             name, origin, lineage, baseline, positions, sites, cursors, conflicts, *levels
@@ -162,9 +169,12 @@ class Site:
         """Merge messages and store a peer's feed position, all in one transaction.
 
         Returns the number of messages that were new. It is safe to repeat after any error.
+
+        `cursor` is that peer's name and the position in its feed after the messages.
         """
         batches = _batches(messages)
         first = list(islice(batches, 2))
+        # A single request is atomic without an explicit transaction.
         if len(first) == 1:
             return self._apply_batch(first[0], cursor)
         with self._transaction(read_only=False):

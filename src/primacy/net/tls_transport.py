@@ -35,7 +35,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._on_ready = on_ready
         self._on_failure = on_failure
         self._raw: asyncio.Transport
+        """The TCP transport, which `take_over` sets."""
         self._app: asyncio.Protocol | None = None
+        """The application's protocol, or None until the handshake is complete."""
         self._error: Exception | None = None
         self._has_sent_eof = False
         self._has_seen_eof = False
@@ -62,10 +64,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             return
         if plain and self._app is not None and not self._raw.is_closing():
             self._app.data_received(plain)
+        # The peer has closed the TLS session, which counts as the end of its input.
         if self.session.is_closed and not self.eof_received():
             self.close()
 
     def eof_received(self) -> bool:
+        """Tell the application once, and return whether the connection stays open for writing."""
         if self._has_seen_eof:
             return True
         self._has_seen_eof = True
@@ -128,6 +132,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return self.session if name == "sslcontext" else self._raw.get_extra_info(name, default)
 
     def _send(self, data: bytes) -> None:
+        """Write TLS's own messages, such as the handshake's, if that is still possible."""
         if data and not self._has_sent_eof and not self._raw.is_closing():
             self._raw.write(data)
 

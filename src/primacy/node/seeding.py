@@ -63,6 +63,8 @@ def stage(
 
     `source` is not modified, and a failure leaves nothing behind. Until `confirm_seed`, a repeated
     call replaces the copy. Blocks.
+
+    `accept_differences` allows data that would give other results under the server's version.
     """
     adapter = adapter_for(config)
     seed = config.seed_path
@@ -91,6 +93,7 @@ def stage(
             discard_seed(companion(seed))
             discard_seed(seed)
         replace_file(seed.with_name(UNCONFIRMED), [_identity(copy)])
+        # `epoch_floor` is set only for a restored cluster, which takes over the store's keys.
         if config.cluster.epoch_floor and companion(source).exists():
             replace_file(companion(seed), [companion(source).read_bytes()])
         copy.rename(seed)
@@ -158,6 +161,7 @@ def confirm_seed(directory: Path) -> None:
 
 
 def _identity(path: Path) -> bytes:
+    """Return a path's inode and modification time, which a rename does not change."""
     status = path.lstat()
     return b"%d %d" % (status.st_ino, status.st_mtime_ns)
 

@@ -13,6 +13,9 @@ few to acknowledge another. With one acknowledgement from {b, c}, for example, b
 This requires that acknowledgements and seals are durable, and that the *claim*, the store
 transaction that makes a node the primary, compares every revision used here. The rules' numbers are
 those of docs/contributors/protocols/failover.md.
+
+A seal's `received` is the end of the node's log, and `applied` the part that is in its tables.
+`own` is always the seal of the node that asks whether it may be promoted.
 """
 
 from collections.abc import Collection, Mapping

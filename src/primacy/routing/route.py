@@ -14,6 +14,9 @@ when an established connection has to be closed.
 A field of the view that ends in `_mod` is the store revision of a request, and identifies it. A
 *heartbeat* is a small write that the primary makes regularly, so its age on a replica shows the
 lag. An epoch is *open* once its primary can accept writes.
+
+A `Seen` is a node's last status with the time at which this router received it. The view is
+*confirmed* while the store has answered within one lease. A node's *location* is its `site`.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -187,7 +190,11 @@ def state_of_rw(view: RouterView, policy: RoutePolicy, *, now_s: float) -> tuple
 def draining_nodes(
     view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> Mapping[NodeId, Revision]:
-    """Return the nodes that are about to end their sessions, each with the request's revision."""
+    """Return the nodes that are about to end their sessions, each with the request's revision.
+
+    These are the replicas with a task that stops their server, all nodes during an upgrade, and the
+    target of a switchover. The primary is included only while `is_primary_held`.
+    """
     if not policy.drain_s:
         return {}
     primary = view.primary and view.primary.node
@@ -208,12 +215,18 @@ def draining_nodes(
 
 
 def is_primary_held(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool:
-    """Whether a switchover keeps new connections and transactions from the primary."""
+    """Whether a switchover keeps new connections and transactions from the primary.
+
+    It does so throughout, except for the pauses in which a slow drain lets clients resume (see
+    `DRAIN_HOLD_S`).
+    """
     if not is_switching(view, now_s=now_s, drain_s=policy.drain_s):
         return False
     if _is_closed(view, now_s=now_s):
         return True
     waited_s = now_s - view.switchover_seen_at_s
+    # The drain is unfinished: the primary has not handed over, and this router has not found its
+    # own node drained for this request.
     is_stuck = view.handover is None and view.drained_mod != view.switchover_mod
     if view.upgrade is not None and view.is_upgrading:
         waited_s = now_s - view.upgrade_seen_at_s
@@ -246,6 +259,7 @@ def stalled_replicas(view: RouterView, policy: RoutePolicy, *, now_s: float) -> 
     )
     if not stalled:
         return NO_NODES
+    # Ask where a reader of one of them would be sent. If nowhere, the readers stay.
     question = Question(here=min(stalled), intent=Intent.RO)
     is_held = isinstance(_to_replica(question, view, policy, now_s=now_s), Hold)
     return NO_NODES if is_held else stalled
@@ -270,6 +284,11 @@ def _is_closed(view: RouterView, *, now_s: float) -> bool:
 def _to_primary(
     question: Question, view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> Route:
+    """Route to the primary, or hold the connection until there is one that accepts writes.
+
+    A forwarded connection is refused if this node is not the primary, unless the sender knows a
+    newer epoch than this router.
+    """
     if not is_confirmed(view, policy, now_s=now_s):
         return Hold(_stale(view, now_s=now_s))
     is_drained = view.primary is None or is_primary_held(view, policy, now_s=now_s)
@@ -349,6 +368,7 @@ def _nearest(
 
 
 def _one_of(fits: Sequence[NodeId], question: Question) -> Destination | None:
+    """Choose the local replica if it is among `fits`, and otherwise the next in turn."""
     if question.here in fits:
         return ToDatabase(question.here, None)
     return ToPeer(fits[question.turn % len(fits)], None) if fits else None

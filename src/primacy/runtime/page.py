@@ -8,6 +8,9 @@ it; the agent and the router read it. All of them must share a time namespace.
 An epoch opens at most once, even across guards. Readers refuse after the deadline, for another boot
 or epoch, and on a torn page. An answer that passed the check just before a freeze can still be sent
 late. The guard imports this module, so it uses only the standard library.
+
+`e` and `f` are epochs. A page is *torn* if its checksum is wrong, because it was read during a
+write or its writer died in the middle of one.
 """
 
 import fcntl

@@ -118,6 +118,9 @@ class Control:
 
         A shard is closed by raising its fence to a version that does not exist yet. It reopens
         when any map of that version is stored, and if that is not ours, our swap fails.
+
+        `wait_s` limits each shard's wait for its open transactions. After a failure, the shards are
+        reopened under an unchanged map.
         """
         self.map, revision = self.call(storage.read_for_swap(self.store))
         version = self.map.version + 1

@@ -3,6 +3,9 @@
 The binary log has a schema change as a statement, so every replica and every restore evaluates the
 default of an added column again for the existing rows. A default cannot call stored or loadable
 functions, so the built-in ones listed here are all that can differ.
+
+A default is *volatile* if it can have another value on each server, as in `ALTER TABLE t ADD c
+CHAR(36) DEFAULT (UUID())`.
 """
 
 import re
@@ -86,6 +89,7 @@ def _adds_volatile_column(code: Sequence[Token]) -> bool:
         if start is None:
             continue
         rest = [each for each in clause[start + 1 :] if each.keyword not in _MODIFIERS]
+        # ADD can take several columns in parentheses.
         is_list = bool(rest) and rest[0].text == "("
         for column in split_at_commas(rest[1:-1]) if is_list else [rest]:
             name = leading_name(column).name.lower()
@@ -118,6 +122,7 @@ def is_volatile(words: Sequence[str]) -> bool:
     `words` has the tokens of a column's definition from that expression on, in upper case.
     """
     for word, following in zip(words, [*words[1:], ""], strict=False):
+        # These words end the default. Below, VALUE FOR is from NEXT or PREVIOUS VALUE FOR.
         if word in ("REFERENCES", "CHECK", "AFTER"):
             break
         is_call = following == "(" and word.strip("`") in _VOLATILE_FUNCTIONS

@@ -1,4 +1,9 @@
-"""`primacy adopt`: move a running MariaDB, MySQL or PostgreSQL server into a new cluster."""
+"""`primacy adopt`: move a running MariaDB, MySQL or PostgreSQL server into a new cluster.
+
+The *source* is that server. The nodes first get copies of its data and replicate from it. The
+*cutover* then ends the source's writes and makes one node the primary. `Adoption`, in
+`operations/adoption/`, does the work, and this module prints the results.
+"""
 
 import shlex
 from dataclasses import dataclass
@@ -115,6 +120,7 @@ class _Command:
     def begin(
         self, url: SourceUrl, options: ClusterOptions, backup: Path | None, *, is_dry_run: bool
     ) -> None:
+        """Check the source and, unless this is a dry run, copy it to this host's nodes."""
         nodes, findings = self.adoption.check(url, options, backup)
         result = self._require_ready(url, findings)
         if is_dry_run:

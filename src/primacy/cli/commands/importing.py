@@ -100,6 +100,7 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     cluster = _postgresql_cluster(config)
     from primacy.operations.importing import checks, servers, steps
 
+    # The choices must equal those of an import that has begun, but --cancel suits either kind.
     choices |= {} if cancel else {"is_offline": offline}
     record, is_new = _record(cluster.directory, url, password_file, choices)
     show_progress = progress_printer()
@@ -109,11 +110,13 @@ def import_(  # noqa: PLR0913 - one parameter per option.
 
     with servers.translating_errors(), _target(cluster, record.copy_name) as target:
         with servers.translating_errors("Check the URL, and any --password-file."):
+            # The record is lost, so it is rebuilt from the URL.
             if cancel and is_new:
                 record = steps.recovered_record(record, target)
             elif is_new or dry_run:
                 verdict = checks.check(record, target, report)
                 command = _dry_run_command(record, verdict, password_file, config)
+                # This exits after a dry run, or if an obstacle was found.
                 _print_verdict(verdict, command, as_json=as_json, is_dry_run=dry_run)
                 _confirm(yes=yes, is_offline=offline)
         work = steps.Import(cluster.directory, record, target, report, max_pause_s)
@@ -160,6 +163,7 @@ def _postgresql_cluster(path: Path | None) -> Config:
 
 @contextmanager
 def _target(config: Config, database: str) -> Iterator["Target"]:
+    """Yield the cluster as the import's target, reached as the superuser through a local socket."""
     from primacy.cli.admin_client import admin_socket
     from primacy.operations.importing.servers import Target
 
@@ -175,7 +179,11 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
 def _record(
     directory: Path, url: str | None, password_file: Path | None, choices: Mapping[str, Any]
 ) -> tuple["Record", bool]:
-    """Return the record, and whether it is new. Later, only the password and TLS can change."""
+    """Return the record, and whether it is new because no readable one exists.
+
+    Once an import has begun, only the password and the TLS options can change. Other differences
+    raise `Conflict`.
+    """
     from primacy.operations.importing.record import Record, read_record
     from primacy.operations.importing.servers import parse_source
 
@@ -249,6 +257,7 @@ def _confirm(*, yes: bool, is_offline: bool) -> None:
 
 
 def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
+    """Run the cutover, after the copy if the import is offline. Then clean up and report."""
     try:
         if is_offline:
             work.begin()
@@ -266,6 +275,7 @@ def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
 
 
 def _print_status(status: "Status", *, as_json: bool) -> None:
+    """Print the progress, and exit with status 1 if there are problems."""
     if as_json:
         echo_json(msgspec.to_builtins(status))
     elif status.state == "open":

@@ -3,6 +3,10 @@
 The command shows a *preview* of the writes that would be discarded, asks, runs the job of
 `operations/restore/`, and waits for a new base backup. A restore usually goes back. It goes
 *forward* if the archive is newer than all nodes, as after their disks were put back to a snapshot.
+
+The `Goal` is the point to which the cluster is restored, and `facts` is the result that `--json`
+prints. A *history* is one line of the database's log: each restore in place ends one and begins
+another.
 """
 
 import sys
@@ -70,6 +74,7 @@ def restore_in_place(
 
 
 async def _with_direction(config: Config, goal: Goal) -> Goal:
+    """Return the goal with `is_forward` determined."""
     async with store_of(config) as store:
         return await request.directed(Jobs(store, SystemClock()), goal)
 
@@ -145,6 +150,7 @@ def discard_lines(preview: Preview) -> Iterator[str]:
 
 
 def discards(preview: Preview) -> dict[str, Any]:
+    """Return what `discard_lines` describes, in the form for `--json`."""
     return {
         "transactions": preview.transactions,
         "is_complete": preview.is_complete and not preview.is_earlier_history,
@@ -164,6 +170,7 @@ def _confirm(config: Config) -> None:
 
 
 async def _run(config: Config, goal: Goal, show: Report) -> dict[str, Any]:
+    """Create or continue the job, wait for it and for a new base backup, and return the facts."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await request.check_cluster(config, store)

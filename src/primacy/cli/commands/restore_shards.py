@@ -64,7 +64,11 @@ def database_archive(
     *,
     is_holder: bool = False,
 ) -> DatabaseArchive | None:
-    """Return None if `url` is the archive of a single cluster, unless `is_holder` allows that."""
+    """Return the sharded database whose archives are at `url`, or None if there is none.
+
+    `url` is normally a folder of archives. With `is_holder`, it may also be the holder's archive
+    itself.
+    """
     if url is None:
         return None
     key_file, credentials_file = files_for(url, config, key_file, credentials_file)
@@ -98,6 +102,10 @@ def database_archive(
 def restore_database(
     found: DatabaseArchive, shards: list[str], time_s: float | None, output: Path, *, as_json: bool
 ) -> None:
+    """Restore all shards into `output`, at the restore point that is chosen for `time_s`.
+
+    `shards` has a NAME=URL for each shard whose archive is not at its usual place.
+    """
     from primacy.sharding.restore.restoring import DatabaseRestore, Source
 
     urls = dict(map(_parse_shard, shards))

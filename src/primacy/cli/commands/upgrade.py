@@ -4,6 +4,9 @@ With `--bin-dir`, the command first shows a *proposal*: the method, the expected
 blocks the upgrade. Once that is confirmed, it runs the job of `operations/upgrade/`. `--finish` and
 `--rollback` are jobs without a proposal. They concern the *held* replica, which keeps the old
 version after a major upgrade. If the job already exists, the command continues it.
+
+The method is `rolling` if the nodes are upgraded one at a time, `convert` if the cluster pauses
+while its data is converted, and `none` if every node has the version already.
 """
 
 import math
@@ -65,6 +68,7 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
             hint="Begin with `primacy upgrade --bin-dir PATH --check`.",
         )
     settings, show = loaded(config), complain if as_json else echo
+    # Show what a rollback would discard first, so that a refusal without --accept-loss has it too.
     discards = Context().run(run_to_end, show_discards(settings, show)) if rollback else None
     if rollback != accept_loss:
         raise Rejected(

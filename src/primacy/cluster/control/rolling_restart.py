@@ -3,6 +3,10 @@
 Each node must be healthy and back in the sync set before the next is restarted, and the first
 failure stops the procedure. A restart that would block writes is refused, unless the policy is to
 degrade. An unhealthy replica that the restart may cure, as after a bad setting, goes first.
+
+A node's *parts* are its agent and its database, each restarted by a task of its own. A *witness*
+has only an agent. The `roster` lists the configured nodes by kind. The *held* replica is the one
+that stays stopped at the old version after an upgrade, until `primacy upgrade --finish`.
 """
 
 import asyncio
@@ -240,6 +244,7 @@ class _RollingRestart:
         held = held_node(view)
         # Count the replicas that can acknowledge while one restarts. A replica that is held at the
         # old version after an upgrade is stopped too.
+        # `acks_max` is their number while all are running.
         left = max(0, self.context.roster.acks_max - 1 - (held is not None))
         acks = 0 if view.durability is None else view.durability.acks
         policy = view.policy or self.context.roster.durability
@@ -332,7 +337,10 @@ class _RollingRestart:
 
 
 async def _majority_obstacle(node: NodeId, singles: Mapping[NodeId, Store]) -> str:
-    """Name the unavailable members if there would be no majority without `node`."""
+    """Name the unavailable members if there would be no majority without `node`, or return "".
+
+    `singles` has a connection to each individual voter of the store.
+    """
     if len(singles) < 3:
         return ""  # Every member is needed, so waiting would not help.
     stores = await read_statuses(singles)
@@ -349,6 +357,7 @@ class RecordWatch:
 
     def __init__(self, context: ControlContext) -> None:
         self._context = context
+        # The copy belongs to no node, so the name is empty.
         self._records = Records(NodeId(""), context.clock.now_s())
         self._changed = asyncio.Event()
         self._error: PrimacyError | None = None
@@ -358,6 +367,7 @@ class RecordWatch:
         return self._records.view(clock.now_s(), clock.wall_s())
 
     async def load(self) -> Revision:
+        """Read all records, and return the revision from which to watch."""
         found = await read_all(self._context.store, PREFIX)
         self._records.load(found.items, found.revision, self._context.clock.now_s())
         return Revision(found.revision + 1)

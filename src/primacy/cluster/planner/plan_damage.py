@@ -8,6 +8,11 @@ because clients were told that they committed. See docs/contributors/protocols/d
 A *mark* in `store.suspects` says that a node's data is wrong or disputed. `store.copies` describes
 each node's last clone, and `view.damage.mismatch_by` is a position at or after the mismatched
 record.
+
+A record's *author* is the primary that wrote it. To *overrule* a mismatch is to apply the record
+anyway. The *donor* is the node from which a clone was made, and the clone's `replaces` is the
+incarnation of the former data: while this node still has that, the clone has not finished.
+`store.branches` says where each epoch begins. `act` and `wait` each make a `Plan`.
 """
 
 from primacy.cluster.actions import (
@@ -46,7 +51,10 @@ def plan_damage(view: View, policy: Policy) -> Plan | None:
 
 
 def _keep_old_data(view: View) -> Plan | None:
-    """Plan to keep the data that a finished clone has replaced, if its record asks for that."""
+    """Plan to keep the data that a finished clone has replaced, if its record asks for that.
+
+    Once the data is kept, `store.diverged` has a record of it under `kept_ident`.
+    """
     copy = view.store.copies.get(view.node)
     if copy is None or not copy.why_kept or copy.replaces == view.incarnation:
         return None
@@ -135,6 +143,7 @@ def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
         if (engine.applied.epoch or store.durability.epoch) <= epoch and store.is_wrong(author):
             reason = f"the data of {author} is wrong, so its records are applied despite a mismatch"
             return act(Overrule(epoch=epoch, reason=reason))
+    # The first group agrees with the author, and the second with this node.
     groups = _sides(view, policy, store.durability.primary)
     judgement = judge_mismatch(
         groups, data_node_count=len(policy.data_nodes), copies=store.copies, suspects=store.suspects

@@ -19,6 +19,11 @@ Each kind of message is sent as follows:
 
 After a truncation, no earlier write makes the replacement entries stable. An entry is applied only
 when it is committed and locally durable, so a snapshot is never ahead of its log.
+
+An *incarnation* is the random identity of a member's disk. A member is *admitted*, and may take
+part, once its peers have accepted that disk. It then *owes* them their logs: it supports no
+candidate with a shorter one until it has seen a leader commit. A `Membership` is a *configuration*,
+the list of voters and learners. The *host* is the code that performs the `effects`.
 """
 
 import math
@@ -131,6 +136,7 @@ class Core:
         self._is_hard_dirty = self._is_hard_outdated = False
         """A dirty hard state is written at once. An outdated one waits for the next write."""
         self._unsaved_from: int | None = None
+        """The first entry that no requested write includes yet, or None."""
         is_behind = 0 < restored.snapshot.index == self.log.last_index
         self._unsaved_snapshot = restored.snapshot if is_behind else None
         """A crash may have come between saving a received snapshot and resetting the log.
@@ -139,6 +145,7 @@ class Core:
         """
         self._write_id = 0
         self._hard_write_id = 0
+        """The id of the last write of a dirty hard state, for which `reply_soon` waits."""
         self._durable_id = 0
         self._asked: deque[tuple[int, float]] = deque()
         """The id and request time of each write that the disk has not confirmed."""
@@ -147,6 +154,7 @@ class Core:
         self._replies: list[Send[Message]] = []
         self._replies_soon: list[Send[Message]] = []
         self._held: deque[tuple[int, Send[Message]]] = deque()
+        """The replies of earlier steps, each with the id of the write for which it waits."""
         self._held_soon: deque[tuple[int, Send[Message]]] = deque()
 
     # ---- sending ------------------------------------------------------------------------
@@ -183,6 +191,7 @@ class Core:
         self.draw_election_timeout()
 
     def name_leader(self, leader: NodeId | None) -> None:
+        """Set the leader, and tell the host if it is another one or has a new term."""
         self.leader = leader
         if self._announced_leader[0] != leader or (
             leader is not None and self._announced_leader[1] != self.term
@@ -235,6 +244,7 @@ class Core:
     def _read_memberships(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if (membership := membership_in(entry.data)) is not None:
+                # Of the committed configurations, only the newest is still needed.
                 while len(self._memberships) > 1 and self._memberships[1][0] <= self.commit_index:
                     del self._memberships[0]
                 self._memberships.append((entry.index, membership))

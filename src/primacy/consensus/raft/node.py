@@ -4,6 +4,16 @@ reconfiguration.
 It keeps the properties in `primacy.consensus.invariants`, provided that a disk either retains what
 it has synced or gets a new incarnation; `recollection` covers one older copy of a disk. Clock speed
 affects only liveness. Proposals are not deduplicated. See docs/contributors/protocols/raft.md.
+
+A member does no I/O. Its *host* passes each event to `step`, performs the effects that it returns,
+and sends a `Tick` at `wake_at_s`. The work is divided among these parts, which share a `Core`:
+
+- `Admission` lets a member take part only once its peers have accepted its *incarnation*, the
+  random identity of its disk.
+- `Election` handles pre-votes, votes and the transfer of leadership.
+- `Replication` ships entries and snapshots. Its `recollection` keeps a member whose disk was put
+  back to an older copy from voting on the basis of what it has forgotten.
+- `Reads` confirms linearizable reads, and `Reconfiguration` changes the members.
 """
 
 import math
@@ -92,6 +102,7 @@ class Raft:
         self._reads = Reads(self._core, self._replication)
         self._reconfiguration = Reconfiguration(self._core, self._replication, self._election)
         self._quorum_due_s = math.inf
+        """When a leader has to step down, unless it has heard from a majority by then."""
         if self._core.is_admitted:
             self._core.draw_election_timeout()
             if self._core.is_sole_voter:
@@ -173,6 +184,7 @@ class Raft:
         self._reconfiguration.target = target
 
     def step(self, now_s: float, event: Event[Message]) -> list[Effect[Message]]:
+        """Handle one event, and return the effects for the host to perform in order."""
         core = self._core
         effects: list[Effect[Message]] = []
         core.effects = effects
@@ -229,6 +241,7 @@ class Raft:
                 assert_never(event)
 
     def _why_not(self) -> str | None:
+        """Return why this member cannot accept a proposal or a read, or None if it leads."""
         core = self._core
         if core.state is State.LEADER:
             return None
@@ -272,6 +285,7 @@ class Raft:
         core = self._core
         moments_s = {peer: progress.heard_at_s for peer, progress in core.progress.items()}
         moments_s[core.node] = core.now_s
+        # `reached` gives the latest time since which a majority has been heard from.
         self._quorum_due_s = core.membership.reached(moments_s) + core.timing.election_timeout_max_s
         if core.now_s >= self._quorum_due_s:
             core.follow(core.term, None)
@@ -335,6 +349,8 @@ class Raft:
         if isinstance(message, Append):
             self._replication.on_append(sender, message)
             return
+        # The leader's commit index may lie beyond what this member has compared with its log. The
+        # reply then says so, and the leader probes this member again.
         is_unmatched = self._replication.is_unmatched(message.commit_index)
         if not is_unmatched:
             self._replication.on_heartbeat(message.commit_index)

@@ -6,6 +6,10 @@ release 0.2.0 does not read the shared key and would start again from 1.
 
 Redis replicates asynchronously. A failover, an eviction, or a restart without `appendfsync always`
 can lose the lock or the counter, which gives two holders or a repeated token.
+
+The *token* is the fencing token, a number that rises with each new holder. A lock's key has the
+*owner*, a text that is unique to one attempt to hold it. Its counter is the key
+`primacy:token:NAME`, and the shared key is that prefix alone.
 """
 
 import re
@@ -135,6 +139,9 @@ class _Locks(LockBackend):
         self._client = client
         self._clock = clock
         self._was_primary = False
+        """Whether the server has run one of the scripts, so that a read-only error means a
+        failover.
+        """
 
     async def call(self, *command: str | int) -> Any:
         try:
@@ -205,11 +212,13 @@ class _Candidate(Candidate):
         self._locks = locks
 
     async def _run(self, script: str) -> int | None:
+        """Run a script on this lock. Return its result, or None if this is not the lock's owner."""
         keys = (self.request.name, COUNTER_PREFIX + self.request.name)
         arguments = (self.request.identity, int(self.ttl_s * 1000), self._locks.expire_counters)
         return await self._locks.call("EVAL", script, 2, *keys, *arguments) or None
 
     async def acquire(self) -> int | None:
+        """Make one attempt, and return the token, or None if another process holds the lock."""
         return await self._run(_ACQUIRE)
 
     async def renew(self) -> None:

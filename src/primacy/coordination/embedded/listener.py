@@ -9,6 +9,10 @@ Not thread-safe: use it from the member's event loop.
 A request has two numbers: the client's `number`, which its response repeats, and the id under which
 the member knows it. Its `cost` is an estimate of its work. Requests with a cost wait in a queue, so
 that applications cannot delay the cluster's own, whose cost is 0.
+
+A *user* is a client whose certificate limits it to the keys that it has been granted. The
+*cluster's keys* are those with which primacy runs the cluster, and all others belong to
+applications. The member's `kv` is its copy of all keys, with their recent history.
 """
 
 import asyncio
@@ -90,7 +94,11 @@ PROGRESS_REVISIONS = 1000
 
 
 class _Watch:
-    """One watch. `sent_revision` is that of its last message, or 0 before the first."""
+    """One watch. `sent_revision` is that of its last message, or 0 before the first.
+
+    `number` is that of the request that began it, and `next_revision` the first revision that has
+    not been examined for it.
+    """
 
     __slots__ = ("is_prefix", "key", "next_revision", "number", "sent_revision")
 
@@ -262,6 +270,7 @@ class StoreListener:
     # ---- effects from the member -----------------------------------------------------------
 
     def on_reply(self, reply: Reply) -> None:
+        """Send the member's reply to the client, and let queued requests take its place."""
         asked = self._asked.pop(reply.request_id, None)
         if asked is None:
             return  # The request is no longer pending.
@@ -285,6 +294,7 @@ class StoreListener:
         }
 
     def on_changes(self, batch: WatchBatch) -> None:
+        """Send the changes of a newly applied revision to the watches that they match."""
         for connection in self._connections:
             if connection.watches:
                 self._send_to_connection(connection, batch)
@@ -301,6 +311,10 @@ class StoreListener:
         return UserAccess(user, self._secret, lambda op: self._member.kv.range(op))
 
     def admit(self, connection: Connection) -> bool:
+        """Register a connection, closing an idle one if necessary.
+
+        Return False if there is no room.
+        """
         if len(self._connections) >= CONNECTIONS_MAX:
             idle = next((each for each in self._connections if each.is_idle), None)
             if idle is None:
@@ -436,6 +450,7 @@ class StoreListener:
             self._send_to_watch(connection, watch, batch)
 
     def _send_to_connection(self, connection: Connection, batch: WatchBatch) -> None:
+        """Pass a new revision to a connection's watches, or close it if it has stalled too long."""
         for watch in tuple(connection.watches.values()):
             if not connection.is_writable:
                 behind = batch.revision - watch.next_revision
@@ -492,6 +507,7 @@ class StoreListener:
 
 
 def _negotiate(offer: Negotiate) -> Negotiate | Failure:
+    """Answer the client's range of protocol versions with the one that both sides will use."""
     try:
         version = VERSIONS.agree(offer.oldest, offer.newest)
     except Rejected as error:

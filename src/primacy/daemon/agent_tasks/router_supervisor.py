@@ -80,7 +80,10 @@ class RouterSupervisor:
             self.replace_if_outdated()
 
     def replace_if_outdated(self) -> None:
-        """Terminate the router if its settings are outdated. `run` then starts another."""
+        """Terminate the router if its settings are outdated. `run` then starts another.
+
+        `_running` sends the signal, so only its handle has to be closed here.
+        """
         if (watched := self._running()) is not None:
             watched.close()
 
@@ -97,6 +100,7 @@ class RouterSupervisor:
         watched = None if router is None else watch(router.pid, started=router.started)
         if router is None or watched is None:
             return None
+        # A router from before feature level 5 would admit the clients that `router.allow` excludes.
         is_old = declared_level(self._pid_file, router.pid) < Level.V5
         ignores_allow = is_old and parts.config.router.allow is not None
         if router.note != router_digest(parts.config) or ignores_allow:

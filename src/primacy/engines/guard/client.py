@@ -33,12 +33,14 @@ class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = ""
     """The class of a startup failure: `rejected`, `conflict` or `unavailable`."""
     state: str = "closed"
+    """The state of the deadline page: `closed`, `armed` or `open`."""
     epoch: Epoch = Epoch(0)
     deadline_ns: int = 0
     guard: ProcessName = ProcessName(0, 0)
     database: ProcessName = ProcessName(0, 0)
     agent_pid: int = 0
     notes: list[str] = []
+    """The precautions that the guard could not take."""
 
 
 class Client(asyncio.Protocol):
@@ -70,6 +72,7 @@ class Client(asyncio.Protocol):
         return client
 
     def send(self, operation: str, fields: dict[str, int]) -> "asyncio.Future[GuardState]":
+        """Send a request. The future gets the answer, or fails with `OutcomeUnknown`."""
         number = next(self._ids)
         future: asyncio.Future[GuardState] = asyncio.get_running_loop().create_future()
         if self._transport is None or self._transport.is_closing():

@@ -6,6 +6,11 @@ one agent may use a state directory.
 
 Requests are not retried. They raise `Conflict` if the guard refuses and `OutcomeUnknown` if it does
 not answer.
+
+The guard is the database's parent, and kills it at the deadline. It writes the *deadline page*, on
+which an epoch is first *armed* with a deadline, then *open* so that routers pass the database's
+replies, and finally *closed*. Its *watchdog* kills the database if the guard itself dies. A
+`ProcessName` is a process ID with its start time, and `Watched` a handle on such a process.
 """
 
 import asyncio
@@ -218,6 +223,7 @@ async def start_guard(spec: GuardSpec, *, launcher: Path | None = None) -> Guard
     spec_path = state_dir / SPEC_NAME
     await to_its_end(replace_file, spec_path, [spec.encode()])
     guard, reader = await _spawned(spec_path, state_dir / LOG_NAME, launcher)
+    # The processes that are killed, with all their descendants, if the start fails.
     leaders = [guard.name]
     try:
         guard_state = await _first_answer(reader)

@@ -153,6 +153,8 @@ class AccountRepair:
           locked out: repair at once, unless a grant table is missing.
         - The reading equals the one after the last repair: all is well.
         - Otherwise someone has changed them: repair and report once the damage has settled.
+
+        `status` is the server's state at the last health check.
         """
         try:
             reading = await self._session.run(self._try_read, within_s=self._within_s)
@@ -197,6 +199,7 @@ class AccountRepair:
         after_s = TABLES_SETTLED_AFTER_S if reading.missing_tables else SETTLED_AFTER_S
         is_applying = status.upstream is not None and not status.upstream.is_sql_stopped
         is_behind = is_applying and status.applied_sequence < received
+        # A delayed replica is always behind, so it does not wait for its applier.
         return now_s - since_s >= after_s and not (is_behind and not self._settings.delay_s)
 
     async def _repair(
@@ -298,6 +301,9 @@ def _restore(
     """Create or correct all accounts, and lock those of excluded and removed nodes.
 
     If that fails, `may_delete` allows a second attempt after deleting leftover grants.
+
+    It also saves the grant tables' definitions, from which `creates_tables` recreates dropped ones,
+    and writes the node's file of passwords.
     """
     rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
     for statement in recreating_statements(settings) if creates_tables else ():

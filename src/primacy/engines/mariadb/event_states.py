@@ -3,6 +3,9 @@
 A replica stores enabled and disabled events alike as "disabled on the replica". So the primary
 records their states in the replicated table `primacy.events`. If an event changed after the last
 record, the new primary finds the statement in its own binary log.
+
+An event is *settled* in a record if its last change was at least `SETTLED_AFTER_S` before that
+record. If its time of change is still the same, it has certainly not changed since.
 """
 
 import asyncio
@@ -89,7 +92,11 @@ def record_events(connection: Connection, *, may_create: bool) -> bool:
 async def previous_states(
     settings: MariaDbSettings, events: list[ScheduledEvent], record: EventRecord | None
 ) -> dict[EventName, bool]:
-    """Return whether each event was enabled on the previous primary, omitting unknown ones."""
+    """Return whether each event was enabled on the previous primary, omitting unknown ones.
+
+    The record answers for the events that are settled in it and unchanged. For the others, the
+    binary log is read from shortly before the record, or without one from before the oldest change.
+    """
     known = record or EventRecord(min(each.altered_s for each in events), ())
     enabled = {each.key: each.status == "ENABLED" for each in known.events}
     settled = known.settled()

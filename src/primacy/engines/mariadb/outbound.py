@@ -97,6 +97,7 @@ def _version_of(data: Path) -> str:
 
 @contextmanager
 def _connected(restorer: MariaDbRestorer, data: Path) -> Iterator[Connection]:
+    """Run a temporary server on `data`, and yield a connection. The data is synced afterwards."""
     remove_history(data)
     try:
         with restorer.configured_server(data.absolute(), _version_of(data)) as server:

@@ -17,6 +17,10 @@ receiver returns as soon as its applier keeps up. With a hung relay the replica 
 after 10 s more its server and relay are restarted.
 
 A relay that a signal has stopped counts as hung at once while the replica depends on it.
+
+The *receiver* is the replica's thread that fetches the log from its *upstream* server, and the
+*applier* is the one that applies it. To *attach* the receiver is to point it at an address and
+start it.
 """
 
 import asyncio
@@ -63,7 +67,9 @@ class RelayWatch:
         self._probing: asyncio.Task[None] | None = None
         self._pause_s = PAUSE_S
         self._silent_count = 0
+        """How many logins through the relay have timed out in a row."""
         self._works = False
+        """Whether the last pair of logins gave no reason to avoid the relay."""
         self._backlog_end = 0
         """What had been received one pause before the last login."""
         self.is_return_due = False
@@ -110,6 +116,7 @@ class RelayWatch:
         )
 
     def _end_bypass(self) -> None:
+        """Reset the pause, and withdraw the notice that the relay is bypassed."""
         self._pause_s = PAUSE_S
         for finding in self._notices.current():
             if finding.message.startswith(_BYPASSED):
@@ -125,6 +132,7 @@ class RelayWatch:
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     async def _probe(self, destination: Address | None, relay: Address, received: int) -> None:
+        """After a pause, log in directly and through the relay, and note the outcome."""
         peers, clock = self._settings.peers, self._server.clock
         node = next((node for node, it in peers.items() if it == destination), None)
         await clock.sleep(self._pause_s)

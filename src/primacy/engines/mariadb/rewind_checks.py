@@ -62,6 +62,7 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
     touched = {table for each in lost for table in each.tables}
     if len(touched) > TABLES_MAX:
         return f"{len(touched)} tables, at most {TABLES_MAX} are compared afterwards"
+    # `reading.columns` has the width of each table's row images, or 0 if they are partial.
     partial = sorted(table for table in touched if reading.columns.get(table, 0) == 0)
     if partial:
         return f"the log lacks some columns of {', '.join(partial)}"

@@ -58,14 +58,16 @@ SAVE_EVERY_S = 60.0
 ROUND_BYTES_MAX = 256 << 20
 NEW_TABLES_MAX = 1000
 INHERITED_S = 15.0
+"""How long a replica keeps the primary's schema changes, in case it succeeds that primary."""
 INHERITED_MAX = 1000
-"""A new primary records the last schema changes of the former one, which may have died first."""
+"""The limit on the number of those changes."""
 NOTE_NAME = "schema-watch.json"
 
 _HIDE_ROWS = (events.LOAD_DATA, events.COMPRESSED_TRANSACTION)
 """The events that can add rows without a table map."""
 _GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
 _MAY_CHANGE_SCHEMA = re.compile(rb"(CREATE|ALTER|DROP|RENAME)\b", re.IGNORECASE)
+# These name no object, which makes all definitions and accounts due.
 _CRASH = SchemaChange(None, "a crash of the primary")
 _FAILURE = SchemaChange(None, "a change of a table or an account that failed")
 _DEFINITION = re.compile(rb"\s*(CREATE|ALTER)\b", re.IGNORECASE)
@@ -123,6 +125,10 @@ class LogScanner:
         self._is_catching_up = False
 
     def _unread(self, paths: list[Path]) -> list[Path]:
+        """Return the files from the cursor's on.
+
+        If that is gone or replaced, start from the first.
+        """
         current = self._data / self.cursor.file
         if current in paths and _is_same_file(current, self.cursor):
             return paths[paths.index(current) :]
@@ -145,10 +151,12 @@ class LogScanner:
             _, kind, server_id, size, _, _ = HEADER.unpack(header)
             end += size
             is_own, is_closed = server_id == own_id, kind in (events.STOP, events.ROTATE)
+            # A GTID event begins a transaction.
             if kind in _GTIDS:
                 is_primary = is_own
                 self._on_transaction(is_own=is_own)
             is_read = size <= EVENT_BYTES_MAX and not self._is_catching_up
+            # Rows may be added unseen, so no table is known to be empty any more.
             if not (is_own and is_read) or kind in _HIDE_ROWS:
                 self._new_tables.clear()
             if kind == events.TABLE_MAP and self._creations:
@@ -176,6 +184,7 @@ class LogScanner:
         self._creations = []
 
     def _on_event(self, kind: int, body: bytes, *, is_own: bool) -> None:
+        """Handle a table map, which shows that its table gets rows, or a logged statement."""
         if kind == events.TABLE_MAP:
             # After the table's ID and flags, each name has a length byte and ends with a zero.
             schema, table, _ = body[8:].decode(errors="replace").split("\0", 2)
@@ -213,6 +222,7 @@ class LogScanner:
         words = [each.keyword for each in code[:3]]
         is_new = words[:2] == ["CREATE", "TABLE"] and "IF" not in words
         table = leading_name(code[2:]).within(statement.schema)
+        # A router logs a statement with `EMPTY_MARK` for a table that it has found empty.
         if statement.text.endswith(EMPTY_MARK) or (
             is_new and len(self._new_tables) < NEW_TABLES_MAX
         ):
@@ -268,6 +278,7 @@ async def watch_schema_changes(
             if not scanner.unrecorded:  # While the store is away, the rest waits in the log.
                 await asyncio.to_thread(scanner.scan, clock.now_s())
                 is_primary, logged = scanner.cursor.is_primary, scanner.logged_changes
+                # A schema change that fails is not logged, but may have had an effect.
                 if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
                     scanner.unrecorded.insert(0, _FAILURE)
             if scanner.unrecorded:

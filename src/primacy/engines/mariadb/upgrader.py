@@ -7,6 +7,11 @@ The nodes are upgraded one at a time. `assess` checks the new programs against t
 tables, and `switch` stops the server and records them. The next start then runs the *upgrade step*,
 which converts the system tables (`lifecycle.py`). A *series* is a major version, such as `10.11`.
 `engines/upgrading.py` describes the public methods.
+
+`Installations` is a file in the node's state directory. It has the program directory of each
+series, the `current` series, whether the upgrade step `is_step_due`, and what the `last_start` ran.
+`self.installed` is the version of the programs that a start would use now. `bin_dir` is a directory
+with the new programs.
 """
 
 import asyncio
@@ -75,6 +80,8 @@ class BinlogUpgrader:
         self.bin_dir = ""
 
     async def refresh(self) -> None:
+        """Look again at the directory and the version of the installed programs."""
+
         def look() -> None:
             programs = self._settings.installed
             self.bin_dir = programs.bin_dir if isinstance(programs, ChosenPrograms) else ""
@@ -126,12 +133,14 @@ class BinlogUpgrader:
         return version
 
     def _needed(self, programs: ChosenPrograms) -> list[str]:
+        """Return the paths of all programs that the node would run from that installation."""
         # mariadb-upgrade runs the client and mariadb-check from its own directory.
         helpers = [str(Path(programs.upgrade).with_name(n)) for n in ("mariadb", "mariadb-check")]
         named = [each for each in astuple(programs) if each != programs.bin_dir]
         return [*named, programs.upgrade, *helpers]
 
     async def assess(self, bin_dir: str, report: Report) -> Assessment:
+        """List what blocks an upgrade to the programs in `bin_dir`, without changing anything."""
         settings = self._settings
         version = await asyncio.to_thread(self._trusted_version, bin_dir)
         programs = settings.programs_in(bin_dir)
@@ -164,12 +173,14 @@ class BinlogUpgrader:
             yield f"{problem.partition('. Upgrade')[0]}. Choose a later version."
 
     async def register(self, bin_dir: str) -> None:
+        """Record `bin_dir` for its series, unless the node runs that series already."""
         series = series_name(await asyncio.to_thread(self._trusted_version, bin_dir))
         await self.refresh()
         if series != series_name(self.installed.version):
             await self._save({series: bin_dir})
 
     async def switch(self, bin_dir: str) -> None:
+        """Shut the server down cleanly, and make its next start use the programs in `bin_dir`."""
         # Without a directory, the node restarts on its installed programs, as in a minor upgrade.
         if bin_dir:
             series = series_name(await asyncio.to_thread(self._trusted_version, bin_dir))
@@ -214,6 +225,7 @@ class BinlogUpgrader:
         await self._save({}, current=series, is_step_due=False)
 
     async def _save(self, directories: dict[str, str], **changes: object) -> None:
+        """Add `directories`, by series, to the `Installations`, and set the fields in `changes`."""
         settings = self._settings
         installed = read_installations(settings.state_dir)
         current_series = series_name(self.installed.version)

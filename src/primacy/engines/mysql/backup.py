@@ -5,8 +5,10 @@ local copy, so a restore also replays the transactions that were logged while it
 
 The backup's position is therefore the server's position after the clone. The transactions since its
 beginning are the *tail*. They are stored in the tar file, unless the archive is known to have them.
-A replay skips those that the clone already contains, by their GTIDs. The methods here are described
-in the MariaDB classes that they override.
+A replay skips those that the clone already contains, by their GTIDs.
+
+A transaction's *sequence* is its number among the cluster's transactions. A `Span` is one
+transaction in a log file, whose `kind` and `gtid` are the type and the body of its GTID event.
 """
 
 import math
@@ -91,10 +93,12 @@ class MySqlLogReader(LogReader):
     """
 
     def _start(self, previous: bytes) -> int:
+        """Return the sequence before a file's first transaction, from its Previous_gtids event."""
         base = parse_set(GtidNotes.load(self._settings.layout).base)
         return sequence_of(base | decode_gtid_set(previous))
 
     def _sequence(self, span: Span, previous: int) -> int | None:
+        """Return the sequence of the transaction after `previous`, or None if it does not count."""
         if span.kind == MYSQL_GTID:
             return previous + 1 if span.gtid.startswith(_PREFIX, 1) else None
         return previous + 1 if _TAGGED_PREFIX in span.gtid[:12] else None
@@ -103,6 +107,7 @@ class MySqlLogReader(LogReader):
         """Do nothing, since MySQL's log has the commit times."""
 
     def _time(self, path: Path, span: Span, *, is_own: bool) -> tuple[float, bool]:
+        """Return a transaction's commit time on the primary, and whether that is exact."""
         if span.kind != MYSQL_GTID:
             return super()._time(path, span, is_own=is_own)
         # This server's commit time comes first. If the primary's differs, it follows.
@@ -127,6 +132,7 @@ class MySqlBackupSource(MariaDbBackupSource):
         return read_status(sql, self._settings)
 
     def _sequence_in(self, gtids: str) -> tuple[int, bool]:
+        """Return the sequence of a GTID set, which always counts as exact."""
         return sequence_of(parse_set(gtids)), True
 
     def _is_unsaved(self, engine: str) -> bool:
@@ -135,11 +141,17 @@ class MySqlBackupSource(MariaDbBackupSource):
         return True
 
     def _committed(self, sql: Connection) -> int:
+        """Return the last acknowledged sequence."""
         return _executed(sql)
 
     def _copy(
         self, sql: Connection, out: IO[bytes], scratch: Path, archived: int | None
     ) -> tuple[int, str, int | None]:
+        """Clone the server and write the tar file to `out`.
+
+        Return the backup's sequence, an empty GTID position, which only MariaDB needs, and the
+        sequence after which a restore needs the archived log.
+        """
         self.remove_leftovers()
         require_space(self._settings)
         try:
@@ -185,6 +197,7 @@ class MySqlRestorer(MariaDbRestorer):
         unpack_tar(base, output)
 
     def _prepare(self, info: BaseInfo, output: Path, relay: RelayLog) -> None:
+        """Clear the replication state of the unpacked clone, and add its tail to the relay log."""
         with self._server(output) as server:
             rows(server.sql, "RESET REPLICA ALL")
         remove_history(output)
@@ -207,10 +220,12 @@ class MySqlRestorer(MariaDbRestorer):
         return super()._file_header(description) + previous_gtids + rotation
 
     def _has_base(self, sql: Connection, info: BaseInfo, output: Path) -> bool:
+        """Whether the restored server has reached the backup's position."""
         del output
         return _executed(sql) >= info.position.sequence
 
     def _progress(self, sql: Connection, domain: int) -> tuple[Upstream | None, int]:
+        """Return the state of the replay, and the last sequence that it has applied."""
         del domain
         return read_upstream(sql), _executed(sql)
 

@@ -43,8 +43,11 @@ from primacy.runtime.files import replace_file
 from primacy.runtime.threads import to_its_end
 
 SLOT = "primacy_archive_command"
+"""The replication slot by which a node retains the WAL that may not be archived yet."""
 FAILING_AFTER_S = 10.0
+"""After this long without progress, a failing command is reported."""
 HANGING_AFTER_S = 120.0
+"""The same for a command that neither fails nor finishes."""
 GAP_SHOWN_S = 86_400.0
 COPY_BYTES = 1 << 20
 
@@ -97,6 +100,7 @@ class ArchiveQueue:
         self._advanced_s = 0.0
         """When the number of archived files last rose, or nothing was waiting."""
         self._timeline = 0
+        """The timeline for which the partial segments have been copied."""
 
     async def mirror(self, upstream: Pool) -> None:
         """On a standby, copy the upstream's record and retain the WAL that it has not archived."""
@@ -209,6 +213,7 @@ class ArchiveQueue:
         # `starts` has each timeline of the history with its first LSN, so `fork` is where this
         # primary's timeline leaves its parent.
         parent = history.starts[:-1][-1][0] if len(history.starts) > 1 else timeline
+        # The history files up to this timeline are taken to be archived.
         floor = parent if old is None else min(old.timeline, parent)
         names = {history_name(each) for each in range(floor + 1, timeline)}
         # Without a record, imported data knows its own queue, but a former standby knows nothing.
@@ -223,6 +228,7 @@ class ArchiveQueue:
                 and path.name == history.segment(lsn, size)
             }
             names |= {history.segment(lsn, size) for lsn in present}
+            # The oldest segment here begins after the end of what is known to be archived.
             if old and start < (first := min(present, default=fork - fork % size)):
                 gap = f"{format_lsn(start)} to {format_lsn(first)}"
         names |= {name for name in self._ready() if not name.startswith(f"{timeline:08X}")}

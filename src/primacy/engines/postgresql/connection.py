@@ -7,6 +7,10 @@ hold even if the server is frozen.
 - `AgentPool` also falls back to another role or database if the usual one is refused, and repeats a
   statement that was interrupted. `local_pool` and `peer_pool` make one.
 - `connect_blocking` opens a single connection, for work in threads.
+
+`DATABASES` are those in which the agent may log in, in order of preference. The *shared catalogs*,
+such as the roles, belong to no single database. A connection that `is_for_shared` reads them, and
+gets their names without a conversion of the encoding.
 """
 
 import asyncio
@@ -74,6 +78,7 @@ _NO_DATABASE = ('FATAL:  database "', "invalid database")
 _NO_ROLE = ('FATAL:  role "', "permission denied", "must be superuser", "too many connections")
 
 Login = Callable[[], AbstractContextManager[Mapping[str, str]]]
+"""Supplies the libpq parameters for a connection, which are valid only within its context."""
 
 
 class LockedOut(Unavailable):
@@ -291,6 +296,7 @@ class _PeerPool(AgentPool):
             # There are two versions, so try the other one.
             self._password_version = min({*PASSWORD_VERSIONS} - {self._password_version})
             connection = await super()._connect()
+        # A host name may by now lead to another node's server, so ask the server who it is.
         if not is_literal(host):
             node, _ = await _interruptible(connection, _NODE, ())
             if node not in (None, self._node):

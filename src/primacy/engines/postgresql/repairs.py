@@ -2,6 +2,10 @@
 
 What is missing is created only once no session seems to be loading a dump, because the dump would
 then fail to create it.
+
+Those are the roles of the agent and of each node, the database `postgres`, and `primacy.heartbeat`,
+to which the primary writes regularly. A *verifier* is the stored hash of a password. A *notice*
+tells the operator of something that has been repaired.
 """
 
 from itertools import dropwhile
@@ -60,8 +64,11 @@ class Repairs:
         self._sql = server.sql
         self._notices = server.notices
         self._known_roles = {AGENT_ROLE, *map(node_role, server.settings.peers)}
+        """The roles that should exist already, so that creating one of them is a repair."""
         self._missing_roles: set[str] = set()
+        """The wanted roles that the last round did not find."""
         self._left_over: set[str] = set()
+        """The roles of removed nodes that the last round found."""
 
     async def roles(self) -> list[Finding]:
         """Restore changed and dropped roles, create those of new nodes, and drop removed ones."""

@@ -2,6 +2,9 @@
 
 Slots are not replicated. Each standby therefore keeps copies of its upstream's, so that a node that
 is down, slow or being copied can still catch up after a failover.
+
+A node's slot has the same name as its database role. A standby's *upstream* is the server that it
+replicates from, and the *donor* is the one from which a node is being copied.
 """
 
 import asyncio

@@ -60,6 +60,7 @@ class History:
     """A timeline and its ancestors, oldest first, each with the LSN at which it begins."""
 
     starts: tuple[tuple[int, int], ...]
+    """Pairs of a timeline's ID and its first LSN."""
     epochs: Mapping[int, int]
     """The epoch of each timeline that primacy began."""
 

@@ -36,6 +36,7 @@ _HTTP_STATUS = {
 
 
 async def handle(service: Service, request: web.BaseRequest) -> web.StreamResponse:
+    """Answer one HTTP request. An error in a stream that has begun becomes its last line."""
     if request.path == "/version":
         return web.json_response({"etcdserver": VERSION, "etcdcluster": "3.4.0"})
     if request.path == "/health":
@@ -59,6 +60,11 @@ async def handle(service: Service, request: web.BaseRequest) -> web.StreamRespon
 async def _call(
     service: Service, request: web.BaseRequest, stream: web.StreamResponse
 ) -> web.StreamResponse:
+    """Run the method that the path names.
+
+    A streaming method writes each response to `stream` as a line. Any other has one response, which
+    becomes the body.
+    """
     path = _PATH_PREFIX.sub("", request.path)
     method = next((each for each in service.methods if each.json_path == path), None)
     if method is None or request.method != "POST":

@@ -9,6 +9,10 @@ current.
 
 `caller.user` is None for a client with all rights. Other clients have grants, which the mirror
 holds too.
+
+An `Evaluation` runs a request against the mirror as it was at one revision. It builds the response,
+and `store_txn` gives the store transaction for its writes, or None if it has none. `reach` waits
+until the mirror has a revision.
 """
 
 from collections.abc import Callable
@@ -92,6 +96,7 @@ def _replay(
     # `Done(0)` is a deletion that found no key. Without a change, the revision does not rise.
     has_changed_keys = any(each != Done(0) for each in result.results)
     base = result.revision - 1 if has_changed_keys else result.revision
+    # The mirror has already dropped the changes that it would need to go back that far.
     if base < caller.mirror.history.trimmed:
         raise Failure.TIMED_OUT.error()
     try:

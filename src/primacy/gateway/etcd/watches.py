@@ -4,6 +4,10 @@ A watch is a position in the mirror's history, so a slow client needs no queue. 
 of the history is cancelled as compacted. The changes of a revision are never split.
 
 The *mirror* is this process's copy of the store, with its recent changes (`mirror.py`).
+
+A `Span` is a range of keys. The history no longer has the changes up to revision `trimmed`, and
+clients have given up those below `compacted`. A *progress notification* is a response without
+events, which says up to which revision a watch is complete.
 """
 
 import asyncio
@@ -34,6 +38,7 @@ NO_WATCH = -1
 @dataclass(slots=True)
 class _Watch:
     options: Message
+    """The request that created the watch."""
     span: Span
     next_revision: int
 
@@ -114,6 +119,7 @@ class WatchStream:
         self._wake.set()
 
     def _denial(self, span: Span) -> str | None:
+        """Return why the client may not read these keys, or None if it may."""
         try:
             self._caller.check(span)
         except GRPCError as error:
@@ -129,6 +135,7 @@ class WatchStream:
         return revision
 
     async def _deliver(self, number: int, watch: _Watch, until: int) -> None:
+        """Send a watch its next changes up to revision `until`, or cancel it if it cannot go on."""
         history = self._mirror.history
         # A client's compaction stops only a watch that has yet to start. Lost history stops any.
         is_new = watch.next_revision == watch.options.start_revision
@@ -160,6 +167,7 @@ def _batch(updates: list[Update], watch: _Watch, until: int) -> tuple[list[Messa
         if revision > until or size > BATCH_BYTES:
             return events, min(until, revision - 1)
         for before, after in group:
+            # A deleted key has version 0.
             kind = pb.Event.PUT if after.version else pb.Event.DELETE
             if kind not in watch.options.filters:  # A filter has the number of the type it drops.
                 previous = before._asdict() if before and watch.options.prev_kv else None

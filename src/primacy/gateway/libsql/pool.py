@@ -56,6 +56,7 @@ class Pool:
         self._reuse_until_s: dict[AsyncConnection, float] = {}
         """Every open connection, whether in use, pooled or waiting, with the end of its reuse."""
         self._pooled: dict[AsyncConnection, Login] = {}
+        """The connections that no stream is using, each with its login."""
         self._waiting: dict[tuple[Login, str], tuple[Stream, float]] = {}
         """By login and baton, the streams that keep their connection, each with its deadline."""
         self._connecting = 0
@@ -71,6 +72,10 @@ class Pool:
         return is_held and (login, baton) not in self._waiting
 
     async def take(self, login: Login, baton: str) -> Stream:
+        """Return the stream that waits under this baton, or else a new one with the baton's state.
+
+        An empty baton begins a new session.
+        """
         if waiting := self._waiting.pop((login, baton), None):
             return waiting[0]
         state = _state_in(baton)

@@ -3,6 +3,9 @@
 `primacy shard check` plans an application's statements against imagined shards, without running
 them (`sharding/check/judge.py`). This adds what only the gateway handles: cursors, prepared
 statements, COPY, settings and transaction blocks.
+
+A `Verdict` says where a statement would run, such as on `ONE_SHARD` or on "every shard", or why it
+would be refused. An `outline` is a statement's tokens as one text, with a space after each.
 """
 
 import re
@@ -39,6 +42,7 @@ class GatewayJudge(Judge):
         """
 
     def _judge(self, sql: str) -> Verdict:
+        """Return the verdict on one statement, or raise the gateway's refusal of it."""
         statement = Statement(sql)
         verb, tokens = statement.verb, top_level(sql, ENGINE)
         if verb == "DECLARE":
@@ -61,6 +65,7 @@ class GatewayJudge(Judge):
         return ONE_SHARD
 
     def _check_value(self, sql: str) -> None:
+        """Raise the gateway's refusal, if any, of the setting and the value in a SET."""
         name = command_of(sql).names[0]
         tokens = top_level(sql, ENGINE)
         start = next(n for n, each in enumerate(tokens) if each.text.upper() in ("TO", "=")) + 1
@@ -69,6 +74,7 @@ class GatewayJudge(Judge):
         self._shards.state.check_value(name, value.lower())
 
     def _is_for_one_shard(self, sql: str) -> bool:
+        """Whether the statement after EXPLAIN needs only one shard, or is no query or write."""
         tokens = top_level(sql, ENGINE)
         start = find(tokens, "WITH", "SELECT", "INSERT", "UPDATE", "DELETE", "TABLE", "VALUES")
         return start == len(tokens) or super()._judge(sql[tokens[start].start :]) == ONE_SHARD
@@ -116,6 +122,7 @@ class GatewayJudge(Judge):
 
 
 def _is_answered_by_gateway(verb: str, start: str) -> bool:
+    """Whether the gateway handles the command without planning it. `start` is its outline."""
     if verb in BLOCK_WORDS or start.startswith("SET TRANSACTION "):
         return not re.search(" (PREPARED|SNAPSHOT) ", start)
     return verb in ("EXECUTE", "DEALLOCATE", "CLOSE", "UNLISTEN")

@@ -6,6 +6,11 @@ it with values for its parameters, and Execute takes rows from the portal. The e
 the unnamed statement or portal. After an error, the rest of the request is skipped.
 
 `Database` keeps the statements, portals and transaction blocks, and runs the SQL.
+
+A *block* is a transaction, which is *implicit* if the gateway has opened it for a request with
+several statements. A *tag* is the text of CommandComplete, such as `SELECT 3`. A statement's
+*signature* has the types of its parameters and columns, and its `epoch` is the schema for which
+they were determined. The *scope* is the session's role and search path.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,8 +31,10 @@ from primacy.sharding.query.refusal import refused
 
 REMEMBERED_MAX = 100
 REMEMBERED_BYTES_MAX = 4096
+"""The largest Parse message that `_parsed` keeps. It keeps at most `REMEMBERED_MAX`."""
 
 _READY = {status: messages.message(b"Z", status) for status in (b"I", b"T", b"E")}
+"""ReadyForQuery by status: idle, in a transaction, or in a failed transaction."""
 _LAST_MESSAGES = (FrontendType.QUERY, FrontendType.SYNC, FrontendType.FUNCTION_CALL)
 """They end a request."""
 _COPY_MESSAGES = (FrontendType.COPY_DATA, FrontendType.COPY_DONE, FrontendType.COPY_FAIL)
@@ -45,6 +52,7 @@ class Conversation:
         self._database = database
         self._on_bug = on_bug
         self._reported: dict[bytes, bytes] = {}
+        """The values of the server's parameters that the client has last been told."""
         self._parsed: dict[bytes, Statement] = {}
         """Recent statements without a name, by their Parse messages."""
         self._shortcut = Shortcut(client, database, self._parsed)
@@ -135,6 +143,7 @@ class Conversation:
             if executor.is_reconfigured:
                 with suppress(PrimacyError):
                     database.blocks.apply_settings()
+        # The reporter is the shard session that has last reported a changed parameter.
         if (reporter := executor.reports.reporter) is not None:
             for name, value in reporter.parameters.items():
                 if self._reported.get(name) != value:
@@ -193,10 +202,12 @@ class Conversation:
             return queries.command_complete(run_copy(database, self._client, statement.sql))
         if (output := portal.output) is None:
             output = portal.output = database.execute(statement, portal.bind)
+            # A portal without a Bind is a simple query's, whose client sends no Describe.
             if portal.bind is None and output.description:
                 self._send(output.description)
         else:
             database.blocks.check_not_failed()
+        # All rows are wanted at once, so they can pass without being counted.
         is_whole = is_new and not limit and not output.tag.endswith(b" ")
         try:
             for chunk in (output.chunks or ()) if is_whole else portal.take(limit or ALL_ROWS):
@@ -223,6 +234,7 @@ class Conversation:
     # Extended queries.
 
     def _parse(self, body: bytes) -> None:
+        """Create a statement, or reuse an unnamed one that was described for the current schema."""
         database = self._database
         cached_statement = self._parsed.get(body)
         if (

@@ -10,6 +10,12 @@ sends three kinds of request:
 
 One request is outstanding at a time. A server's error is raised only at the next ReadyForQuery, so
 that the connection remains usable.
+
+A `version` is that of the shard map, which the fence checks; 0 means no check. `_fences_read_for`
+is the version for which the base class has read the shard's fences, or 0 if it must read them
+again. The *tag* is the text of CommandComplete, such as `INSERT 0 1`. The fields of an error have
+PostgreSQL's letters: C is the SQLSTATE, M the message, D the detail, R the routine and W the
+context.
 """
 
 import re
@@ -86,6 +92,7 @@ class Reply:
     skipped: int = 0
     """How many results are still to be left out before the one that is wanted."""
     is_relayed: bool = False
+    """Whether it answers a client's statement, whose tag is not passed to `on_message`."""
 
     def close(self) -> None:
         if isinstance(self.chunks, Generator):
@@ -119,8 +126,11 @@ class WireSession(PostgresSession):
         self._error: Fields | None = None
         self._is_waiting = False
         self._status = b"I"
+        """From the last ReadyForQuery: I for idle, T in a transaction, and E in a failed one."""
         self._prepared: dict[object, bytes] = {}
+        """The names of the shard's prepared statements, by text, types and `prepare_as`."""
         self._parsing: tuple[object, bytes] | None = None
+        """The key and name that enter `_prepared` once the shard confirms the Parse."""
         self._numbers = count()
         self._early_request = b""
         """The request of `ask_early` whose answer has not been read."""
@@ -138,6 +148,7 @@ class WireSession(PostgresSession):
         return self.has_begun and self._status == b"E"
 
     def _sibling(self) -> "WireSession":
+        """Return another session for this shard, without the client's settings or a callback."""
         return WireSession(self.name, self._url, 0, {}, lambda *_: None)
 
     def _database(self) -> bytes:
@@ -227,6 +238,7 @@ class WireSession(PostgresSession):
         return self._whole_result()
 
     def _run_all(self, sql: str, skipped: int) -> list[Row]:
+        """Run several statements, and return the rows of the one after the first `skipped`."""
         self._send(_request(sql, None), Reply(skipped=skipped))
         return list(self._whole_result().rows)
 
@@ -244,6 +256,7 @@ class WireSession(PostgresSession):
         return self._result(iter(self._decoded(chunks)))
 
     def _start_stream(self, sql: str, parameters: Parameters) -> Result:
+        """Run a query of the planner whose rows are read only as they are needed."""
         self._send(_request(sql, parameters), Reply())
         first = self._decoded(self._receive())
         if not self._is_waiting:
@@ -342,6 +355,7 @@ class WireSession(PostgresSession):
         return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, queries.EXECUTE_AND_SYNC)
 
     def _copy(self, sql: str, data: CopyInput) -> Result:
+        """Run COPY FROM STDIN, and stop sending the data once the server has reported an error."""
         link = self._server.link
         self._send(messages.message(b"Q", sql.encode(), b"\0"), Reply())
         while self._is_waiting and link.peek() != BackendType.COPY_IN_RESPONSE:
@@ -373,6 +387,7 @@ class WireSession(PostgresSession):
     # Answers.
 
     def _send(self, request: bytes, answer: Reply) -> None:
+        """Send a request, unless `ask_early` has sent it already. Its answer fills `answer`."""
         self._answer = answer
         self._error = None
         self._is_waiting = True
@@ -422,6 +437,12 @@ class WireSession(PostgresSession):
             self._note_report(kind, body)
 
     def _note_report(self, kind: int, body: bytes) -> None:
+        """Handle an error, a notice or a changed parameter.
+
+        A fatal error is raised at once, and any other is kept for ReadyForQuery. A notice from
+        `SyncRepWaitForLSN` means that a commit has stopped waiting for replicas, which fails the
+        request.
+        """
         if kind == BackendType.PARAMETER_STATUS:
             self.parameters.update([messages.decode_parameter_status(body)])
         elif (report := messages.decode_report(body)).is_fatal:

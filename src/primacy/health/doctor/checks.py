@@ -6,6 +6,11 @@ findings of `primacy.cluster.control.findings` count for the check that they nam
 `CHECKS`, at the end, lists them with the evidence that each needs. `primacy doctor` shows one
 result for each check (`examine`), and `primacy status` only those that call for action
 (`examiner`). A finding with `is_problem` is a present fault, which makes `primacy status` fail.
+
+In the evidence, `status` has the store's records, and its `policy` is an operator's override of the
+configured durability, or None. `vitals` has the measurements of each running node: a *round trip*
+is the median time of a read of the store, and a *stall* the longest pause of the node or of its
+disk.
 """
 
 import math
@@ -50,6 +55,7 @@ ROUND_TRIPS_PER_LEASE = 15
 STALLS_PER_LEASE = 3
 """A lease must outlast a stall that is followed by an election in the store."""
 ROUND_TRIPS_PER_DEGRADE = 5
+"""`durability.timeout_s` must cover this many round trips and one stall."""
 CLOCK_SKEW_MAX_S = 1.0
 BACKLOG_AFTER_S = 5.0
 FAILOVERS_PER_HOUR_MAX = 2
@@ -138,6 +144,7 @@ def examiner(config: Config, store: Store) -> Callable[[ClusterStatus], Awaitabl
 
 
 def _durability(evidence: Evidence) -> Iterator[Finding]:
+    """Compare the replication mode with `rpo_s`, the loss of writes that the owner accepts."""
     record = evidence.status.durability
     override = evidence.status.policy
     rpo_s = evidence.config.durability.rpo_s
@@ -162,6 +169,7 @@ def _durability(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _objectives(evidence: Evidence) -> Iterator[Finding]:
+    """Report a missed `rto`, the objective for the duration of a failover."""
     measured = objectives(evidence.status)
     for each in measured:
         if each.name == "rto" and not each.is_met:
@@ -230,6 +238,7 @@ def _clock_skew(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _lag(evidence: Evidence) -> Iterator[Finding]:
+    """Warn of each late replica, and if every possible successor has a backlog to apply."""
     snapshot = evidence.status
     if snapshot.primary is None:
         yield unknown("there is no primary")
@@ -292,6 +301,7 @@ def _errant(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _elections(evidence: Evidence) -> Iterator[Finding]:
+    """Warn of frequent unplanned changes of the primary, or of the store's leader."""
     since_s = max(evidence.status.read_at_s - HOUR_S, evidence.lease_raised_s)
     period = (
         "since the lease was raised" if since_s == evidence.lease_raised_s else "in the last hour"

@@ -4,6 +4,9 @@ The measurements are the node's `Vitals`. Some are taken in each round, such as 
 round trip to the store and the clock's offset. Others are collected from the agent's events, such
 as stalls, elections and restarts. The primary then runs the checks of `checks.py` on the evidence
 of all nodes, and stores the results.
+
+A *stall* is a pause of the agent's event loop or of the store's disk. `snapshots` shares the latest
+view, vitals and findings with the agent's other tasks.
 """
 
 import asyncio
@@ -68,6 +71,7 @@ class Monitor:
         self._offsets_s: deque[float] = deque(maxlen=OFFSETS_KEPT)
         self._elections_at_s: deque[float] = deque(maxlen=1000)
         self._term = 0
+        """The store's last known term. It is 0 before the first election, which does not count."""
         self.meter: UsageMeter | None = None
         """Set on a data node once its engine exists."""
         self.kept_services: dict[str, int] = {}
@@ -159,6 +163,10 @@ class Monitor:
         return await asyncio.to_thread(noted_failures, run_dir)
 
     async def _round(self, store: Store, gate: FeatureGate) -> None:
+        """Measure and publish the vitals.
+
+        On the primary, also run the checks and store the results.
+        """
         config = self._parts.config
         node = self._parts.node
         clock = self._parts.clock

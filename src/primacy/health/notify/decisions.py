@@ -11,6 +11,11 @@ remembers what has been seen and sent. It is kept in the store, so that another 
 A *subject* says what either is about. It is recognised by its `identity`, which comes from the
 finding's code, or else by its `topic`, the first words of its message. Each channel has an
 *outbox*, and delivers from it in order.
+
+A subject's `key` distinguishes it from all others, and its `rank` is its severity. A fault
+`is_certain` if it cannot be a passing state, so it is announced at once. `ledger.now_s` is the
+ledger's own clock, which advances only by `elapsed_s`. The *heartbeat* channel gets no messages,
+only a regular sign that all is well.
 """
 
 from collections import defaultdict
@@ -36,8 +41,10 @@ REPEATS_WITHIN_S = 6 * HOUR_S
 CALM_S = HOUR_S
 """A subject that has reached `REPEATS_MAX` announcements has to wait this long for the next."""
 FORGOTTEN_S = 600.0
+"""How long an occurrence is remembered as announced after it was last seen."""
 INCIDENTS_MAX = 40
 TOPICS_MAX = 5
+"""After this many announcements of one incident, further changes of its subject are not sent."""
 QUEUED_MAX = 50
 HEARTBEAT_S = 60.0
 RETRY_MIN_S = 5.0
@@ -128,6 +135,7 @@ def _note_presence(ledger: Ledger, incident: Incident, fault: Fault, elapsed_s: 
     news = _news(incident)
     if news is None:
         incident.lasted_s = 0.0
+    # The fault says how much time is excused, and the incident how much of that has passed.
     elif incident.excused_s < fault.excused_s:
         incident.excused_s += elapsed_s
     elif had_news:
@@ -168,6 +176,7 @@ def _announce(ledger: Ledger, incident: Incident, kind: Kind) -> None:
 
 
 def _note_absence(ledger: Ledger, incident: Incident, elapsed_s: float) -> None:
+    """Count the time without the fault, and end the incident once that is long enough."""
     if not incident.is_present:
         incident.absent_s += elapsed_s
     if incident.absent_s >= (CALM_S if incident.is_flapping else ENDED_S):
@@ -184,6 +193,8 @@ def _follow_occurrences(
     Those that the very first round sees are in the past, and are only remembered.
     """
     now_s = ledger.now_s
+    # By id, `waiting` has when an unannounced occurrence was first seen, and `known` when an
+    # announced one was last seen.
     waiting, ledger.waiting = ledger.waiting, {}
     groups: dict[str, list[Occurrence]] = defaultdict(list)
     for each in sorted(occurrences, key=lambda each: each.wall_s):
@@ -218,6 +229,7 @@ def _new_id(ledger: Ledger) -> str:
 def _queue(
     ledger: Ledger, kind: Kind, incident: Incident, subject: Subject, note: str = ""
 ) -> None:
+    """Add a message to the outboxes. A full outbox drops its oldest message."""
     message = Message(
         id=_new_id(ledger),
         incident=incident.id,

@@ -7,6 +7,10 @@ ledger of its own in memory.
 
 The *ledger* has the open incidents and each channel's waiting messages; see `decisions.py`.
 `observation.py` selects what the owner should hear.
+
+An *incident* is a fault that lasts, and a *channel* is a way to reach the owner. A node's
+`Readiness` says what would keep it from sending. The `Activity` is the planned work and the
+automatic decisions, which the evidence lacks.
 """
 
 import asyncio
@@ -55,9 +59,11 @@ class Notifier:
         self._changed_s = self._clock.now_s()
         """When this node first saw the ledger at that revision, or last advanced it."""
         self._own = Ledger(sender=parts.node)
+        """The ledger in memory, for the time in which the stored one cannot be used."""
         self._own_changed_s = self._changed_s
         self._readiness: Readiness | None = None
         self._targets: list[str] = []
+        """Where the channels deliver. A change ends their back-off."""
         self._decisions: list[Decision] = []
         self._decisions_read_s = -math.inf
         self._should_retry = False
@@ -67,7 +73,10 @@ class Notifier:
         self._should_retry = True
 
     async def run_round(self) -> float:
-        """Return the seconds until the next round."""
+        """Run a round on the stored ledger, or on the one in memory if that fails.
+
+        Return the seconds until the next round.
+        """
         readiness, targets = await asyncio.to_thread(self._channels.inspect)
         self._should_retry |= targets != self._targets
         self._targets = targets
@@ -118,6 +127,7 @@ class Notifier:
         # With False, the heartbeat is left out, so this asks whether more messages are waiting.
         if due(ledger, is_healthy=False):
             return BUSY_ROUND_S
+        # No incident is waiting to be announced or resolved.
         is_idle = all(each.announced and each.is_present for each in ledger.incidents)
         return IDLE_ROUND_S if is_idle else ROUND_S
 
@@ -139,6 +149,7 @@ class Notifier:
         self._own, _ = await self._deliver(ledger, is_healthy=observation.is_healthy)
 
     def _advance(self, ledger: Ledger, observation: Observation, *, since_s: float) -> Ledger:
+        """Return the ledger after `observation`. `since_s` is when it was last advanced."""
         elapsed_s = min(self._clock.now_s() - since_s, ELAPSED_MAX_S)
         ledger = decide(ledger, observation, elapsed_s, self._parts.config.notify.channels)
         for outbox in ledger.outboxes.values():

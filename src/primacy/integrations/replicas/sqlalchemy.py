@@ -7,6 +7,9 @@
    have state of its own, such as a setting or a temporary table, since the read could depend on it.
 3. `Replicas.connect` requires a replica with the same settings that is recent enough and has the
    session's own writes (`policy.py`). The transaction keeps that choice.
+
+A *token* stands for the writes that a session's reads must see. A function's `Reach` is what a call
+can affect: only its `RESULT`, the `PRIMARY` by locking or writing, or also the `SESSION`.
 """
 
 from collections.abc import Mapping
@@ -53,7 +56,10 @@ _callers: WeakKeyDictionary[Pool, dict[str, WeakSet[_Mark]]] = WeakKeyDictionary
 
 @event.listens_for(Engine, "before_cursor_execute")
 def _note_calls(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-    """Watches all engines, because a pool may be used before its first `ReplicaSession`."""
+    """Watches all engines, because a pool may be used before its first `ReplicaSession`.
+
+    For each function that a statement calls, this adds its connection to `_callers`.
+    """
     if (engine := _engine_of(connection.dialect)) not in SESSION_QUERIES:
         return
     effects = effects_of(sql, engine)
@@ -195,6 +201,8 @@ class ReplicaSession(Session):
         self._token = TokenSlot(replicas.name, token)
         self._replica: Connection | None = None
         self._has_chosen = self._has_written = False
+        """Whether this transaction has looked for a replica, and whether it has needed the
+        primary, which counts as a write."""
         if self.dispatch.do_orm_execute:  # A needless hook breaks yield_per in SQLAlchemy 2.0.
             event.listen(self, "do_orm_execute", _pass_on_options)
 
@@ -224,6 +232,7 @@ class ReplicaSession(Session):
         return super()._execute_internal(*args, **options)
 
     def _end_transaction(self, transaction: SessionTransaction) -> None:
+        """After an outermost transaction, note any write in the token and release the replica."""
         if transaction.parent is not None:
             return
         if self._has_written:
@@ -269,6 +278,7 @@ def _value(connection: Connection, statement: str) -> str | None:
     try:
         value = connection.exec_driver_sql(statement).scalar()
         driver: Any = connection.connection.driver_connection
+        # For some of these queries, the answer or a part of it is known only to the driver.
         if statement == SESSION_QUERIES["sqlite"].protects_reads:
             value = int(driver.in_transaction)
         elif statement == SESSION_QUERIES["postgresql"].settings:

@@ -10,6 +10,10 @@ Each duty is a loop of its own, so that a slow or failing one does not hold up t
 The *head* is the object in the archive that records how far the log reaches. Progress and errors
 are written to the store by `publisher.py`. The primary's *claim* is a random token of its epoch,
 kept both in the store and in the head, which shows that this cluster wrote the head.
+
+The `LogArchiver`, named `log` here, does the blocking work on the archive, and the `BackupSource`
+reads the engine's log. `publisher.report` with a message records a duty's error, and without one
+clears it. The *range* is the period of time to which a restore can go back.
 """
 
 import asyncio
@@ -83,6 +87,7 @@ class Archiver:
         self._loop = asyncio.get_running_loop()
         self._progress_s = self._head_saved_s = self._clock.now_s()
         self._is_awaited = asyncio.Event()
+        """Set when a base backup is waiting for the log, which ends the pause between rounds."""
         self._busy_count = 0
         """`log.busy_count` when the head was last saved. While they are equal, the log is idle."""
 
@@ -94,6 +99,7 @@ class Archiver:
             await self._retrying("log", self._session)
 
     async def _retrying(self, duty: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Run a duty for ever, and report each failure before starting it again."""
         while True:
             try:
                 await in_own_task(work())
@@ -289,6 +295,7 @@ class Archiver:
         return False
 
     async def _copy_keys(self, archive: Archive, log: LogArchiver, has_keys: asyncio.Event) -> None:
+        """Upload a copy of the store's keys, set `has_keys`, and repeat after they have changed."""
         while True:
             snapshot = await read_snapshot(self._store, "")
             name = f"{KEYS}{self._epoch:012d}_{round(self._clock.wall_s() * 1e6)}"
@@ -319,6 +326,7 @@ class Archiver:
         return tuple(sorted(await sql_users(config, records)))
 
     async def _keys_changed(self, copied: set[str], revision: Revision) -> None:
+        """Wait for a change after `revision` to a key that was copied, or that would be now."""
         watch = self._store.watch("", is_prefix=True, from_revision=Revision(revision + 1))
         async with watch as batches:
             async for batch in batches:

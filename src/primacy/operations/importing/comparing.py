@@ -3,6 +3,10 @@
 The *source* is the database that is being imported, and the *copy* is its counterpart in the
 cluster. `copy` is always a connection of the *loader*, a role without a superuser's rights, since
 reading or writing a row can run a user's code.
+
+A `Relation` of the kind "r" is a table, and one of the kind "S" a sequence. Its `condition` is SQL
+that limits the rows to compare, and is usually empty. A row's *place* is its `ctid`. `composed`
+fills each `{}` of a text with a name or with further SQL.
 """
 
 from collections.abc import Iterator, Sequence
@@ -54,6 +58,7 @@ def require_equal(
 def _differences(
     source: Connection, copy: Connection, tables: Sequence[Relation], report: Report
 ) -> Iterator[tuple[Relation, str]]:
+    """Yield each table whose count or sum of row hashes differs, with both counts as text."""
     with ThreadPoolExecutor(1) as thread:
         for number, table in enumerate(tables):
             report(f"comparing table {number + 1} of {len(tables)}")

@@ -6,6 +6,10 @@ The source is only read. The database has its real name, because an extension ca
 
 The *loader* is the import's temporary role. The *ledger*, a comment on that role, lists what has
 been created, so that `clear` can remove it even after a crash.
+
+The *source* is the database to import, and the `Record` has the import's options. `admin` is the
+superuser's connection to the cluster, and `copy` the loader's. `about` makes one finding for a list
+of names, or none if that is empty.
 """
 
 import shlex
@@ -88,6 +92,7 @@ def clear(record: Record, target: Target) -> None:
         ledger = read_ledger(admin, record)
         if ledger.is_rehearsal:
             loading.drop_unfinished(admin)
+            # Only a database that has a grant for the loader is the rehearsal's own.
             if value(admin, _HAS_ADMITTED_LOADER, ledger.copy_name):
                 loading.drop_database(admin, ledger.copy_name)
             roles.drop_with_loader(admin, ledger.new_roles)
@@ -96,6 +101,7 @@ def clear(record: Record, target: Target) -> None:
 def _load(
     record: Record, source: Connection, admin: Connection, target: Target, report: Report
 ) -> Iterator[Finding]:
+    """Create the roles and the database with its definitions, and yield what fails."""
     dumps = Dumps(record, source, target, report)
     source_roles = roles.Roles(source, admin, record)
     source_roles.copy()
@@ -166,6 +172,7 @@ def _cut_over(
     record: Record, source: Connection, target: Target, report: Report
 ) -> Iterator[Finding]:
     """Run the cutover's statements on tables without rows, and roll them back."""
+    # These are the tables, the sequences and the materialized views.
     found = [each._replace(condition="LIMIT 0") for each in relations(source, "rSm")]
     with target.loader() as copy, source.transaction(), copy.transaction(force_rollback=True):
         followable = {str(each) for each in relations(copy, "r") if each.can_be_followed}

@@ -2,6 +2,8 @@
 
 The source is not trusted. Whatever can run its code does so as the *loader*, a temporary role that
 is a member of the database's owners. The superuser runs only statements that call no such code.
+
+The *source* is the PostgreSQL database that `primacy import` copies into the cluster.
 """
 
 import ssl
@@ -168,7 +170,10 @@ class Target:
                 raise Unavailable("the cluster's primary is changing", hint="Try again.")
 
     def admin(self, database: str = "") -> Connection:
-        """Connect as the superuser. Statements can have passwords, so none is logged."""
+        """Connect as the superuser. Statements can have passwords, so none is logged.
+
+        Without a `database`, the connection is for the shared catalogs, such as the roles.
+        """
         quiet = (
             "-c log_statement=none -c log_min_error_statement=panic -c track_activities=off"
             " -c log_min_duration_statement=-1 -c pg_stat_statements.track=none"
@@ -184,11 +189,13 @@ class Target:
         return owner
 
     def loader(self) -> Connection:
+        """Connect to the imported database as the loader."""
         options = {"database": self.database, "role": NAME}
         return _pinned(connection.connect_blocking(self.login, self.version, **options))
 
 
 def _pinned(opened: Connection) -> Connection:
+    """Apply `_SETTINGS` to a new connection, and return it."""
     opened.execute(_SET, (list(_SETTINGS), list(_SETTINGS.values())))
     # The queries of `catalog.py` read the excluded schemas and extensions from these settings.
     opened.execute(f"SET {NAME}.schemas = '{{}}'; SET {NAME}.extensions = '{{}}'")

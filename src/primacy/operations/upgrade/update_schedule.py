@@ -2,6 +2,9 @@
 
 An update is due when the package manager has replaced the programs of a running server, which the
 node's status shows as its `replacement`. A step restarts one replica, or switches over.
+
+`snapshots.newest` is the agent's latest view of the cluster. Each step runs as a job of the group
+`UPDATE_GROUP`.
 """
 
 import asyncio
@@ -55,6 +58,7 @@ async def _due_step(parts: Components, jobs: Jobs, snapshots: SnapshotSlot) -> U
     if snapshots.newest is None or not snapshots.newest.view.is_primary:
         return None
     is_replaced = any(each.replacement for each in snapshots.newest.view.store.nodes.values())
+    # Read the full evidence only if an update is due, or one of its jobs has not ended.
     if not is_replaced and not (await jobs.store.range(ACTIVE_PREFIX + UPDATE_GROUP)).items:
         return None
     evidence = await read_evidence(parts.config, jobs.store, parts.clock)

@@ -6,6 +6,12 @@ begins, reads no longer return the removed records.
 
 One thread appends, truncates and purges; other threads may read and call `sync`. A file lock keeps
 other processes out.
+
+A `Point` is a record's epoch and index with the hash of the log up to it, and a `Span` says where
+an epoch begins and which node wrote it. A `GtidSet` describes the same history as ranges of
+records. The *tail* is the last file, to which records are appended. A *hold* keeps records from
+being purged. `LogReader` supplies the reads, the lock `_state` for what they see, and `_newest`,
+the cache of recent records.
 """
 
 import os
@@ -105,10 +111,12 @@ class Log(LogReader):
         self._holds = Holds(directory)
         self._failure: Unavailable | None = None
         self._at_disk: set[object] = set()
+        """The `_AtDisk` operations that are in progress."""
         self._writing = threading.RLock()
         self._syncing = threading.Lock()
         self._on_growth: tuple[Watcher, ...] = ()
         self._on_durable: tuple[Watcher, ...] = ()
+        # No hold may lie beyond the end of the recovered log.
         with suppress(DiskFull), needing_space(directory):  # A later call retries the write.
             self._holds.lower(self.end.index)
 

@@ -7,6 +7,10 @@ or one sync's worth of records.
 
 `frames` yields single records, and `collect` returns a range of them for a replica. Only
 `intact_prefix` verifies checksums.
+
+A *sync mark* is a short filler that a sync leaves in the file, and that has no index. It is told
+from a record by its length field, `MARK_BYTES`. In a file's `head`, `before` is the point that
+precedes its first record.
 """
 
 import os
@@ -87,7 +91,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The location of a complete record in a buffer."""
+    """A complete record, which is `data[begin:end]` and starts at `file_offset` in its file."""
 
     index: int
     file_offset: int
@@ -204,9 +208,9 @@ def _take(data: bytes, index: int, *, after: int, last: int, bytes_max: int) -> 
     """Extract the records after `after`, without sync marks. `data` begins at record `index`."""
     pieces: list[bytes] = []
     size = len(data)
-    # `begin` is the offset of the current run of wanted records, or -1 if there is none.
     left_bytes = bytes_max
     place = 0
+    # `begin` is the offset of the current run of wanted records, or -1 if there is none.
     begin = -1
     while index <= last:
         length = length_at(data, place)

@@ -2,6 +2,11 @@
 
 Each record includes a hash of all earlier ones, so two logs that share a `Point` are identical up
 to it. Decoding damaged bytes raises `Corrupt`.
+
+A record is a header and a payload. The header begins with the record's length, a CRC-32 of all that
+follows it, and the *chain*, which is a hash of the previous record's chain and this record's
+*body*: the rest of the header and the payload. The CRC starts from the length, and so covers that
+too. The *source* names the primary that wrote the record.
 """
 
 import struct

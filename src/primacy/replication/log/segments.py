@@ -5,6 +5,9 @@ A segment is created under a temporary name and renamed, so its header is always
 A *sync mark* is a small entry between the records, which says how far the file had been synced when
 it was written. Damage before that offset cannot be a write that a crash has torn. Each mark repeats
 the random *salt* from the file's header, so that a record's payload cannot pass for one.
+
+A header has the `Point` (epoch, index and chain hash) of the last record before the file, and the
+*GTID list*, which says which node wrote which of the earlier records.
 """
 
 import os

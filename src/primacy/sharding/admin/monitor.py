@@ -9,6 +9,11 @@
   the list of shards has changed.
 
 A shard's *fence* is the lowest map version that it serves.
+
+An *abort row* records on a shard that a transaction across shards must never commit. A *guard*
+makes a shard refuse the use of an unsharded table, whose rows only the first shard has. The schema
+has *drifted* if the shards' catalogs differ. `operate` runs a function with a `Control` in a
+thread.
 """
 
 import asyncio
@@ -67,6 +72,8 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
                 rows = rows_of(control.connect(shard))
                 with suppress(PrimacyError):  # A move has just ended, or the schema has drifted.
                     state.rows = {
+                        # The hidden keys are those of rows that a move has left on a shard that
+                        # does not own them.
                         table.name: rows.count(table, current.hidden_keys(name, table))
                         if name in current.shards_of(table)
                         else 0

@@ -56,9 +56,12 @@ class Sent(NamedTuple):
     line: int
     sql: str
     session: str = ""
+    """The server's process ID in a log, and empty in a script."""
 
 
 class _Record(NamedTuple):
+    """One message of a log, with the detail that may show its statement's parameters."""
+
     line: int
     session: str
     message: str
@@ -147,7 +150,10 @@ def _text_records(lines: Iterable[str]) -> Iterator[_Record]:
 
 
 def _fields(lines: Iterable[str]) -> Iterator[tuple[int, str, str, str]]:
-    """Yield each message's line number, line prefix, label (such as LOG) and complete text."""
+    """Yield each message's line number, line prefix, label (such as LOG) and complete text.
+
+    The first item is an empty one from before the first message, which has no label.
+    """
     start, prefix, name, parts, size = 0, "", "", list[str](), 0
     for number, line in enumerate(lines, 1):
         if line.startswith("\t"):

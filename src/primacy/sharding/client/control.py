@@ -10,6 +10,9 @@ statements are therefore recorded, and a shard gets them before its next stateme
 
 The patterns are matched against `text`, which has the statement's tokens in upper case with one
 space between them, so that `@@x` reads `@ @ X`. `sql` is always the original.
+
+The executor's `begins_at_write` is the opposite of autocommit mode. A transaction's `participants`
+are the shards that it has used so far, and a `Step` is a statement that each of them receives.
 """
 
 import re
@@ -171,6 +174,7 @@ class Control:
         return Result(iter(()))
 
     def _set(self, text: str, sql: str, parameters: Parameters) -> None:
+        """Run SET or RESET. SET TRANSACTION only records the modes with which shards will begin."""
         if re.fullmatch(f"SET TRANSACTION{_MODES}", text):
             if self._transaction.participants:
                 if self._engine == "postgresql" and text == "SET TRANSACTION READ ONLY":
@@ -187,6 +191,7 @@ class Control:
             self._set_in_mysql(text, sql, parameters)
 
     def _set_in_postgresql(self, text: str, sql: str, parameters: Parameters) -> None:
+        """Record a setting for the transaction or the session. SET LOCAL outside one is ignored."""
         if parameters:
             raise ProgrammingError("SET cannot have parameters", hint="Use set_config().")
         *_, last = (each for each in without_comments(sql, self._engine) if each.text != ";")
@@ -204,6 +209,7 @@ class Control:
             self._state.set(sql, command)
 
     def _set_in_mysql(self, text: str, sql: str, parameters: Parameters) -> None:
+        """Run a SET for the session: evaluated once if it is computed, and otherwise as it is."""
         # Keep only the setting's name: `SET SESSION SQL_MODE = ''` gives `SQL_MODE`.
         name = re.sub(r"^(?:RE)?SET (?:SESSION |LOCAL )?| (?:=|TO) .*", "", text, flags=re.DOTALL)
         form = _MYSQL_FORMS.match(text)
@@ -212,6 +218,7 @@ class Control:
         self._state.check_setting(
             name, f"{text} {parameters}".upper() if "SQL_MODE" in text else without_strings
         )
+        # It assigns several variables, so it is remembered by its whole text and not by one name.
         is_list = without_strings.count(" = ") > 1
         # A parenthesis or a variable may have another value on each shard.
         is_computed = re.search(r"[(@]", without_strings.replace("SET @ @", "")) and name != "ROLE"
@@ -265,6 +272,7 @@ class Control:
         self._transaction.is_open |= self._executor.begins_at_write
 
     def _set_local(self, sql: str, parameters: Parameters) -> None:
+        """Record a setting that ends with the transaction. In autocommit mode, it is dropped."""
         self._open_implicitly()
         if self._transaction.is_open:
             self._transaction.add_step(Step(sql, parameters))

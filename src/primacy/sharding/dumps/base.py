@@ -109,6 +109,7 @@ def in_order(differing: Sequence[Difference]) -> list[Step]:
     removals = [Step(each.entry, each.before) for each in reversed(ordered) if each.before]
     creations = [Step(each.entry, each.after) for each in ordered if each.after]
     steps = [*removals, *creations]
+    # Roles go first, since the other steps may name them.
     return sorted(steps, key=lambda each: not each.is_for_roles)
 
 
@@ -137,6 +138,7 @@ class Dump(ABC):
         self._url = url
 
     def compare(self, original: Self) -> list[Difference]:
+        """List how this shard differs from `original`, the dump of the first shard."""
         wanted = by_label(original.entries_for(self))
         return compared(wanted, by_label(self.entries()), self, original.shard)
 
@@ -172,7 +174,11 @@ class Dump(ABC):
         """The statements that remove an entry. There are none if that could lose rows."""
 
     def replacement(self, wanted: Entry, actual: Entry) -> tuple[Sequence[str], Sequence[str]]:
-        """The statements that remove `actual` and create `wanted`."""
+        """The statements that remove `actual` and create `wanted`.
+
+        Both are empty unless both steps are possible, so nothing is removed that cannot be created
+        again.
+        """
         removal = self.removal(actual) if wanted.create else ()
         return removal, wanted.create if removal else ()
 
@@ -181,6 +187,7 @@ def compared(
     wanted: Mapping[str, Entry], actual: Mapping[str, Entry], copy: Dump, first: str
 ) -> list[Difference]:
     """List how `copy` differs from the shard named `first`. The mappings are keyed by label."""
+    # An entry that describes no role has the empty one, and is always compared.
     roles = {"", *(each.role for each in wanted.values())}
     differing = []
     # The first shard's entries in their order, followed by those that only the copy has.

@@ -2,6 +2,9 @@
 
 The encoding preserves the order of numbers and times. It decides where rows are stored, so it
 must never change for a value that it already accepts.
+
+A column's *folding* says which differences between texts its collation ignores, such as case or
+trailing spaces.
 """
 
 import re
@@ -62,6 +65,7 @@ class KeyType(msgspec.Struct, frozen=True, omit_defaults=True):
         """Raises `InvalidKey` for NULL and for a value that the database would round or refuse."""
         try:
             if type(value) is int and self.kind in ("number", "dynamic"):
+                # A shortcut for the most common keys, with the same result as `_encode`.
                 digits = b"%d" % abs(value)
                 return _ordered(digits, len(digits) - 1, is_negative=value < 0)
             return self._encode(value)

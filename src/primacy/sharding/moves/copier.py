@@ -13,6 +13,11 @@ Copying, following changes and repairing are one operation:
 A change that step 1 misses leaves a later entry, so the copies are equal once the source is closed
 and its log has been applied. The order of changes does not matter, and the operation can be
 repeated at any time before the cutover.
+
+A *move* gives some rows of the *source* shard to one or more *targets*. At the *cutover*, the
+source is closed briefly and the shard map changes. Until then, a *key list* on each target has the
+shard keys of the copies that clients must not see. The source has a list of the same keys, for the
+rows that it will hide afterwards. `space.rows(shard)` reads and writes one shard's rows.
 """
 
 import math
@@ -52,6 +57,7 @@ class Copier:
         self._control = space.control
         self._source = move.source
         self._after = move.apply(self._control.map)
+        """The shard map as it will be after the cutover."""
         self.targets = sorted(move.targets(self._after))
         moved = sorted(move.tables(self._after), key=lambda table: table.name)
         self.tables = {each.name: each for each in moved if each.columns and self.targets}
@@ -65,6 +71,7 @@ class Copier:
         self.logs = {space.name(move.source, f"log{n}"): table for n, table in numbered}
         """By the name of each log, the table whose changes it records."""
         self._row_bytes: dict[str, int] = {}
+        """By table, the average size of the rows that were read last."""
         self._position: str = space.run.job.data.get("position", "")
         """On SQLite, how far the change feed has been applied."""
         self._followed_s = self._control.clock.now_s()
@@ -128,6 +135,7 @@ class Copier:
         self._control.call(self._space.run.save(position=self._position))
 
     def _advance(self, text: str, fraction: float | None = None) -> None:
+        """Report progress, and apply the pending changes if that is due."""
         self._control.made_progress()
         self._space.report(text, fraction)
         if self._control.clock.now_s() - self._followed_s > FOLLOW_EVERY_S:
@@ -150,6 +158,7 @@ class Copier:
         return routed
 
     def _new_owner(self, table: Table, key: object) -> str:
+        """Return the key's shard after the move. Refuses a key that the source should not have."""
         before = self._control.map
         position = table.position(key)
         old = before.tables[table.name]
@@ -162,6 +171,7 @@ class Copier:
         return self._after.keyspaces[table.keyspace].owner(position)
 
     def _apply(self, batch: Batch, *, is_paused: bool = False) -> None:
+        """Send the rows that a batch of the log names, and then remove its entries from the log."""
         routed = self._route(batch.identities)
         for target, identities in routed.items():
             self._send(target, identities)
@@ -218,6 +228,7 @@ class Copier:
             self._space.rows(shard).list_keys(*each)
 
     def _keys(self, identities: Identities) -> Iterator[tuple[str, Table, set[object]]]:
+        """Yield each sharded table's key list, the table, and the shard keys of its rows."""
         for name in identities.keys() & self.key_lists.keys():
             table = self.tables[name]
             yield self.key_lists[name], table, {_key(table, row) for row in identities[name]}
@@ -231,6 +242,7 @@ class Copier:
         self._log.close()
 
     def _differing(self, shard: str, table: Table, wanted: list[Row]) -> list[Row]:
+        """Return those of the identities `wanted` whose rows differ between source and target."""
         differing: set[Row] = set()
         for _, some in self._slices({table.name: wanted}):
             on_target = self._read_checksums(shard, table, some)

@@ -19,6 +19,11 @@ version, which does not exist yet. It can reopen only when a map of that version
 map is not the mover's, the mover's compare-and-swap fails, however long it was paused. The mover's
 writes to the shards carry the job's fencing token, so a former mover cannot overwrite the work of
 its successor.
+
+An `Addition` is a move to a cluster that becomes a new shard, and a `Declaration` one that changes
+how tables are distributed. `Control` reads and writes the map, whose `cutovers` counts the job's
+moves that have been swapped in. The `Workspace` has the temporary objects on the shards.
+`TriggerRows` is a shard whose changes triggers record; on SQLite, the change feed does that.
 """
 
 from collections.abc import Iterator
@@ -61,6 +66,7 @@ class Mover:
             control.connect(move.shard)
 
     def check(self) -> None:
+        """Enter the job in the map, give a new shard its schema, and check the move."""
         control = self._control
         move = self._move
         tables = control.catalog(move.source).map_tables()
@@ -115,6 +121,7 @@ class Mover:
         self._save(started=self._index)
 
     def copy(self) -> None:
+        """Copy each table that is not done yet. One that was interrupted is only repaired."""
         with self._copier() as copier:
             copier.checkpoint()
             for name, table in copier.tables.items():
@@ -129,6 +136,7 @@ class Mover:
             copier.checkpoint()
 
     def verify(self) -> None:
+        """Compare all moving rows with their copies, and repair the differences."""
         with self._copier() as copier:
             for table in copier.tables.values():
                 copier.remove_extra(table)
@@ -234,6 +242,7 @@ class Mover:
                 self.space.purge(shard, table, lists.get(table.name))
 
     def finish_job(self) -> None:
+        """Clean up, and take the job out of the map, which allows schema changes again."""
         self.clean_up()
         self._control.publish(lambda old: replace(old, job="", cutovers=0))
 

@@ -9,6 +9,12 @@ It looks no deeper into a statement than it must:
 
 A statement that cannot be parsed goes to the first shard if it can use only unsharded tables, which
 are all there. Otherwise it is refused, because one shard's answer would lack rows.
+
+The shard map *declares* a table as sharded, or as a *reference* table with a copy on every shard.
+`scan` finds the relations and functions that a text names itself, `named` adds those of its views,
+and `reach` also those of routines, triggers and policies. `find` returns the index of the first
+token with one of some keywords, or the number of tokens if there is none. A plan's `single_shard`
+is the shard that can run the statement alone, or None if there is no such shard.
 """
 
 import re
@@ -133,6 +139,7 @@ class Explain(Plan):
 
 
 def plan_statement(context: Context, text: str) -> Plan:
+    """Return the plan for one statement, or raise an error if it cannot run on shards."""
     tokens = top_level(text, context.engine)
     _check_single(tokens)
     start = " ".join(each.keyword for each in tokens[:6])
@@ -158,6 +165,7 @@ def plan_statement(context: Context, text: str) -> Plan:
         return FirstShard(context, writes=False)
     if verb == "TABLE":
         return context.plan(f"SELECT * FROM {text[tokens[0].end :]}")
+    # The verb is empty if the text does not begin with a keyword, as with a parenthesis.
     if verb in ("WITH", ""):
         verb = tokens[dml_index].keyword if dml_index < len(tokens) else "SELECT"
     return _plan_data_access(context, text, tokens, verb)
@@ -187,6 +195,11 @@ def _check_single(found: list[Token]) -> None:
 
 
 def _plan_postgresql_command(context: Context, text: str, found: list[Token]) -> Plan:
+    """Plan DO, REFRESH, NOTIFY, TRUNCATE or LOCK.
+
+    A DO block with schema statements, a LOCK, and a TRUNCATE of a declared table go to every shard.
+    The others go to the first shard.
+    """
     verb = found[0].keyword
     if verb == "DO":
         body = block_body(found)
@@ -231,11 +244,14 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
     if not plan.writes and (keyed or uses.calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
+    # `is_checked` makes a server first judge the statement as it was sent. That is done for INSERT
+    # ... SELECT and for views.
     is_copying = isinstance(plan, InsertPlan) and bool(plan.query)
     plan.is_checked = is_copying and context.engine == "postgresql"
     if views := [each for each in uses.reads.values() if each.view]:
         plan.views = views
         plan.is_checked = context.engine == "postgresql" and verb in _DML
+        # The views over tables with row security, whose owners decide which policies apply.
         plan.secured_views = [
             view
             for view in named(catalog, text).reads.values()
@@ -257,6 +273,7 @@ def _route(
             raise Unparsable(f"{verb} is not a supported command")
         if len(text) > PARSED_CHARS_MAX:
             raise Unparsable(f"it is longer than {PARSED_CHARS_MAX} characters")
+        # `loss` says how expanding the views would change the statement, and is usually empty.
         names, loss = expanded(context, text)
         plan = _plan_parsed(names)
         return (PassThrough(plan, loss) if loss else plan), names
@@ -338,6 +355,12 @@ def _plan_insert(context: Context, text: str, found: list[Token]) -> Plan:
 
 
 def _plan_parsed(names: Names) -> Plan:
+    """Choose the plan for a parsed query, UPDATE or DELETE.
+
+    - A query gets `ReadPlan`, or `CopyLocks` if it locks rows of reference tables.
+    - A statement with a write in its WITH clause gets `OneShard`.
+    - Any other write gets `ModifyPlan`, within `LockThenWrite` if it has a locking subquery.
+    """
     for schema, name in _missing_tables(names):
         _check_is_known(names.context, schema, name)
     for node in names.tree.walk():

@@ -8,6 +8,11 @@ on one shard while holding locks on a shard with a later name, so only those wai
 A *participant* is a shard that has joined, and a *voter* is one that takes part in the commit
 because it has written or decides. A *receipt* identifies a transaction across the application's
 retries, so that a retry can ask whether the earlier attempt has committed.
+
+In a commit on several shards, the *decider* writes the row that makes the outcome final, after the
+others have prepared. A `Branch` is the transaction's id with the name of its decider. A *ticket* is
+a row on each shard that SERIALIZABLE transactions update or read, so that all shards order them
+alike. The *commit barrier* is a lock that keeps all such decisions from being made.
 """
 
 import itertools
@@ -53,8 +58,9 @@ class Participant:
     has_written: bool = False
     has_read: bool = False
     has_used_own_rows: bool = False
+    """It has done more here than read reference tables. Recorded only with `needs_tickets`."""
     has_read_copies: bool = False
-    """These two are recorded only if the transaction `needs_tickets`."""
+    """It has read this shard's copy of a reference table. Recorded only with `needs_tickets`."""
     may_notify: bool = False
     """Stored code may have run NOTIFY, after which PostgreSQL cannot prepare the transaction."""
     steps_run: int = 0
@@ -112,6 +118,7 @@ class Coordinator:
         self._contended: set[str] = set()
         """On SQLite, the shards of a recent deadlock. See `_lock_contended_before`."""
         self._ordered_left = 0
+        """How many more transactions will lock the shards in `_contended` in order."""
 
     def begin(self) -> None:
         self.is_open = self.is_explicit = True
@@ -197,6 +204,7 @@ class Coordinator:
         return may_deadlock
 
     def _deadlock(self, shard: str) -> Deadlock:
+        """Return the error for a wait that was cut short. On SQLite, also remember the shards."""
         if DIALECTS[self._sessions.url.engine].locks_whole_shard:
             self._contended.update(self.participants)
             self._ordered_left = ORDERED_TRANSACTIONS
@@ -302,12 +310,17 @@ class Coordinator:
     # The end.
 
     def claim_receipt(self, receipt: str) -> bool:
-        """Record a decision even on one shard. Returns whether an earlier attempt committed."""
+        """Give the transaction a receipt, and return whether an earlier attempt has committed.
+
+        With a receipt, a commit records its decision even on one shard, so that a later attempt can
+        look the outcome up.
+        """
         self._receipt = receipt
         earlier = _in_doubt.get(receipt)
         return earlier is not None and self._committer.look_up(earlier.branch, earlier.sent_s)
 
     def commit(self) -> None:
+        """Commit and end the transaction. If the outcome is unknown, remember it by the receipt."""
         self.check_not_aborted()
         is_in_doubt = True
         try:
@@ -428,10 +441,15 @@ class Coordinator:
             self.schema_changes.undone()
 
     def abort(self) -> None:
+        """Roll back, and refuse further statements until the application ends the transaction."""
         self.rollback()
         self.is_aborted = True
 
     def rollback(self, *, is_in_doubt: bool = False) -> None:
+        """Roll back what is still open and reset the state. This also follows every commit.
+
+        `is_in_doubt` says that a commit with an unknown outcome has come before.
+        """
         self.restart()
         self.is_open = self.is_aborted = self.is_snapshot = self.needs_tickets = False
         self.modes = self._receipt = ""

@@ -109,7 +109,9 @@ class Search(Generic[State, Request, Answer]):
         self._answered = answered
         self._opens = opens
         self._twins = twins([each.request for each in opens])
+        """For each open operation, the number of the previous one with an equal request."""
         self._kinds = kinds((each.request, each.answer) for each in answered)
+        """For each answered operation, a number that it shares with all equal ones."""
         self._steps_max = steps_max
         self._link()
 
@@ -194,6 +196,9 @@ class Search(Generic[State, Request, Answer]):
         """Return the possible next steps, best last, or None if all answered operations are placed.
 
         Open operations are numbered after the answered ones.
+
+        A step is an operation's *place*, which is its index in that numbering, and the state after
+        it.
         """
         self.steps_count += 1
         if self.steps_count > self._steps_max:

@@ -4,6 +4,10 @@ The model checks everything in a response: values, versions, revisions, counts a
 Every change to the modelled keys must be in the history, so their leases must not expire. Revisions
 may skip, because other keys exist. For a write whose response was lost, only a lower bound of the
 revision is known, and comparisons with it may go either way until a later response reveals it.
+
+A `Range` reads a key or a prefix. A `Txn` runs its `then` operations if all its comparisons hold,
+and otherwise its `otherwise` operations. `Done` is the result of a put or a delete, with the number
+of keys affected. An operation is *open* if its response was lost.
 """
 
 from collections.abc import Iterable, Sequence
@@ -39,7 +43,10 @@ StoreAnswer = RangeResult | TxnResult
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The state of one key. A negative revision -n means unknown, but at least n."""
+    """The state of one key. A negative revision -n means unknown, but at least n.
+
+    `create` and `mod` are the revisions of its creation and of its last change.
+    """
 
     value: bytes
     create: int
@@ -67,6 +74,7 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
     def after(
         self, state: StoreState, request: StoreRequest, answer: StoreAnswer
     ) -> Sequence[StoreState]:
+        """Return the state after an answered request, or nothing if the answer is impossible."""
         match request, answer:
             case Range(), RangeResult():
                 items = _read(dict(state.items), request, answer)
@@ -83,6 +91,7 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
                 return ()
 
     def after_open(self, state: StoreState, request: StoreRequest) -> Sequence[StoreState]:
+        """Return the changed states to which a request with a lost response may have led."""
         if isinstance(request, Range):
             return ()
         comparison = _holds(dict(state.items), request.compares)
@@ -96,6 +105,7 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
         return all(isinstance(op, Range) for op in (*request.then, *request.otherwise))
 
     def is_silent(self, request: StoreRequest, answer: StoreAnswer) -> bool:
+        """Whether the request, with this answer, has changed no key."""
         if isinstance(request, Range) or isinstance(answer, RangeResult):
             return True
         ops = request.then if answer.is_success else request.otherwise
@@ -129,6 +139,7 @@ def check_store(
 
 
 def _touched(request: StoreRequest) -> list[tuple[str, bool]]:
+    """Return each key that the request names, and whether it is a prefix."""
     if isinstance(request, Range):
         return [(request.key, request.is_prefix)]
     ops = (*request.then, *request.otherwise)
@@ -283,6 +294,7 @@ def _read(items: dict[str, Held], op: Range, answer: RangeResult) -> dict[str, H
     """Return `items` with the revisions that `answer` reveals, or None if it contradicts them."""
     keys = _matching(items, op.key, is_prefix=op.is_prefix)
     shown_keys = [each.key for each in answer.items]
+    # The answer has only the first keys, so at least one must have been left out.
     if answer.is_cut:
         if len(shown_keys) >= len(keys):
             return None
@@ -314,7 +326,10 @@ def _fits(known: int, shown_revision: int) -> bool:
 
 
 def _is_gone(held: Held | None, item: KeyValue, floor: int) -> bool:
-    """Return whether `item` can never be read again: it was overwritten or never written."""
+    """Whether `item` can never be read again, because it was overwritten or never written.
+
+    It is not the key's present value, and any later write gets a revision above `floor`.
+    """
     if held is not None and _fits(held.mod, item.mod):
         return False
     return item.mod <= floor

@@ -7,6 +7,11 @@ acknowledgements. Replicas apply records later. The server does not check who ma
 acknowledge, since that is the job of the code under test. `sqlite_model` overrides what differs.
 
 `files` is the disk (`engine_log.py`), and `witnesses` are the checks of the invariants.
+
+A record's *sequence* is its number in the log, from 1. `files.synced`, `files.applied` and
+`files.committed` are the last sequences that have reached those states. The `sender` ships the log
+while the server is a primary, and the `receiver` takes it while it is a replica. A `BEAT` record is
+a heartbeat. The `world` has the virtual time and the random streams.
 """
 
 import asyncio
@@ -78,6 +83,7 @@ class ModelServer:
         """The epoch of which this server instance is primary, or 0."""
         self.cannot_start: str | None = None
         """If set, the error with which the server exits during startup."""
+        # The primary's records that wait for their sync or acknowledgements, oldest first.
         self.commits: deque[Commit] = deque()
         self.slowness = 1.0  # The factor by which a fault slows the applier down.
         self.receiver = self.receiver_type(self)
@@ -253,6 +259,7 @@ class ModelServer:
         reached = self.sender.acknowledged_by(self.acks) if self.acks else files.synced
         while commits and commits[0].record.sequence <= files.synced:
             record = commits[0].record
+            # Only writes and heartbeats wait for acknowledgements.
             if record.sequence > reached and record.kind in (Kind.WRITE, Kind.BEAT):
                 break
             commit = commits.popleft()
@@ -292,7 +299,10 @@ class ModelServer:
         """Do nothing. The SQLite model overrides this to commit and to report its progress."""
 
     def _applicable(self) -> int:
-        """Return the last sequence that the applier can reach."""
+        """Return the last sequence that the applier can reach.
+
+        It stops before `broken_at`, a record that does not match the rows.
+        """
         files = self.files
         return files.synced if files.broken_at is None else min(files.synced, files.broken_at - 1)
 

@@ -3,6 +3,11 @@
 A fault that is wrapped in `when_settled` is called with the primary as `name`. A function that is
 passed to `at_next` runs at the next such step of the protocol, and gets the node that took it. A
 crash or a pause ends by itself, and its optional numbers are the longest and the shortest duration.
+
+A `Trigger` is such a step: `CLAIMED` when a node has claimed an epoch, `MARKED` when the primary
+has written a marker row, and `RECORDED` when it has stored a durability record. A *flow* is one
+kind of traffic between two nodes, and `LOG_FLOWS` are those of replication. `AHEAD_S` is the time
+for which a primary goes on writing while some replicas receive nothing.
 """
 
 from collections.abc import Callable, Mapping
@@ -60,6 +65,7 @@ class FaultSequences:
             self._pause_guard,
             self._crash_leader,
         ]
+        """The single faults from which `_ambush` chooses."""
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             "laggard": context.when_settled(self._laggard),
             "mid-promotion": context.when_settled(self._mid_promotion),

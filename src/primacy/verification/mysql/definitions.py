@@ -12,6 +12,9 @@ kind, and hashes them.
 That table has three names, each for one way of hashing. `DEFINITIONS` takes the rows as they are,
 `OBJECTS` ignores harmless spellings, and `EXACT_OBJECTS` adds to that the literals which
 `information_schema` cannot show. In a `Name`, *outer* is the schema or host.
+
+A `Range` covers the keys above `after` and up to `until`, and its `table` is one of those three
+names. To *hold* or *freeze* a table is to keep schema changes away from it while it is read.
 """
 
 import re
@@ -162,6 +165,7 @@ _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUN
 
 def names_in(session: Session, within: Range) -> list[Name]:
     """List the objects of a range in order."""
+    # Equal ends stand for that one object, whether or not it exists.
     if within.until is not None and within.after == within.until:
         kind, outer, inner = map(str, values_of(within.until))
         return [(kind, outer, inner)]
@@ -174,6 +178,7 @@ def names_in(session: Session, within: Range) -> list[Name]:
 
 
 def boundary(session: Session, within: Range, units: int) -> Key | None:
+    """Return the key at which to cut the range after `units` objects, or None if none follow."""
     names = names_in(session, within)
     return key_of(names[units - 1]) if len(names) > units else None
 
@@ -216,6 +221,7 @@ def _described(
     checks = _MARIADB_CHECKS if session.is_mariadb else _MYSQL_CHECKS
     parts: dict[str, Parts] = {name: [] for name in names}
     for source in (*_SOURCES[kind], *([checks] if kind == "table" else [])):
+        # MariaDB opens a view to list its columns, which can call the view's functions.
         is_opening = source[0] == "COLUMNS" and session.is_mariadb
         read = _columns_of_tables if is_opening else _read
         for name, rows in read(session, source, outer, names).items():
@@ -225,6 +231,7 @@ def _described(
                 parts[name].append([tuple(row) if source is checks else row for row in rows])
     if kind == "table" and not is_exact:
         for name in names:
+            # The first field of part 0 is TABLE_TYPE.
             if ["SEQUENCE"] in (row[:1] for row in parts[name][0]):
                 parts[name].append(_sequence(session, TableName("", outer, name)))
     return list(parts.values())

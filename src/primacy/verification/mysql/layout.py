@@ -45,6 +45,7 @@ class Layout:
 
     table: str
     index: str
+    """The name of the index to which `key` belongs. It means nothing if `key` is empty."""
     key: tuple[tuple[str, str], ...]
     """The leading columns of a unique index that can delimit ranges. There may be none."""
     columns: tuple[tuple[str, str], ...]
@@ -133,6 +134,8 @@ def _layout_of(session: Session, table: TableName) -> Layout:
     indexes = session.rows(_UNIQUE_INDEXES, table.schema, table.name)
     for index, grouped in groupby(indexes, key=lambda part: part[0]):  # noqa: B007 - used below.
         parts = list(grouped)
+        # Stop at a column that is indexed only by a prefix, can be NULL, is sorted in another
+        # direction than the first, or has an unsuitable type.
         for _, name, direction, prefix, is_nullable in parts:
             if (
                 prefix
@@ -154,6 +157,7 @@ def _layout_of(session: Session, table: TableName) -> Layout:
 
 
 def _field(name: str, kind: str) -> str:
+    """Return the SQL for one column's part of the text that is hashed."""
     if kind in _WITHOUT_COMMAS:
         return name
     if kind in ("float", "double"):  # Their own text is rounded.

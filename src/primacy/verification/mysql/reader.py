@@ -9,6 +9,10 @@ the range cannot change meanwhile, all snapshots must have the same rows in it.
 
 `ALL_DEFINITIONS` are pseudo-tables with a row for each definition. A `Layout` has a real table's
 key, and the SQL that selects and hashes its rows. `held_layout` keeps DDL off the table meanwhile.
+
+A `Range` is a table's rows with keys above `after` and up to `until`. Its size is given in *units*,
+which are rows here. A *position* is a set of GTIDs. `del` marks the arguments that only other
+engines use.
 """
 
 import re
@@ -80,9 +84,11 @@ class MySqlReader:
         self._session = Session(connect)
 
     def version(self) -> str:
+        """Return the release series. Digests of different series cannot be compared."""
         return ".".join(self._session.value("SELECT @@version").split(".")[:2])
 
     def tables(self) -> list[Table]:
+        """List the replicated tables by name, with one pseudo-table for the definitions."""
         count = len(definitions.names_in(self._session, Range(DEFINITIONS)))
         tables = [Table(DEFINITIONS, count * DEFINITION_BYTES[OBJECTS])]
         sizes = {}
@@ -106,6 +112,7 @@ class MySqlReader:
         return "" if engine in (None, "InnoDB") else f"the storage engine {engine} has no snapshots"
 
     def boundary(self, within: Range, units: int) -> Key | None:
+        """Return the key that ends the range's first `units` rows, or None if none follow."""
         if within.table in ALL_DEFINITIONS:
             return definitions.boundary(self._session, within, units)
         with held_layout(self._session, within.table) as layout:
@@ -122,6 +129,7 @@ class MySqlReader:
         return key_of(rows[0]) if len(rows) == 2 else None
 
     def leaf_units(self, table: TableName) -> int:
+        """Return the size of a range that is small enough to list row by row."""
         return 1 if table in ALL_DEFINITIONS else LEAF_ROWS
 
     def units(self, within: Range, row_count: int) -> int:
@@ -129,6 +137,7 @@ class MySqlReader:
         return row_count
 
     def seek(self, table: TableName, fraction: float) -> Key | None:
+        """Return a key at about this fraction of the table, or None unless it is one integer."""
         if table in ALL_DEFINITIONS:
             count = len(definitions.names_in(self._session, Range(table)))
             return self.boundary(Range(table), 1 + int(fraction * count))
@@ -152,6 +161,7 @@ class MySqlReader:
         return Digest(count, int(size_bytes or 0), f"{int(total or 0) % (1 << 64):016x}")
 
     def rows(self, within: Range) -> RowHashes | None:
+        """Return each row's key and hash, or None if there are too many or they have no key."""
         if within.table in ALL_DEFINITIONS:
             listed = definitions.hashes(self._session, within)
         else:
@@ -166,6 +176,7 @@ class MySqlReader:
         return frozenset(listed) if len(listed) <= LISTED_ROWS_MAX else None
 
     def empty_tables(self, tables: Sequence[TableName]) -> dict[TableName, Digest]:
+        """Return the digests of the tables that are found empty, asking about many at once."""
         empty: dict[TableName, Digest] = {}
         for schema, group in groupby(tables, key=lambda each: each.schema):
             listed = [each for each in group if each not in ALL_DEFINITIONS]
@@ -182,6 +193,7 @@ class MySqlReader:
         return describe_keys(within)
 
     def shape(self, within: Range) -> str:
+        """Return a value that changes with DDL, which shows even through an older snapshot."""
         table = within.table
         if table in ALL_DEFINITIONS:
             return self.digest(within).hash
@@ -190,10 +202,12 @@ class MySqlReader:
         return f"{layout.declarations} {created}"
 
     def begin(self, database: str = "") -> None:
+        """Open a snapshot, which all reads use until `close`."""
         del database
         self._session.rows(_BEGIN)
 
     def begin_at_position(self, database: str = "") -> str:
+        """Open a snapshot and return its exact position."""
         session = self._session
         if session.is_mariadb:
             self.begin(database)
@@ -214,6 +228,10 @@ class MySqlReader:
         self._session.close()
 
     def position(self, *, is_strict: bool) -> str:
+        """On the primary, return a position that covers the writes which it has shown.
+
+        With `is_strict`, it includes the transactions that MySQL is still committing.
+        """
         if self._session.is_mariadb:
             return str(self._session.value("SELECT @@gtid_binlog_pos"))
         committing = self._session.value("SELECT @@global.gtid_owned") if is_strict else ""
@@ -225,6 +243,7 @@ class MySqlReader:
         return "".join(self._session.value("SELECT @@global.gtid_executed").split())
 
     def reach(self, position: str, within_s: float) -> None:
+        """Wait until this server has applied `position`, or raise `Unavailable`."""
         wait = "MASTER_GTID_WAIT" if self._session.is_mariadb else "WAIT_FOR_EXECUTED_GTID_SET"
         if self._session.value(f"SELECT {wait}(%s, %s)", position, within_s) != 0:
             raise Unavailable("it has not applied the primary's latest writes", hint="Try again.")
@@ -234,6 +253,10 @@ class MySqlReader:
 
     @contextmanager
     def pin(self, within: Range, paused: Collection[str]) -> Iterator[str]:
+        """On the primary, lock the range, open a snapshot, and yield the position for `join`.
+
+        The lock ends with the context, and the snapshot stays open.
+        """
         del paused
         with closing(Session(self._connect)) as holder:
             idle_s = DDL_LOCK_IDLE_S if within.table in ALL_DEFINITIONS else LOCK_IDLE_S
@@ -256,6 +279,7 @@ class MySqlReader:
             self._lock_rows(holder, layout, within)
 
     def _lock_rows(self, holder: Session, layout: Layout, within: Range) -> None:
+        """Lock the range's rows, or the whole table if it has no primary key or they are many."""
         has_key = layout.index == "PRIMARY" and layout.key
         if not has_key or self._boundary(layout, within, LOCKED_ROWS_MAX):
             holder.rows(f"LOCK TABLES {layout.table} READ")
@@ -271,6 +295,7 @@ class MySqlReader:
         holder.rows(locking)
 
     def join(self, within: Range, position: str) -> None:
+        """On a replica, catch up with the pinned position and open a snapshot."""
         self.reach(position, JOIN_WITHIN_S)
         self._begin_with(within.table)
 

@@ -3,6 +3,10 @@
 `check_tables` reports each failing table or index as a `Fault`. `look_up` then says whether the
 live database has the same fault, from which `backup/faults.py` decides whether the backup is to
 blame.
+
+A fault's `subject` is the quoted name of its table, and that of its index if it has one. In the
+live database it is `PRESENT` or `ABSENT`, or the object has been `REPLACED`, which includes
+dropped.
 """
 
 import re

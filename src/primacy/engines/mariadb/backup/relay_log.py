@@ -56,10 +56,12 @@ class RelayLog:
         self._file: IO[bytes] | None = None
         self._after = base.log_needed_after
         self._in_base = [x for x in parse_list(base.details["gtids"]) if x.domain != DOMAIN]
+        """The last GTID that the base backup has in each of the other domains."""
         self._has_other_domains = bool(self._in_base)
         self._is_estimate = False
         self._volatile_tables: set[str] = set()
         self.point = LogPoint(base.position)
+        """The position and the time that the transactions written so far reach."""
         self.last: tuple[int, int] | None = None
         """The domain and sequence of the last transaction written."""
 
@@ -77,6 +79,7 @@ class RelayLog:
         return self._append(_transactions(chunks, self._after), target, ends)
 
     def _append(self, logged: Iterator[_Logged], target: Target, ends: list[int]) -> Iterator[int]:
+        """Do the work of `periods` for the given transactions."""
         with ExitStack() as stack:
             for chunk, origin, frame in logged:
                 if target.sequence is not None and frame.sequence > target.sequence:
@@ -136,6 +139,7 @@ def _transactions(chunks: Iterator[Chunk], after: int) -> Iterator[_Logged]:
     for chunk in chunks:
         origin = (0.0, b"")
         for frame in read_frames(chunk.data, chunk.last.sequence):
+            # In such a frame, the field for the time holds the file's number.
             if not frame.sequence:
                 origin = (frame.time_s, frame.read(frame.remaining))
             elif frame.sequence > after:

@@ -1,6 +1,10 @@
 """Runs a temporary MariaDB or MySQL server on restored data, under the recorded settings.
 
 It has no network, and starts neither events nor replication by itself.
+
+The *recorded* settings are the primary's server variables, which the archive keeps with a backup.
+The archive is not trusted, so only those that `variables.trusted` accepts are used. `lent` gives
+directories to the server's user for the duration of a block.
 """
 
 import os
@@ -88,7 +92,10 @@ class ScratchServer:
 
     @contextmanager
     def running(self, data: Path, *, is_upgrading: bool = False) -> Iterator[Running]:
-        """Run a server that only its own user can reach, and shut it down cleanly."""
+        """Run a server that only its own user can reach, and shut it down cleanly.
+
+        With `is_upgrading`, its system tables are first upgraded to the version of the programs.
+        """
         # The prefix satisfies password policies that demand both cases and a symbol.
         account = Login(ACCOUNT, f"Aa-{secrets.token_hex(14)}")
         name = f"{ACCOUNT}@localhost"

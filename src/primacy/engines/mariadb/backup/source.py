@@ -2,6 +2,10 @@
 
 A base backup is a stream from `mariadb-backup`. Of the log, only acknowledged transactions are
 archived, and they are found by their GTIDs, because file names differ between the nodes.
+
+A `Position` is an epoch and a *sequence*, the number of a transaction in the cluster's own GTID
+domain, `DOMAIN`. The server's `Status` has the *epoch rows*, which say where each epoch begins, and
+so gives a sequence its epoch. A *chunk* is a piece of the log as the archive stores it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -84,6 +88,11 @@ class MariaDbBackupSource:
         self._epoch_row: EpochRow | None = None
 
     def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
+        """Write a base backup to `out`, and return its position and the server's settings.
+
+        `scratch` is an empty directory. If `archived` is given, the backup may rely on the archive
+        for the log after that sequence.
+        """
         # One connection throughout proves that the server was not replaced meanwhile.
         with self._connect(LONG_STATEMENT_S) as sql:
             rows(sql, "SET SESSION wait_timeout = %s", LONG_STATEMENT_S)
@@ -100,6 +109,7 @@ class MariaDbBackupSource:
         """Do nothing, since a backup writes only to the scratch directory that it is given."""
 
     def acknowledged(self) -> Position:
+        """Return the primary's last acknowledged position. Raises `Unavailable` on a replica."""
         with self._connect() as sql:
             status = self._log_status(sql)
             if status.is_read_only or not (sequence := self._committed(sql)):
@@ -111,6 +121,7 @@ class MariaDbBackupSource:
             return read_settings(sql, self._settings.further)
 
     def unlogged_tables(self) -> list[str]:
+        """Return the tables whose rows are in no backup, so that a restore empties them."""
         with self._connect(LONG_STATEMENT_S) as sql:
             found = rows(sql, _TABLES_BY_ENGINE)
         return sorted(str(each["name"]) for each in found if self._is_unsaved(str(each["engine"])))
@@ -120,11 +131,13 @@ class MariaDbBackupSource:
         return engine == "MEMORY"
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
+        """Say for each fault of a restored backup whether the live database has it too."""
         with self._connect(LONG_STATEMENT_S) as sql:
             rows(sql, "SET SESSION lock_wait_timeout = 1")
             return checks.look_up(sql, faults)
 
     def position_of(self, text: str) -> tuple[Position, bool]:
+        """Convert a GTID position, and say whether the result is exact."""
         sequence, is_exact = self._sequence_in(text)
         with self._connect() as sql:
             return self._clean_status(sql).position_of(sequence), is_exact
@@ -141,6 +154,10 @@ class MariaDbBackupSource:
             return _epoch_ends(self._status(sql))
 
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        """Write a chunk of the log after `after` to `out`, and return where it ends.
+
+        It ends at `until` at the latest, and earlier at the end of an epoch or at `CHUNK_BYTES`.
+        """
         with self._connect() as sql:
             status = self._log_status(sql)
         for each in (after, until):
@@ -148,6 +165,7 @@ class MariaDbBackupSource:
                 raise Unavailable(f"{each} is not in this server's history", hint="Try again.")
         epoch_ends = _epoch_ends(status).values()
         limit = min([until.sequence, *(end for end in epoch_ends if end > after.sequence)])
+        # Whether this server has written these transactions itself, as the current primary.
         is_own = not status.is_read_only and limit > max(epoch_ends, default=0)
         last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES, is_own=is_own)
         return LogPoint(status.position_of(last), time_s)
@@ -156,7 +174,10 @@ class MariaDbBackupSource:
         return summary.has_only_heartbeats(chunk)
 
     def hold_log(self, after: Position | None) -> None:
-        """Turn the server's expiry off, and purge the files that are both expired and archived."""
+        """Turn the server's expiry off, and purge the files that are both expired and archived.
+
+        The log after `after` is retained. None releases the hold, and turns the expiry on again.
+        """
         marker = self._settings.layout.log_hold
         if after is not None:
             self._reader.measure_times()
@@ -181,6 +202,7 @@ class MariaDbBackupSource:
                 rows(sql, "PURGE BINARY LOGS TO %s", min(recent, needed).name)
 
     def _expiry_s(self) -> int:
+        """Return the age at which log files expire, or 0 for never, as while `copy_hold` exists."""
         return 0 if self._settings.layout.copy_hold.exists() else self._settings.log_expiry_s
 
     def _copy(

@@ -16,6 +16,11 @@ if recovery has completed it, and is otherwise applied again.
 
 A torn transaction or event at the end is cut off too. What a primary's recovery logs is true, but
 lacks the flag for DDL, which the agent sets between the two starts. All functions block.
+
+A GTID consists of a domain, a server ID and a *sequence* number, and the cluster's own transactions
+are in `DOMAIN`. A `Place` is a file and an offset in it. A transaction's `pieces` are the byte
+ranges that it occupies. The *relay log* has what a replica has received. *Torn* here means written
+only in part. `data` is the server's data directory.
 """
 
 import os
@@ -80,7 +85,11 @@ def find_correction(data: Path) -> Correction | None:
 
 
 def find_false_position(data: Path) -> Correction | None:
-    """After a truncation, compare the position at which the new file begins with the log's end."""
+    """After a truncation, compare the position at which the new file begins with the log's end.
+
+    This is the third kind of false entry. If the position is too low, the correction removes the
+    files after the last transaction's. Otherwise the result is None.
+    """
     newest = binary_logs(data)[-1:]
     if next(transactions(newest), None) is not None or (last := last_logged(data)) is None:
         return None
@@ -114,6 +123,9 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
     """Find the zeros, or the part of an event, that a power cut has left between transactions.
 
     The server starts with them, but refuses to send anything after them to a replica or a site.
+
+    Returns the offset at which to cut the file, or None if it is intact or has more than such a
+    remnant after that point.
     """
     try:
         description = BinlogFile(file).description
@@ -135,6 +147,7 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
 
 
 def _has_transaction_from(file: IO[bytes], offset: int) -> bool:
+    """Whether a transaction begins at or after `offset`."""
     while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
         _, kind, _, size, _, _ = HEADER.unpack(header)
         if size < HEADER.size:

@@ -36,6 +36,7 @@ _LEFT_OUT = re.compile(r"postmaster\.\w+|pg_upgrade_output\.d(/.*)?")
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     attempt: str
+    """Identifies the attempt of the upgrade that wrote the bundle."""
     checkpoint: str
     """Identifies the old cluster and its last checkpoint."""
     directories: list[str]
@@ -98,7 +99,11 @@ def read_manifest(bundle: IO[bytes]) -> Manifest:
 def apply_bundle(
     manifest: Manifest, contents: IO[bytes], old: Path, new: Path, owner: tuple[int, int] | None
 ) -> None:
-    """Fill the empty directory `new`, which nobody else can reach yet, and make it durable."""
+    """Fill the empty directory `new`, which nobody else can reach yet, and make it durable.
+
+    The bundle's files are read from `contents`, and the relations are linked from `old`, the
+    standby's former data directory. Raises `Conflict` if that lacks one.
+    """
     for name in manifest.directories:
         (new / name).mkdir(mode=0o700)
         if owner:

@@ -5,6 +5,10 @@ nothing.
 
 The `Inbox` has three queues: jobs that wait to start a transaction, further requests of the
 transaction that holds the writer (`held`), and the server's own records (`own`).
+
+The *writer* is the one connection that writes, and the *pipeline* runs the jobs on it. A *group* is
+several jobs that commit in one SQLite transaction. A `Run` request has statements, and an `End`
+request ends the client's transaction.
 """
 
 import asyncio
@@ -134,6 +138,7 @@ class Inbox:
         return not self.is_aborting
 
     def put_own(self, own: Own) -> bool:
+        """Queue an internal request. Returns False if the inbox is closed."""
         if not self.is_closed:
             self.own.append(own)
             self.wake()
@@ -183,7 +188,10 @@ class Inbox:
         return late
 
     def next_wakeup(self, *, wants_jobs: bool = True) -> asyncio.Future[None]:
-        """Completes when something arrives, or at `wake`."""
+        """Completes when something arrives, or at `wake`.
+
+        Without `wants_jobs`, a job that waits to start a transaction does not complete it.
+        """
         self._wakeup = asyncio.get_running_loop().create_future()
         self._wants_jobs = wants_jobs
         return self._wakeup

@@ -3,6 +3,11 @@
 It owns the write pipeline and counts acknowledgements. Writes stay disabled until the agent enables
 them. While they are disabled no commit is in flight, and only markers are logged. When the epoch
 ends, all clients and replicas are notified once. Call it from the event loop.
+
+The *pipeline* runs all writes on the *writer*, the only connection that writes. The `log_sender`
+ships the log to replicas that *pull* it, and is None if the server has no replication port. A
+*marker* is a log record without data, and the *epoch record* is the epoch's first. `state` is
+shared with the clients' sessions.
 """
 
 import asyncio
@@ -45,6 +50,7 @@ _WRITES = {
 }
 
 EndClients = Callable[[Branch, str, str], None]
+"""Disconnects all clients with an error, given as its kind, its message and its hint."""
 
 
 class PrimaryRole:
@@ -70,6 +76,7 @@ class PrimaryRole:
         self.why = ""
         """Why the epoch ended, or "" while it is active."""
         self.requirement: Requirement | None = None
+        """The acknowledgements that a commit needs, or None until the agent has set them."""
         self._node = NodeId(spec.node)
         self._log = log
         self._state = state
@@ -80,6 +87,7 @@ class PrimaryRole:
         self._clock = clock
         self._events = events
         self._settled = asyncio.Event()
+        """Set once the epoch record is durable, or the epoch has ended."""
         self.row = 0
         """The index of the epoch record, or 0 until it is durable."""
         self._last_acknowledged = 0
@@ -149,7 +157,11 @@ class PrimaryRole:
     # Enabling and disabling writes
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
-        """Set the acknowledgements that commits wait for."""
+        """Set the acknowledgements that commits wait for.
+
+        Lowering them while commits wait raises `Conflict`, unless `may_release` confirms that the
+        durability record allows it.
+        """
         self._check_not_ended()
         if to.acks or self.log_sender is not None:
             self._active_log_sender().require(to, may_release=may_release)
@@ -225,6 +237,7 @@ class PrimaryRole:
         return end
 
     def _reopen(self, *, was_open: bool) -> None:
+        """Return to the state from before an attempt to disable writes."""
         if was_open and not self.why:
             self._resume()
         else:
@@ -304,7 +317,10 @@ class PrimaryRole:
         return number
 
     def _put_own(self, kind: Kind | None) -> tuple[Own, asyncio.Future[int]]:
-        """Queue a record of the server's own. The future gets the log's last index after it."""
+        """Queue a record of the server's own. The future gets the log's last index after it.
+
+        With a `kind` of None, nothing is written, and the future only waits for earlier work.
+        """
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
         def answer(result: int | PrimacyError) -> None:

@@ -43,13 +43,16 @@ class FunctionStubs:
     ) -> None:
         """`is_in_schema` tells whether the definition of a table or an index calls a function."""
         self.callbacks: Callbacks | None = None
+        """The way back to the client whose request is running, or None between requests."""
         self.functions: tuple[Function, ...] = ()
         self.like = LikeOperator(connection)
         self._connection = connection
         self._rules = rules
         self._is_in_schema = is_in_schema
         self._installed: set[tuple[str, int]] = set()
+        """The name and the number of arguments of each stub."""
         self._counts_used: set[int] = set()
+        """Every number of arguments with which a stub has been installed on this connection."""
         self._instances = count(1)
 
     @property
@@ -80,6 +83,7 @@ class FunctionStubs:
                 self.replace_with(functions)
 
     def set_like(self, *, is_case_sensitive: bool) -> None:
+        """Apply `PRAGMA case_sensitive_like`, and then install the client's stubs again."""
         if is_case_sensitive and is_configured(self._connection, "like"):
             raise Rejected(
                 "PRAGMA case_sensitive_like would replace the function like() of sqlite.functions",

@@ -7,6 +7,10 @@ checks run on the copy, under the same rules and limits as a client's statements
 2. Check every table. Any *problem* refuses the import, and all are reported together.
 3. Rebuild the indexes that depend on the version of SQLite.
 4. Compare the results of step 1 with those under the server's SQLite, and collect warnings.
+
+The *baseline* has the results of step 1, and `is_current` if the server's own version of SQLite
+wrote the file. A table without a root page is a virtual table, which keeps its data in *shadow*
+tables. The `rules` are the authorizer that restricts a client's statements.
 """
 
 from collections import deque

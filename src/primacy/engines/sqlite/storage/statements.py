@@ -8,6 +8,11 @@ unless their rows cannot be captured. Replicas verify each replay with a digest.
 `UPDATE t SET a = a + 1` is order-free. `INSERT INTO t SELECT * FROM u` is only replayable, since
 its rowids depend on the order of the scan. A write that calls `sin` is neither, since hosts may
 compute it differently.
+
+SQLite calls the *authorizer* for each thing that a statement would do. An `Action` is one such
+call: `first` and `second` are often a table and a column, and `inside` names the trigger or view
+that is responsible. A *group* is the writes of several clients that share one SQLite transaction. A
+*linked site* is a cluster that exchanges writes with other clusters.
 """
 
 import re
@@ -190,6 +195,7 @@ def plan_of(facts: Facts, schema: Schema) -> Plan:
     """Classify a statement. Raises `Rejected` if it cannot run in a client's transaction."""
 
     def named(*codes: int) -> set[str]:
+        """The objects of the statement's own actions, outside triggers and views."""
         return {each.first for each in facts.actions if each.code in codes and not each.inside}
 
     sources = named(apsw.SQLITE_READ) if named(apsw.SQLITE_SELECT) else set()
@@ -278,6 +284,7 @@ def _form(facts: Facts, words: list[str]) -> Form:
     if apsw.SQLITE_SAVEPOINT in codes:
         return Form.SAVEPOINT
     if apsw.SQLITE_CREATE_TABLE in codes and apsw.SQLITE_SELECT in codes:
+        # Only a statement that begins with CREATE can be CREATE TABLE ... AS.
         return Form.CREATE_FROM_QUERY if words[0] == "CREATE" else Form.DEFINE
     if words and words[0] in ("ANALYZE", "REINDEX"):
         return Form.RUN_AGAIN
@@ -304,6 +311,7 @@ def _loads_statistics(facts: Facts) -> bool:
 
 
 def _is_header_pragma(action: Action) -> bool:
+    """Whether the pragma is one whose value is stored in the database file."""
     return action.code == apsw.SQLITE_PRAGMA and action.first.lower() in PRAGMAS_WRITTEN
 
 
@@ -358,6 +366,7 @@ def _only_inserts(facts: Facts, words: list[str]) -> bool:
 
 
 def _check_written(actions: Iterable[Action]) -> None:
+    """Refuse a write to a statistics table, and a change of a name in `sqlite_sequence`."""
     for action in actions:
         if action.code not in _WRITING:
             continue
@@ -399,6 +408,7 @@ def _why_not_replayable(
 
 
 def _ordered(words: list[str]) -> int:
+    """Count the ORDER BY clauses."""
     return sum(1 for each in pairwise(words) if each == ("ORDER", "BY"))
 
 
@@ -410,6 +420,7 @@ def _is_order_free(words: list[str], functions: set[str]) -> bool:
         case "INSERT" | "REPLACE":
             return True
         case "UPDATE":
+            # With UPDATE ... FROM or a conflict clause, the result can depend on the order.
             is_one_table = "FROM" not in words and words[1] != "OR"
             return is_one_table and functions.isdisjoint(_RANDOM)
         case "DELETE":

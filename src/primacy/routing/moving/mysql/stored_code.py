@@ -7,6 +7,10 @@ routers exchange only a summary of the inventory, and therefore end more session
 
 `Effects` is what one piece of SQL may do, and `Possible` is the sum for a session. In their
 `names`, the suffix `CALLED` marks a function call, and `WRITTEN` a name in a write or a CALL.
+
+A *trait* is one kind of effect, such as writing or taking locks. `Trait.DYNAMIC` means *computed
+SQL*, whose text is built at run time. To *draw* from a sequence is to take its next value, and to
+*read* it is to ask for the value last drawn, which only the session's own server knows.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -132,6 +136,7 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
 
     def _reached(self, own_names: set[bytes]) -> Iterator[Code]:
         """Yield the code whose key and database are named, directly or by other such code."""
+        # With the empty name, every session reaches the code whose key or database is empty.
         names = own_names | {b""}
         seen: set[int] = set()
         while fresh := [
@@ -146,9 +151,12 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
                 yield each
 
     def summary(self) -> StoredCode:
+        """Reduce the inventory to what routers below feature level 5 exchange."""
+
         def first(codes: Iterable[Code]) -> str:
             return next((each.label for each in codes), "")
 
+        # Unlike a procedure, this code can run without a CALL in the session.
         implicit = [each for each in self.code if not each.label.startswith("the procedure")]
         calling = [e for e in implicit if e.effects.leaves_state or b"call" in e.effects.names]
         return StoredCode(
@@ -223,6 +231,7 @@ def _as_effects(own: Possible) -> Effects:
 
 
 def code_of(source: Source, engine: str) -> Code:
+    """Analyse the body of a routine, trigger or view under its own SQL mode."""
     modes = source.sql_mode.split(b",")
     reader = reader_for(
         engine,
@@ -251,6 +260,7 @@ def relevant(code: Iterable[Code], unknown_functions: frozenset[bytes]) -> tuple
     """Keep the objects that matter, and of their names those that lead to such an object."""
     keys = set(unknown_functions) | {name + CALLED for name in catalog.UNMOVABLE_FUNCTIONS}
     others, kept = list(code), list[Code]()
+    # Each round adds the objects that name one which has been kept.
     while True:
         matters = [
             bool(each.effects.leaves_state or each.effects.sequences_read)

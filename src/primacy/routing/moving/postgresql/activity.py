@@ -10,6 +10,11 @@ divided so that a passing request costs little:
    applies all traits to the attributes of `Activity`.
 3. `check` then rejects state that cannot move, and `is_changed` says whether the server has to be
    asked for the rest.
+
+A trait has a `kind`, a `name` such as that of the setting, and an `origin`, which names the stored
+code that causes it and is empty for the session's own statement. A *custom* setting has a dot in
+its name. The server does not list those, so each has to be asked for by name. A *weak* commit is
+one that has not waited for a replica.
 """
 
 from collections.abc import Iterable
@@ -49,6 +54,7 @@ class Activity:
         self._touched: set[bytes] = set()
         """The nodes used before the last `account`."""
         self._functions: dict[bytes, Findings] = {}
+        """What each function does that the session has defined since the last `account`."""
         self.graph = CodeGraph()
         """The code at the last `account`, since the session may have run some that is now gone."""
         self.is_changed = False
@@ -69,6 +75,7 @@ class Activity:
         self.unlogged: list[bytes] = []
         """The unlogged relations with contents that it may have used."""
         self._has_written = False
+        """Whether the statements of the last `account` may have written."""
         # The first cause of a setting under a computed name, and the causes of other state that the
         # server cannot list. `check` reports them.
         self._computed: Trait | None = None
@@ -83,12 +90,14 @@ class Activity:
         self._recent.add_unknown_code()
 
     def add_setting(self, name: bytes | None, value: bytes | None, *, is_local: bool) -> None:
+        """Note an assignment. A `name` of None is a computed one, and a `value` of None a reset."""
         self._recent.add_setting(name, value, is_local=is_local)
         if len(self._recent.traits) > 2 * SETTINGS_MAX:
             self._absorb(self._recent.traits)
             self._recent.traits &= {traits.WRITES, Trait(Kind.WEAK_COMMIT)}
 
     def on_assignment(self, assignment: Assignment) -> None:
+        """Note a role that the session assumes, and remove a reset setting from `chosen`."""
         name, value, is_local = assignment
         if name == b"role" and value and value != ANY and len(self.roles) < ROLES_MAX:
             self.roles[value] = None
@@ -112,6 +121,7 @@ class Activity:
                 self._other_state.pop(function + b"()", None)
 
     def on_discard_all(self) -> None:
+        """Forget the settings and sequence values, which DISCARD ALL clears."""
         self.fold()
         recent = self._recent
         self._absorb(recent.traits)
@@ -130,6 +140,7 @@ class Activity:
         self.used.clear()
         recent.nodes = _bounded(recent.nodes)
         if len(recent.traits) > 2 * SETTINGS_MAX:
+            # This makes `add_setting` absorb the traits, and assumes a computed name.
             self.add_setting(None, ANY, is_local=True)
 
     # ---- once the session is idle

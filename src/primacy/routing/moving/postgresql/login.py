@@ -43,15 +43,18 @@ class ClientLogin:
         self._find_verifier = find_verifier
         self._listening = listening
         self._may_ask = True
+        """False once the client has been asked its one question, or has been accepted."""
         self._exchange: sasl.ServerExchange | None = None
         self._keys: sasl.Keys | None = None
         self._password: bytes | None = None
         self._md5_reply: tuple[bytes, bytes] | None = None
+        """The first server's salt, and the client's answer to it without the final NUL."""
         self._md5_hash: bytes | None = None
         self.greeting: list[Message] = []
         """The messages from the server that is being logged in to."""
 
     async def scram_keys(self, salt: sasl.Salt) -> sasl.Keys:
+        """Return the keys for a SCRAM login, after asking the client for its proof once."""
         if self._exchange is None:
             async with self._asking():
                 self._exchange = await self._frontend.ask_for_proof(salt)
@@ -61,10 +64,15 @@ class ClientLogin:
         return self._keys or sasl.Keys(secrets.token_bytes(sasl.KEY_BYTES), b"")
 
     def _keys_for(self, stored: bytes) -> sasl.Keys | None:
+        """Return the client's keys, or None unless its proof matches the verifier `stored`."""
         verifier = parse_verifier(stored.decode(errors="replace"), iterations_max=_ANY_ITERATIONS)
         return self._exchange.keys(verifier) if verifier and self._exchange else None
 
     async def md5_response(self, salt: bytes) -> bytes:
+        """Answer a server's MD5 challenge.
+
+        Without a matching verifier, repeat the client's answer.
+        """
         if self._md5_reply is None:
             async with self._asking():
                 self._md5_reply = (salt, (await self._frontend.ask(Auth.MD5, salt))[:-1])

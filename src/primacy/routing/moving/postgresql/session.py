@@ -10,6 +10,11 @@ through which they may have done more. The router prefers to read that on a sepa
 
 `found` is a server's destination, which has an `epoch` only if it is the primary. `_is_leaving`
 means that the server is being drained, and `_is_released` that the session leaves ahead of that.
+
+`_cut` is the reason, if any, for which the router has to close the server connection. `_is_started`
+means that the client has been told that it is logged in. `_saved` says whether the last reading of
+the state is still current, and its `position` changes when a request goes to the server. To
+*borrow* the server connection is to hold the client's requests and keep the answers for the router.
 """
 
 import asyncio
@@ -86,11 +91,13 @@ class PostgresMode(SharedKnowledge):
         custom_settings: Collection[str] | None,
         state_dir: Path,
     ) -> Self:
+        """For a router on a node, which inspects the database as the node's agent."""
         agent = inspector.Agent.of_node(secret, network, state_dir)
         return cls(AgentVerifiers(agent), custom_settings, agent)
 
     @classmethod
     def for_application(cls, cluster: RemoteCluster, settings: ClusterSettings) -> Self:
+        """For a router on an application's host, which has no database role of its own."""
         return cls(RemoteVerifiers(cluster), settings.custom_settings)
 
     def new_session(
@@ -124,7 +131,9 @@ class PostgresMovableSession(MovableSession):
         self._read_at = -1
         """The position of the requests at which the server last listed the state."""
         self._snapshot: Snapshot | None = None
+        """The catalog as it was when the state was last saved."""
         self._may_inspect = True
+        """False once the server has refused the client's login for an inspection."""
         self._is_preparing = self._has_waited_for_room = False
 
     async def run(self) -> Outcome:
@@ -135,6 +144,7 @@ class PostgresMovableSession(MovableSession):
             self._share_habit()
 
     async def turn_away(self, error: bytes) -> None:
+        """Read the client's startup packet, answer it with `error`, and close the connection."""
         self._login_deadline_s = asyncio.get_running_loop().time() + REFUSAL_S
         if await self._greet():
             self._client.write(error)
@@ -155,6 +165,7 @@ class PostgresMovableSession(MovableSession):
     # ---- login
 
     async def _greet(self) -> bool:
+        """Read the opening request, and return whether it begins a session in this router."""
         try:
             async with self._listening():
                 request = await self._frontend.accept()
@@ -168,6 +179,7 @@ class PostgresMovableSession(MovableSession):
         return self._arrival.forwarded is None
 
     async def _call(self, server: Link) -> None:
+        """Send the startup packet, without which a new server connection does not answer."""
         self._backend = await self._begin_login(server)
 
     async def _begin_login(self, server: Link, startup: Startup | None = None) -> Backend:
@@ -181,6 +193,7 @@ class PostgresMovableSession(MovableSession):
         return backend
 
     async def _find_verifier(self, is_right: Callable[[bytes], object]) -> bytes | None:
+        """Look up the user's stored password hash. Returns None if it cannot be found."""
         if self._destination is None:
             return None
         connect = partial(self._auxiliary, self._destination)
@@ -188,6 +201,10 @@ class PostgresMovableSession(MovableSession):
         return await self._mode.verifiers.find(self._startup.user, is_right, node, connect)
 
     async def _log_in(self, found: Destination) -> None:
+        """Log in to a server.
+
+        Confirm the first login to the client; after a move, restore the state.
+        """
         backend = self._backend
         self._login.greeting = backend.greeting
         try:
@@ -207,6 +224,7 @@ class PostgresMovableSession(MovableSession):
         self._mode.by_cancel_key[self._cancel_key] = self
 
     def _note_startup(self, found: Destination) -> None:
+        """Record the settings that the client has given in its startup packet."""
         activity, parameters = self._requests.activity, self._startup.parameters
         options = [*parameters.items(), *_OPTION.findall(parameters.get(b"options", b""))]
         given = {name.lower().replace(b"-", b"_"): value for name, value in options}
@@ -216,7 +234,12 @@ class PostgresMovableSession(MovableSession):
             activity.graph = latest.graph
 
     async def _on_refusal(self, error: ServerError) -> None:
-        """Return if another attempt may succeed, or after passing the error on."""
+        """Handle a server's refusal of the login. The caller raises `error` if this returns.
+
+        - If the cause may pass, this only returns, and another attempt follows.
+        - If the session is moving, it raises `Unmovable`.
+        - Otherwise the client gets the error and is disconnected.
+        """
         sqlstate = error.report.sqlstate
         if sqlstate == _NO_RULE:
             await self._context.clock.sleep(VIEW_LAG_S)
@@ -240,7 +263,10 @@ class PostgresMovableSession(MovableSession):
         return True
 
     async def _is_accepting(self, found: Destination) -> bool:
-        """A server that is shutting down or changing its role refuses before it authenticates."""
+        """A server that is shutting down or changing its role refuses before it authenticates.
+
+        Return whether the server takes new sessions, as judged by its first answer to a login.
+        """
         try:
             async with self._auxiliary(found) as link:
                 await self._begin_login(link)
@@ -268,12 +294,14 @@ class PostgresMovableSession(MovableSession):
                 self._report_parameters()
 
     def _report_parameters(self) -> None:
+        """Tell the client of each reported setting whose value it has not seen yet."""
         for name, value in self._backend.parameters.items():
             if self._tracker.parameters.get(name) != value:
                 self._tracker.set_parameter(name, value)
                 self._client.write(messages.parameter_status(name, value))
 
     async def _save(self, idle_since_s: float) -> bool:
+        """Read the state. Return False if a later attempt may succeed. Raises `Unmovable`."""
         self._share_habit()
         try:
             await self._read_all(idle_since_s)
@@ -292,6 +320,7 @@ class PostgresMovableSession(MovableSession):
         is_moving = self._is_leaving or self._is_released
         since_s = max(idle_since_s, self._context.clock.now_s() - FORECAST_AGE_S * 2)
         snapshot = await self._read_catalog(since_s if is_moving else idle_since_s)
+        # `weak_roles` are those whose commits do not wait by default. The empty name is for all.
         if self._state is None and not snapshot.weak_roles.isdisjoint((b"", self._startup.user)):
             activity.commits_wait = False
         activity.account(snapshot)
@@ -316,6 +345,7 @@ class PostgresMovableSession(MovableSession):
 
     @asynccontextmanager
     async def _probing_idle(self) -> AsyncIterator[Probe]:
+        """Like `_probing`, but first end with a Sync any batch that the client has left open."""
         async with self._probing() as server:
             if self._tracker.is_in_batch:
                 await server.send(b"")
@@ -341,6 +371,7 @@ class PostgresMovableSession(MovableSession):
         return is_lost or not self._client.is_open or (bool(self._client.buffer) and not is_moving)
 
     def wake(self) -> None:
+        """Also abandon the wait for an inspection if the session has other work."""
         super().wake()
         if self._inspection is not None and self._has_other_work():
             inspection, self._inspection = self._inspection, None
@@ -385,6 +416,10 @@ class PostgresMovableSession(MovableSession):
             link.write(messages.TERMINATE)
 
     async def _foresee(self) -> bool:
+        """Predict a switchover: True if the session would move, and False if that is not known.
+
+        Raises `Unmovable` if it would end.
+        """
         activity = self._requests.activity
         if self._is_attached:
             try:
@@ -403,7 +438,13 @@ class PostgresMovableSession(MovableSession):
         return not activity.is_changed
 
     async def _stays_for_next_request(self) -> bool:
-        """Stay during a drain for an open cursor, or if the client may ask for an inserted key."""
+        """Stay during a drain for an open cursor, or if the client may ask for an inserted key.
+
+        Only this server can answer a call such as `lastval()` after an insert. The client is
+        expected to make one if its database role is an *asker*, which has done so before, or if it
+        has made few inserts so far. `last_role` is unrelated to that role: it is the kind of the
+        last statement.
+        """
         tracker, requests = self._tracker, self._requests
         tracker.awaits_follow_up = False
         if requests.has_cursor:
@@ -430,6 +471,7 @@ class PostgresMovableSession(MovableSession):
             self._mode.note_asker(self._startup.user, self._startup.database)
 
     def _check_writes(self, succession: Succession) -> None:
+        """Raise `Unmovable` if the change of primary may have lost what this session wrote."""
         activity = self._requests.activity
         if activity.has_weak_commits and not succession.keeps_commits:
             detail = "a crash may have lost what it committed without synchronous_commit"
@@ -440,6 +482,7 @@ class PostgresMovableSession(MovableSession):
             activity.has_weak_commits = False  # A planned stop has sent them to the replicas.
 
     def _left_behind(self) -> Unmovable:
+        """Explain why the session ends when it needs something that stayed on its former server."""
         if name := self._tracker.lacked_statement:
             detail = f"stored code has used its prepared statement {text(name)}, which is missing"
             return Unmovable(Ended.STATEMENT, detail)
@@ -447,6 +490,10 @@ class PostgresMovableSession(MovableSession):
         return Unmovable(Ended.OTHER_STATE, detail)
 
     async def _restore(self, found: Destination) -> None:
+        """Rebuild the state on a new server.
+
+        A replica must first reach the former server's data.
+        """
         backend, snapshot = self._backend, self._snapshot
         if found.epoch is None and snapshot is not None:
             await self._catch_up(partial(self._has_reached, snapshot.position))
@@ -464,7 +511,11 @@ class PostgresMovableSession(MovableSession):
         return bool(rows) and int(rows[0][0] or 0) >= position
 
     async def _assist(self, server: Link) -> bool:
-        """Prepare the statements that the held request needs, once all before it are answered."""
+        """Prepare the statements that the held request needs, once all before it are answered.
+
+        Return whether they were prepared. If answers are outstanding, the tracker's `barrier` makes
+        the server send them first.
+        """
         tracker, wanted = self._tracker, self._requests.wanted
         if wanted is None:
             return False
@@ -526,6 +577,7 @@ class PostgresMovableSession(MovableSession):
                 return
             await context.clock.sleep(POLL_S)
         found = self._destination
+        # This is the wait while commits are blocked.
         if found is None or not await may_cancel(context, found):
             return
         if self._is_attached and self._destination == found and not self._tracker.is_waiting:

@@ -6,6 +6,9 @@ parses the text again, until nothing is left to replace.
 A *loss* is a way in which the new text behaves differently, for example by locking other rows. Such
 a text still shows which shards are needed. If that is only one, it gets the original statement, and
 otherwise the statement is refused.
+
+A `Source` is an item of a FROM clause. An `Editor` collects replacements for *spans* of the text,
+which are pairs of offsets, and `str` applies them.
 """
 
 from sqlglot import exp
@@ -85,13 +88,16 @@ def replace_source(names: Names, editor: Editor, source: Source, query: str) -> 
     quote = names.context.quote
     columns = f"({', '.join(quote(names.name(each)) for each in renamed)})" if renamed else ""
     editor.edits[source_span(source)] = f"({query}) AS {quote(source.alias)}{columns} "
+    # A derived table has no row type of its own, on which an expression may rely.
     keep_row_type(names, editor, source)
     for column in names.tree.find_all(exp.Column):
+        # A column that is qualified with the view's schema must now use only the alias.
         if column.db and (reference := names.resolve(column)) and reference[0] is source:
             editor.replace(column, names.sql_of(reference))
 
 
 def _expand_views(names: Names, editor: Editor) -> None:
+    """Replace each view that uses a sharded or reference table with its query."""
     # `_view` is the CTE by which the SQLite catalog gives a view its column names.
     ctes = {each.alias.lower() for each in names.tree.find_all(exp.CTE)} - {"_view"}
     for source in names.sources:

@@ -12,6 +12,11 @@ because the left side of a LEFT JOIN keeps its rows without a match.
 
 What cannot be proven is answered with False, or with more shards. That costs only time, whereas the
 opposite mistake would silently leave rows out.
+
+A `Scope` is one query level, and its *sources* are the items of its FROM clause. A `Reference` is a
+pair of a source and a column's name. Two tables are *co-located* if rows with equal keys are always
+on the same shard. A *reference table* has a full copy on every shard, and an *unsharded* one has
+its rows only on the first shard. Sharded and unsharded tables are *partial*: a shard may lack rows.
 """
 
 from collections import defaultdict
@@ -41,6 +46,8 @@ _GROUPING_SETS = (exp.Rollup, exp.Cube, exp.GroupingSets)
 
 
 class Placement:
+    """The analysis of one parsed statement, whose names have been resolved in `names`."""
+
     def __init__(self, names: Names) -> None:
         self.names = names
         self.tables = [each for each in names.sources if each.is_partial]
@@ -49,6 +56,7 @@ class Placement:
         self._own: dict[Source, list[Restriction]] = defaultdict(list)
         """By table, its own restrictions, without those that it inherits from its leaders."""
         self._linked: set[Scope] = set()
+        """The scopes whose conditions have been entered in `_follows` and `_own`."""
         self._partitioned: dict[int, bool] = {}
         self._link_within(names.tree)
         self._restrictions = {
@@ -83,6 +91,7 @@ class Placement:
         """How to confine the statement to one shard."""
         tables = self.unrestricted(values)
         hints = []
+        # If only some of the sharded tables are unrestricted, the join lacks their keys.
         if (
             0
             < len(tables)
@@ -105,7 +114,10 @@ class Placement:
         return " ".join(hints) or ONE_KEY
 
     def pin(self) -> tuple[Table, str] | None:
-        """Return a table and a parameter's marker, if all keys must equal that parameter."""
+        """Return a table and a parameter's marker, if all keys must equal that parameter.
+
+        A *marker* is the placeholder that stands for a parameter in the parsed text.
+        """
         lists = list(self._restrictions.values())
         for each in lists[0] if lists else ():
             is_parameter = isinstance(each, Equal) and each.key.marker and not each.is_list
@@ -121,7 +133,10 @@ class Placement:
         )
 
     def conditions(self, scope: Scope, source: Source) -> Iterator[tuple[Node, Source | None]]:
-        """The conditions that a row of `source` must meet to matter, each with its join."""
+        """The conditions that a row of `source` must meet to matter, each with its join.
+
+        The join is given as the source that it adds, or None for a condition from WHERE.
+        """
         for condition in conjuncts(scope.node.args.get("where")):
             yield condition, None
         for joined in self._filtering_joins(scope, source):
@@ -129,11 +144,17 @@ class Placement:
                 yield condition, joined
 
     def _filtering_joins(self, scope: Scope, source: Source) -> list[Source]:
-        """Return the joins whose ON clause can remove rows of `source` from the result."""
+        """Return the joins whose ON clause can remove rows of `source` from the result.
+
+        These are the inner joins, whose `side` is "", and the outer joins that do not preserve
+        `source`. Nothing is assumed if the joins are *irregular*, which means not a chain from left
+        to right.
+        """
         later = [] if scope.is_irregular else scope.sources[scope.sources.index(source) :]
         return [each for each in later if each.side in ("", "LEFT" if each is source else "RIGHT")]
 
     def _link_within(self, node: Node) -> None:
+        """Analyse the conditions of each scope within `node` that has not been analysed yet."""
         for scope in reversed(self.names.scopes):
             if scope not in self._linked and is_within(scope.node, node):
                 self._linked.add(scope)
@@ -175,6 +196,7 @@ class Placement:
     def _colocated(
         self, ours: Reference | None, theirs: Reference | None
     ) -> tuple[Source, Source] | None:
+        """Return the stored tables if both columns are shard keys of co-located tables."""
         one = self.key_of(ours)
         other = self.key_of(theirs)
         if one and other and one.table and other.table and one.table.is_colocated_with(other.table):
@@ -201,6 +223,7 @@ class Placement:
         return colocated + [(b, a) for a, b in colocated]
 
     def _leaders(self, source: Source) -> set[Source]:
+        """Return `source` itself and all tables that it follows, directly or not."""
         leaders = set[Source]()
         pending = {source}
         while pending:
@@ -224,6 +247,7 @@ class Placement:
         return self.key_of(inner) if self._is_key(inner) else None
 
     def _is_key(self, reference: Reference | None) -> bool:
+        """Whether the column is a shard key that no outer join can replace with NULL."""
         return (
             reference is not None and not reference[0].is_nullable and bool(self.key_of(reference))
         )
@@ -246,12 +270,14 @@ class Placement:
         return [each for each in sources if each.is_partial]
 
     def tables_of(self, source: Source) -> list[Source]:
+        """The sharded and unsharded tables behind one item of a FROM clause."""
         if source.table:
             return [source] if source.is_partial else []
         return self.tables_in(source.query) if source.query else []
 
     def is_local(self, query: Node, sources: Iterable[Source]) -> bool:
         """Whether a subquery needs only the shard that holds the current row of the sources."""
+        # The stored tables whose keys the current row has. Each table must follow one of them.
         anchors = {self.key_of((each, name)) for each in sources for name in each.columns or ()}
         tables = self.tables_in(query)
         if not tables:
@@ -301,6 +327,7 @@ class Placement:
         )
 
     def _joins_by_key(self, scope: Scope, index: int) -> bool:
+        """Whether the join of the source at `index` equates its key with that of an earlier one."""
         source = scope.sources[index]
         conditions = conjuncts(source.join and source.join.args.get("on"))
         pairs = self._equalities(scope, conditions, [source])
@@ -383,6 +410,7 @@ class Placement:
         )
 
     def has_duplicates_across_shards(self, select: Node) -> bool:
+        """Whether a plain DISTINCT could leave equal rows on different shards."""
         distinct = select.args.get("distinct")
         return bool(
             distinct
@@ -401,6 +429,7 @@ class Placement:
         return self._partitioned[id(query)]
 
     def is_partitioned_before_sorting(self, query: Node) -> bool:
+        """Whether the query would be partitioned without its ORDER BY, LIMIT and OFFSET."""
         if isinstance(query, exp.Union):
             return (
                 not query.args.get("distinct")

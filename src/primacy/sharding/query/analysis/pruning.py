@@ -6,6 +6,9 @@ each execution, `matching` evaluates them with the parameters' values.
 
 A condition that is not understood gives no restriction, and neither does an OR that contains one as
 an alternative. The result can therefore have too many shards, but never too few.
+
+A `Constant` is a literal or a parameter, whose value is known at execution. In sqlglot's nodes,
+`this` is the left operand and `expression` the right one.
 """
 
 from collections.abc import Callable
@@ -29,6 +32,7 @@ class Equal:
 
     def shards(self, shard_map: ShardMap, values: Values) -> set[str]:
         keys = self.key.value(values) if self.is_list else [self.key.value(values)]
+        # The parameter is no list after all, so nothing is known about the key.
         if not isinstance(keys, list | tuple):
             return set(shard_map.shards_of(self.table))
         return {shard for key in keys for shard in shard_map.shards_equal(self.table, key)}
@@ -36,6 +40,8 @@ class Equal:
 
 @dataclass(eq=False)
 class Between:
+    """The key lies in an interval. A bound of None leaves that end open."""
+
     table: Table
     low: Constant | None
     high: Constant | None
@@ -113,6 +119,10 @@ class KeyConditions:
         return _any_of([[each] if each else [] for each in found])
 
     def _equal(self, column: Node, value: Node, *, is_list: bool = False) -> Restriction | None:
+        """Return the restriction of `column = value`, or None unless it fixes the key.
+
+        Both sides may be row values, and `value` may be `ANY(...)`.
+        """
         if isinstance(column, exp.Tuple) and isinstance(value, exp.Tuple):
             pairs = zip(column.expressions, value.expressions, strict=False)
             return next((found for pair in pairs if (found := self._equal(*pair))), None)

@@ -4,6 +4,10 @@ The server hides code from a user without the right privileges, and the planner 
 code for absent code. A hidden view therefore gets a single space as its query, and a hidden routine
 is listed as unreadable. Hidden triggers may not be listed at all, so primacy's own `GATE_TRIGGER`
 serves as a test. A user who cannot see it reads the triggers from `CODE_TABLE`.
+
+The catalog's `definitions` has a text for each object, by which the schemas of shards are compared.
+A routine's *guard* is a statement that primacy puts before its body, so that it raises an error on
+a shard where it must not run.
 """
 
 import re
@@ -84,6 +88,7 @@ _TABLE_OF_COLUMN_CHECK = "CASE WHEN level = 'Column' THEN table_name END"
 
 
 def load(catalog: Catalog, fetch: Fetch) -> None:
+    """Fill `catalog` with the current database's tables, views, triggers and routines."""
     catalog.aggregates = set(_AGGREGATES.split())
     catalog.volatile = set(_VOLATILE.split())
     columns = list(fetch(_COLUMNS))
@@ -131,11 +136,13 @@ def _add_trigger(catalog: Catalog, table: str, name: str, code: str | None) -> N
 
 
 def _add_copied_code(catalog: Catalog, fetch: Fetch) -> None:
+    """Take the code that this user cannot see from `CODE_TABLE`."""
     for kind, table, name, code in fetch(CODE_QUERY):
         catalog.unreadable.pop(name, None)
         if kind == "trigger":
             _add_trigger(catalog, table, name, code)
         elif kind == "routine":
+            # Nothing says whether a routine that is not even listed is deterministic.
             catalog.volatile.update({name} - catalog.routines.keys())
             catalog.routines[name] = code
         elif relation := catalog.relations.get(name):
@@ -147,6 +154,7 @@ def _add_routines(catalog: Catalog, fetch: Fetch) -> None:
         code = without_guard(stored)
         if not is_internal(name):
             catalog.definitions[f"routine {name}"] = code
+            # A function and a procedure can share a name, which then stands for both bodies.
             catalog.routines[name] = f"{catalog.routines.get(name, '')};\n{code}"
             if not code:
                 catalog.unreadable[name] = _HIDDEN
@@ -219,6 +227,8 @@ def _add_foreign_keys(catalog: Catalog, fetch: Fetch) -> None:
         if (relation := catalog.relations.get(table)) and (table, name) in actions:
             on_update, on_delete = actions[table, name]
             columns, parent_columns = zip(*(row[3:] for row in group), strict=True)
+            # Whether a change of the parent can update this table's rows. The key's last field also
+            # counts deleting them.
             changes_child = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
             key = ForeignKey(
                 columns,

@@ -13,6 +13,11 @@ other change, the first shard goes first, so that most mistakes change nothing, 
 records each shard's start and completion. On MariaDB and MySQL, the connection holds a user lock
 meanwhile, so a client that finishes the change later must wait for any statement that is still
 running.
+
+The journal's record is a `Pending`. It has the statement, a fingerprint of each shard's schema
+`before` it, and the shards that have `started`, are `done` or are `rejecting` it. A change that
+commits in two phases is recorded with `TRANSACTION` in place of its statement. To *announce* tables
+is to put them into the shard map just before they come into existence.
 """
 
 import threading
@@ -56,6 +61,7 @@ _UNDO_LOCK_WAIT = ("SET lock_timeout = '1s'", None)
 
 
 def is_transactional(sql: str, engine: str) -> bool:
+    """Whether the engine can roll this schema change back."""
     return engine == "sqlite" or (
         engine == "postgresql" and "concurrently" not in words(sql, engine)
     )
@@ -63,6 +69,7 @@ def is_transactional(sql: str, engine: str) -> bool:
 
 @contextmanager
 def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
+    """Hold the schema lock for a block, and yield the object that makes changes under it."""
     shards.check_may_change_schema()
     sessions = shards.ddl_sessions()
     journal = shards.with_store(Journal.acquire)
@@ -102,7 +109,10 @@ class SchemaChanger:
         self._updating = threading.Lock()
 
     def apply(self, sql: str, given: str = "") -> None:
-        """Call `resume` first. `given` is the statement from which `sql` was derived."""
+        """Run a new change on all shards. Call `resume` first.
+
+        `given` is the statement from which `sql` was derived.
+        """
         catalogs = self._on_each(self._sessions, self._catalog)
         author, role = self._identity()
         pending = Pending(sql, {}, self._search_path(), author=author, role=role)
@@ -150,6 +160,7 @@ class SchemaChanger:
             return None
         elif lacking and not (is_asked_for and self._may_continue(pending, progress, again)):
             raise unfinished(pending, progress, self._engine)
+        # An empty record changes no settings, which suffices if there is nothing to run.
         with self._as_recorded(pending if lacking else Pending("", {})):
             self._finish(pending, lacking)
         return pending.given or pending.sql
@@ -157,7 +168,12 @@ class SchemaChanger:
     def _may_continue(
         self, pending: Pending, progress: dict[str, Progress], again: str | None
     ) -> bool:
-        """Only a statement that is sent after a write may delete or convert its rows."""
+        """Whether it is safe to run the recorded change on the shards that seem to lack it.
+
+        Each shard's progress must be known, unless the statement is idempotent. A statement that
+        deletes or converts rows must have been sent again, since clients may have written in the
+        meantime.
+        """
         is_late = again is None and moves_rows(pending.sql, self._engine)
         is_known = "unknown" not in progress.values() or is_idempotent(pending.sql, self._engine)
         return is_known and not is_late
@@ -273,6 +289,7 @@ class SchemaChanger:
         lacking: dict[str, Catalog],
         execute: Callable[[str, list[str]], None],
     ) -> None:
+        """Run the change with `execute` in open transactions, check its effect, and commit."""
         first = next(iter(lacking))
         with ExitStack() as transactions:
             for name in lacking:
@@ -288,10 +305,12 @@ class SchemaChanger:
                 self._shards.commit_schema_change(list(lacking))
 
     def _after_taking_writers(self, sql: str, names: list[str]) -> None:
+        """On SQLite, take each shard's write lock in name order, and then run in parallel."""
         self._in_name_order("SELECT 1", names)
         self._on_each(names, partial(self._execute, sql), keeps_alive=True)
 
     def _unless_locked(self, sql: str, names: list[str]) -> None:
+        """Run on all shards in parallel, and raise `_LocksBusy` unless the locks come quickly."""
         for name in names:
             self._sessions[name].lock_timeout_s = PARALLEL_LOCK_WAIT_S
         try:
@@ -300,6 +319,7 @@ class SchemaChanger:
             raise _LocksBusy from error
 
     def _in_name_order(self, sql: str, names: list[str]) -> None:
+        """Run on one shard after another, while the earlier ones' transactions are kept alive."""
         for index, current in enumerate(names):
 
             def execute(name: str, current: str = current) -> None:
@@ -308,6 +328,7 @@ class SchemaChanger:
             self._on_each(names[: index + 1], execute, keeps_alive=True)
 
     def _check(self, sql: str, shard_map: ShardMap, before: Catalog, after: Catalog) -> list[Table]:
+        """Refuse a result that the shard map cannot have, and return the tables to announce."""
         first = self._sessions[shard_map.first_shard]
         return check_result(shard_map, sql, before, after, first.query)
 
@@ -388,7 +409,11 @@ class SchemaChanger:
         return user or self._shards.user(), role
 
     def _timestamp(self, sql: str) -> str:
-        """The existing rows get a new column's default, which has to be equal on all shards."""
+        """Return the time that all shards must use for the statement, or "" if it needs none.
+
+        On MariaDB and MySQL, ALTER gives existing rows a new column's default, which may read the
+        clock.
+        """
         is_alter = DIALECTS[self._engine].is_mysql and first_word(sql, self._engine) == "ALTER"
         if not (is_alter and clock_reads(sql, self._engine)):
             return ""

@@ -6,6 +6,11 @@ brand, and the shards then get `o.item IN (...)`. The last step is restricted to
 otherwise an item that changed its brand in between would appear to have no orders.
 
 Such a table is called *present*. The result is a list of `KeyFilter`s, which `semijoin.py` applies.
+
+To *gather* a table is to fetch its relevant rows from the shards with a query, an `Input`. The
+*last step* is the statement that combines the gathered rows. A `KeyFilter` stands for
+`column IN (...)`, with the values of an earlier input. A `Source` is an item of a FROM clause, and
+a `Reference` a pair of a source and a column's name.
 """
 
 from sqlglot import exp
@@ -33,6 +38,10 @@ class PresentKeys:
     def __init__(
         self, run: Run, placement: Placement, present: tuple[str, ...], editor: Editor
     ) -> None:
+        """`present` names the kinds of table that the combining shard has.
+
+        `editor` has the last step.
+        """
         self._run = run
         self._placement = placement
         self._names = placement.names
@@ -48,6 +57,7 @@ class PresentKeys:
             if source.relation and source.table and source.table.scheme in present
             if not source.is_nullable
         }
+        """For each present table, the conditions that mention it and that its rows must meet."""
         self._keys: dict[Reference, InputColumn | None] = {}
         self._found: list[KeyFilter] = []
 
@@ -56,12 +66,14 @@ class PresentKeys:
         return any(each and each[0] is source for each in references)
 
     def filters(self, tables: list[GatheredTable]) -> list[KeyFilter]:
+        """Return the filters for the gathered tables and for the last step, which is edited too."""
         sharded = (each.input for each in tables)
         if any(len(each.shards(self._run)) == 1 for each in sharded):
             return []  # The query starts from a shard key, and a scan for the keys could cost more.
         for table in tables:
             for (_, name), other in self._links(table.source, table.conditions):
                 position = table.input.outputs[(table.source.columns or []).index(name)]
+                # The position is None for a column that is not gathered.
                 if position is not None:
                     self._limit(InputColumn(table.input, position), other)
         return self._found
@@ -104,7 +116,10 @@ class PresentKeys:
         return InputColumn(Input(self._placement, [], text, [name], [self._type(reference)]), 0)
 
     def _filtered(self, source: Source, seen: set[Source]) -> str:
-        """FROM and WHERE for the rows that can matter, or "" if that is all of them."""
+        """FROM and WHERE for the rows that can matter, or "" if that is all of them.
+
+        It also follows equalities to other filtered present tables. `seen` prevents a cycle.
+        """
         names = self._names
         seen.add(source)
         conditions = self._conditions[source]
@@ -124,5 +139,6 @@ class PresentKeys:
         return self._names.text[slice(*source_span(source))]
 
     def _type(self, reference: Reference) -> ColumnType:
+        """Ask a server for the column's type."""
         query = f"SELECT {self._names.sql_of(reference)} FROM {self._table(reference[0])}"
         return transport_of(self._names.engine).probe(self._run, query, 1)[0]

@@ -4,6 +4,10 @@ This applies if each row of the result comes from a single shard. For `SELECT na
 age LIMIT 10 OFFSET 5`, each shard returns its first 15 rows, with `age` as a *hidden* column that
 serves only for sorting. `merge` then finishes the query in Python, and `gather` writes SQL that
 does.
+
+An `Input` is the query that the shards run. The *page* is LIMIT and OFFSET, and `pushed` is the
+LIMIT that each shard gets. `account_for` refuses a statement that has clauses besides the usual
+ones and those that it names. `CannotSplit` means that the statement needs another kind of plan.
 """
 
 from functools import cached_property
@@ -27,11 +31,13 @@ class RowSplit:
         self._editor = Editor(select.names.text)
         self._page = Page.of(select.names, select.node)
         self._is_distinct = select.placement.has_duplicates_across_shards(select.node)
+        """Whether DISTINCT must be applied again to the rows of all shards together."""
         self._hidden: list[str] = []
         self._terms = [self._sort_term(each) for each in select.order]
         items = ", ".join([*self._items(), *self._hidden])
         rest = select.clauses(self._editor, "from_", "joins", "where", "group", "having", "windows")
         self._body = f"{select.head(self._editor)} {items}{rest}"
+        """The shards' query, without ORDER BY, LIMIT and locking clauses."""
 
     def _items(self) -> list[str]:
         """Stars are written out, so that a column being added does not shift the positions."""
@@ -48,8 +54,10 @@ class RowSplit:
         return items
 
     def _sort_term(self, ordered: exp.Ordered) -> SortTerm:
+        """Return an ORDER BY item as a column's position, adding a hidden column if necessary."""
         select = self._select
         if (column := select.position(ordered.this)) is None:
+            # A hidden column would change which rows a plain DISTINCT takes for equal.
             if any(not each.args.get("on") for each in clauses(select.node, "distinct")):
                 raise CannotSplit
             column = len(select.outputs) + len(self._hidden)
@@ -69,6 +77,7 @@ class RowSplit:
         select.account_for("distinct", "having", "windows", "locks")
         terms = self._terms
         if self._is_distinct:
+            # Sort by all columns, so that equal rows become adjacent.
             terms = completed(terms, len(select.outputs), select.engine)
         locking = select.clauses(self._editor, "locks")
         text = self._body + order_by(terms, select.engine) + self._page.pushed + locking
@@ -97,6 +106,7 @@ class RowSplit:
         )
 
     def _gathered_query(self) -> str:
+        """Return the shards' query, cut short if only the existence or the set of rows matters."""
         select = self._select
         body = self._body
         if not clauses(select.node, "distinct", "group", "order", "limit", "offset"):
@@ -107,6 +117,7 @@ class RowSplit:
         return body + order_by(self._terms, select.engine) + self._page.pushed
 
     def _item(self, output: Output, column: str, kind: ColumnType) -> str:
+        """Return the finishing query's select item for one gathered column."""
         select = self._select
         value = output.node and unwrapped(output.node)
         # A literal takes its type from where it is used, for example from the rest of a UNION.

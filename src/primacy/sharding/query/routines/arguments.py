@@ -16,6 +16,8 @@ from primacy.sqlwire.lexer import Token
 
 
 class KeyArgument(NamedTuple):
+    """The key in one call: its text and offset, and the sharded table whose key it is."""
+
     routine: str
     table: Table
     text: str
@@ -62,6 +64,7 @@ def _key(
     context: Context, declared: RoutineDeclaration, arguments: list[list[Token]]
 ) -> list[Token]:
     """Return the tokens of the key's argument, given by position or by name, or refuse the call."""
+    # Each overload is the list of its parameters' names. All must have the key in one position.
     overloads = context.catalog.parameters.get(declared.name, [])
     positions = {declared.position(each) for each in overloads}
     if len(positions) == 1 and (position := positions.pop()) is not None:

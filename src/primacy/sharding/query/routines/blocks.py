@@ -1,4 +1,10 @@
-"""Plans PostgreSQL's DO blocks: on the first shard, or on all if they only change the schema."""
+"""Plans PostgreSQL's DO blocks: on the first shard, or on all if they only change the schema.
+
+Each shard runs a block with schema changes by itself, so the rest of such a block must not depend
+on rows, which differ between the shards. `found` is a list of tokens. `scan` finds what a text
+names itself, and `reach` also what it can use through routines and views. Their `unknown` says why
+it may use more, as with dynamic SQL.
+"""
 
 from primacy.sharding.query.analysis.code import SCHEMA_COMMANDS, reach, scan
 from primacy.sharding.query.context import Context
@@ -36,6 +42,7 @@ def schema_statements(context: Context, body: str) -> list[str]:
     rest: list[str] = []
     found = top_level(body, context.engine)
     while found:
+        # Whether the next token begins a statement.
         is_first = not rest or rest[-1].upper() in (";", "BEGIN", "THEN", "ELSE", "LOOP")
         if is_first and found[0].keyword in SCHEMA_COMMANDS:
             end = next((n for n, each in enumerate(found) if each.text == ";"), len(found))

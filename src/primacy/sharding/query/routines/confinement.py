@@ -7,6 +7,9 @@ For example, `UPDATE totals SET n = n + 1 WHERE tenant = NEW.tenant` is confined
 key of both tables. The proof fails if the code may assign to `NEW.tenant` or hide the column behind
 a variable, and for anything that cannot be parsed. The patterns that look for this are matched
 against the code's *outline* (see `_outline`).
+
+Among the tokens from `top_level`, a *group* is a whole parenthesized text. A *marker* is the
+placeholder for a parameter. A statement is *pinned* to one if the key of every table must equal it.
 """
 
 import re
@@ -73,6 +76,8 @@ def _obscures_key(context: Context, table: Table, code: str) -> bool:
     if context.engine == "sqlite":
         return False
     keys = "|".join(_key_pattern(each) for each in context.map.tables.values() if each.key)
+    # MySQL prefers a variable to a column of the same name. PL/pgSQL does so only with
+    # `#variable_conflict use_variable`.
     hiding = rf"DECLARE (?:\S+ , )*(?:{keys}) " if context.is_mysql else "USE_VARIABLE"
     patterns = hiding, _ASSIGNMENT.format("(?:NEW|OLD)")
     return bool(re.search("|".join(patterns), _outline(context, code))) or assigns_key(
@@ -103,6 +108,8 @@ def is_confined(context: Context, relation: Relation, code: str, *, is_condition
         return False
     code = _with_parameters(context, table, code)
     try:
+        # A routine that is declared to run on the shard of an argument must be given this row's
+        # key.
         for call in key_arguments(context, code):
             if call.text.replace('"', "") not in own_keys:
                 return False
@@ -130,6 +137,7 @@ def _with_parameters(context: Context, table: Table, code: str) -> str:
         value = _KEY if name == context.column_key(table.key) else f"(0 + {marker('other')})"
         editor.edits[row.start, column.end] = marker("rowid") if name == "rowid" else value
     code = _EITHER_KEY.sub(_KEY, str(editor))
+    # On SQLite, `rowid = NEW.rowid` is taken to select the row itself, and so its key.
     same_row = rf"(?i)\browid\s*=\s*{marker('rowid')}"
     return re.sub(same_row, lambda _: f"{context.quote(table.key)} = {_KEY}", code)
 
@@ -162,6 +170,7 @@ def _is_confined(context: Context, code: str) -> bool:
 
 
 def _is_statement_confined(context: Context, text: str) -> bool:
+    """Whether one statement needs only the shard of `_KEY`, and gives no row another key."""
     if not _uses_sharded(context, text):
         return True
     text = _without_variables(re.sub("^(?i:PERFORM)", "SELECT", text), context.engine)
@@ -215,6 +224,8 @@ def _is_insert_confined(context: Context, text: str) -> bool:
             return False
         outputs = names.outputs(names.tree) or []
         placement = Placement(names)
+        # Treat the select list as one row of values. A shard key counts as `_KEY`, because the
+        # query is required below to be confined.
         keys = (_KEY if placement.key_of(each.reference) else "" for each in outputs)
         rows = [
             [

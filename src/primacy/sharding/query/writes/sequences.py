@@ -6,6 +6,9 @@ other shards' sequences. AUTO_INCREMENT and INTEGER PRIMARY KEY columns have a c
 Drivers of release 0.2.0 use such a counter on PostgreSQL too, as do users who lack the privilege to
 use the sequence. Before its first use, a sequence is therefore advanced past the counter, and the
 counter is moved far ahead.
+
+To *draw* is to take a sequence's next value. A sequence has been *adopted* once it has replaced its
+column's counter. A `Run` is one execution of a plan, and its *coordinator* is the first shard.
 """
 
 import re
@@ -98,6 +101,7 @@ def _generated_column(context: Context, relation: Relation, text: str) -> str:
 
 
 def _gives_value(context: Context, insert: Insert, relation: Relation, column: str) -> bool:
+    """Whether every row of the INSERT has a value of its own for the column."""
     names = [each.name for each in relation.visible_columns]
     names = list(map(context.column_key, names if insert.columns is None else insert.columns))
     if context.column_key(column) not in names:
@@ -108,7 +112,11 @@ def _gives_value(context: Context, insert: Insert, relation: Relation, column: s
 
 
 def take_ids(run: Run, relation: Relation, column: Column, count: int) -> Sequence[int]:
-    """Generate values for a serial, identity, AUTO_INCREMENT or INTEGER PRIMARY KEY column."""
+    """Generate values for a serial, identity, AUTO_INCREMENT or INTEGER PRIMARY KEY column.
+
+    On PostgreSQL they come from the sequence if the user may use it, and in all other cases from
+    the counter in the store.
+    """
     context = run.context
     if not count:
         return ()
@@ -123,10 +131,12 @@ def take_ids(run: Run, relation: Relation, column: Column, count: int) -> Sequen
             )
     counter = counter_name(context, relation, column)
     largest = partial(_largest, run, relation, column)
+    # A trigger may have inserted rows with ids that the counter has not given out.
     if context.table_of(relation).scheme == "reference" and _is_filled_by_trigger(
         context, relation
     ):
         context.ids.skip(counter, largest())
+    # Whether an index can answer the query for the largest id.
     is_cheap = context.is_mysql or relation.primary_key[:1] == (column.name,)
     return context.ids.take(run.shards, counter, count, largest, is_cheap=is_cheap)
 
@@ -192,6 +202,7 @@ def adopt_sequence(run: Run, relation: Relation, column: Column) -> SequenceStat
             _advance(run, state, floor, may_set=may_set)
         limit = min(limit, {"smallint": 2**15, "integer": 2**31}.get(column.type, limit))
         ahead = max(floor, start) + min((limit - max(floor, start)) // 2, COUNTER_LEAD_MAX)
+        # The counter may have changed meanwhile, in which case this starts again.
         if not run.shards.with_store(partial(ids.adopt, counter=counter, seen=stored, last=ahead)):
             return adopt_sequence(run, relation, column)
     context.ids.sequences[counter] = state
@@ -228,6 +239,7 @@ def _draw(run: Run, state: SequenceState, count: int) -> list[int]:
         f" FROM pg_catalog.generate_series(1, {run.bind(count)}::int)"
         f" WHERE pg_catalog.has_sequence_privilege({name}, 'USAGE, UPDATE')"
     )
+    # `durable` has the values that no failover can make the sequence return again.
     low = run.bind(state.durable.start)
     high = run.bind(state.durable.stop)
     sql = (

@@ -11,6 +11,10 @@ A *message* has operations from one *origin*, which is a site's unbroken history
 
 The rows and the positions change in one transaction, so a crash or a failover can neither lose a
 message nor apply it twice.
+
+A row is *withheld* if a constraint keeps it out of its table after a merge, which `Visibility`
+decides. An *orphan* is a row that a merge has left without the parent of its foreign key. A
+*question* asks the application's callback to settle a conflict.
 """
 
 from collections.abc import Mapping
@@ -63,8 +67,13 @@ class Batch:
         self._visibility = visibility
         self._now_s = metadata.wall_s()
         self._concurrent: list[RowOperation] = []
+        """The operations since the last `_settle` whose writers had not seen all that is here."""
 
     def apply(self) -> Reply:
+        """Merge the new messages, and store the positions and the cursor in the peer's feed.
+
+        The reply has the number of new messages, and any questions.
+        """
         metadata = self._metadata
         request = self._request
         applied = Published([], [])
@@ -82,6 +91,7 @@ class Batch:
         if applied.stamps:
             advance = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
             metadata.connection.executemany(advance, metadata.positions.items())
+            # This logs the messages again, for further sites.
             metadata.recording.capture.add(applied)
             if metadata.recording.schema.has_counters:
                 metadata.recording.note_counters()
@@ -103,6 +113,7 @@ class Batch:
                 hint="The link resumes as soon as the clocks of the two sites agree. Correct the "
                 "one that is wrong, or raise conflicts.max_clock_skew_s.",
             )
+        # From here on, the message's operations count as having seen each other.
         metadata.positions[origin] = message.seen[origin] = message.stamp
         try:
             for operation in message.operations:
@@ -111,7 +122,7 @@ class Batch:
                         self._concurrent.append(operation)
                 elif isinstance(operation, Join):
                     metadata.add_origin(origin, operation.site)
-                else:
+                else:  # It is a schema change.
                     if self._concurrent or self._visibility.due:
                         self._settle()
                     self._schema.merge(operation, message)

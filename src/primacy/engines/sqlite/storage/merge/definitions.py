@@ -108,7 +108,11 @@ def is_same_column(first: str, second: str) -> bool:
 
 
 def are_compatible(first: TableDefinition, second: TableDefinition) -> bool:
-    """Whether adding columns can make two tables equal."""
+    """Whether adding columns can make two tables equal.
+
+    They must have the same constraints and define their common columns alike, and every other
+    column must be addable.
+    """
     ours, theirs = first.columns, second.columns
     return first.rest == second.rest and all(
         is_same_column(ours[name], text) if name in ours and name in theirs else is_addable(text)
@@ -141,6 +145,7 @@ def default_of(column_sql: str, *, is_strict: bool = False) -> Cell:
     with closing(apsw.Connection(":memory:")) as scratch:
         options = "STRICT" if is_strict else ""  # It changes the meaning of the type ANY.
         scratch.execute(f"CREATE TABLE t(a INT) {options}; INSERT INTO t VALUES(1)")
+        # Let SQLite compute the value, from only the column's type and its DEFAULT clause.
         scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared} {default} NULL")
         return scratch.execute("SELECT b FROM t").get
 
@@ -151,6 +156,7 @@ def index_terms(sql: str) -> tuple[list[str], str]:
     at = next(at for at, each in enumerate(tokens) if each.word == "(")
     terms = []
     for item in items_of(sql, tokens[at]):
+        # Leave out a final ASC or DESC.
         *words, last = item
         words += [] if words and last.word in ("asc", "desc") else [last]
         text = sql[words[0].start : words[-1].end]
@@ -179,6 +185,7 @@ def key_columns(sql: str) -> list[str]:
     for item in items_of(sql, next(each for each in tokens_of(sql) if each.word == "(")):
         words = [each.word for each in item]
         if "primary" in words and words[0] in _CONSTRAINTS:
+            # The list of columns follows the two words PRIMARY KEY.
             return [each[0].name for each in items_of(sql, item[words.index("primary") + 2])]
         if "primary" in words:
             return [item[0].name]

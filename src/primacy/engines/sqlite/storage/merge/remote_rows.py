@@ -9,6 +9,12 @@ as a conflict. Two things can get in the way:
   `visibility.py` decides which rows return. A *pinned* row stays out even if nothing is in its way.
 - A column may be merged by a user's callback, which does not run in the server. Its concurrent
   values become a *question*, and the link sends the batch again with the answers.
+
+A `Message` has operations of one site, with their `stamp`, a unique logical time, and `seen`, the
+stamps that their writer knew. A row's state consists of *instances*, one for each insert of its key
+that no delete has seen. `visibility.due` collects the rows, and `due_tables` the tables, for which
+it must be decided again what is withheld. `metadata.withholding` names the tables that may have
+withheld rows.
 """
 
 from functools import partial
@@ -69,7 +75,7 @@ class RemoteRows:
                 self._update(table, operation, message, state)
             elif isinstance(operation, DeleteRow):
                 self._delete(table, key, message, state)
-            else:
+            else:  # It is a `PinRow`.
                 pin(state.observed(message.seen), operation.before)
                 self._visibility.due.add((table.name, key))
             instances = state.instances
@@ -105,6 +111,7 @@ class RemoteRows:
             except ROW_ERRORS as error:
                 self._check_error(error)
             else:
+                # Nothing is inserted if the key exists already.
                 if self._metadata.connection.changes():
                     return instances
         state = self._load(table, key)
@@ -122,6 +129,7 @@ class RemoteRows:
     def _update(
         self, table: LinkedTable, update: UpdateRow, message: Message, state: RowState
     ) -> None:
+        """Merge an update. If the row has been deleted meanwhile, record its values as lost."""
         key, values = update.key, update.values
         if not state.observed(message.seen):
             self.keep("delete_update", table, key, (message.stamp, values))
@@ -134,6 +142,7 @@ class RemoteRows:
         self._write(table, key, state, values)
 
     def _delete(self, table: LinkedTable, key: Key, message: Message, state: RowState) -> None:
+        """Remove the instances that the writer had seen, and record an update that it had not."""
         if updated := state.unseen_update(message.seen):
             self.keep("delete_update", table, key, (updated, state.values), (message.stamp, None))
         state.delete(message.seen)
@@ -207,6 +216,7 @@ class RemoteRows:
         self, kind: str, table: LinkedTable, key: Key, row: RowState, merged: Values, *, stamp: int
     ) -> None:
         """Record the arriving version or the one it displaces. Others were recorded earlier."""
+        # The lost values, by the stamps of the losing and the winning write.
         losses: dict[tuple[int, int], Values] = {}
         for column, value in merged.items():
             versions = row.versions_of(column)
@@ -230,7 +240,10 @@ class RemoteRows:
         loser: tuple[int, Values],
         winner: tuple[int, Values | None] = (0, None),
     ) -> None:
-        """Record a conflict. Each side is a stamp and the values written."""
+        """Record a conflict. Each side is a stamp and the values written.
+
+        A winner without values is a delete, whose stamp is 0 if it is not known.
+        """
         record = ConflictRecord(
             kind=kind,
             table=table.table.name,

@@ -15,6 +15,9 @@ has seen as its `offset`, so only the increments that it has not seen are added 
 An update changes the instances that its writer had seen, and the row exists while it has an
 instance. Causal delivery makes tombstones unnecessary: an update that finds no instance must be
 concurrent with a delete. The rule that applies is the one stored in the latest version.
+
+A *register* is one column of one instance. A row is *withheld* if a conflict keeps it out of the
+table, and *pinned* if it stays withheld until it is written again.
 """
 
 from collections import Counter
@@ -64,6 +67,7 @@ class Register(Packed):
     """The sum of all increments."""
 
     def apply(self, edit: Edit, value: Cell, instance: int, stamp: int, seen: Positions) -> None:
+        """Apply the write with this `stamp` to the register of the instance `instance`."""
         match edit:
             case Increment():
                 if edit.instance == instance:
@@ -80,6 +84,7 @@ class Register(Packed):
         self.versions = sorted(kept, key=lambda each: each.stamp)
 
     def _without(self, elements: set[str], seen: Positions) -> list[Version]:
+        """Return the versions with `elements` removed from those that the writer had seen."""
         kept = []
         for version in self.versions:
             if not has_seen(seen, version.stamp):
@@ -98,6 +103,7 @@ class Instance(Packed):
     """A bare stamp abbreviates a single plain version whose value is in the table. A column that
     is left out has the stamp of the insert."""
     updated: int = 0
+    """The stamp of the latest update, or 0 if there has been none."""
     pinned_before: int = 0
     """The instance is pinned while all its writes have smaller stamps."""
 
@@ -107,6 +113,7 @@ Resolver = Callable[[str, list[Version]], Cell]
 
 
 def new_instance(stamp: int, values: Values, column_rules: dict[str, str]) -> Instance:
+    """Create the instance of an insert. Only the columns with a rule need a register."""
     instance = Instance(stamp)
     for column, rule in column_rules.items():
         value = values[column]
@@ -150,6 +157,7 @@ class RowState:
 
     def insert(self, instance: Instance, values: Values) -> None:
         """Add a concurrent insert of the same key."""
+        # The table can hold only one value, so all instances need their own in registers.
         for column in self.values:
             self._registers(column)
             _expand(instance, column, values[column])
@@ -182,6 +190,8 @@ class RowState:
             instance.updated = max(instance.updated, stamp)
         for column, value in update.values.items():
             edit = update.edits.get(column, _PLAIN)
+            # Two shortcuts avoid the general case below: a plain write over a bare stamp that it
+            # has seen, and an increment of a simple counter.
             if edit is _PLAIN and len(self.instances) == 1:
                 current = targets[0].columns.get(column, 0)
                 if type(current) is int and has_seen(seen, current):

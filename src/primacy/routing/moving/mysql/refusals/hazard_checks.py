@@ -13,6 +13,11 @@ writes are never held for this.
 Without a key, a primary stores rows in the order of their inserts, and a replica in that of their
 commits. A statement that numbers them may pass after a `Sorting`, which gives all nodes one order.
 That is certain only if rows that the sort takes for equal are identical, so this is asked first.
+
+A hazard has a `kind`, which `_REASONS` explains, and often a table. It `is_certain` if the
+statement's text alone proves it. A request's `steps` are its statements. A *volatile default* is
+one such as `UUID()`, for which each node computes other values. The *inventory* is the server's
+stored code.
 """
 
 import re
@@ -78,6 +83,7 @@ _KEYLESS_XA = (
     " Roll it back and give the table a primary key, or use XA COMMIT ... ONE PHASE."
 )
 _SWITCHES = {b"on": b"1", b"true": b"1", b"off": b"0", b"false": b"0", b"null": b""}
+"""The words that SET accepts, with the values that the server then shows."""
 _DESCRIPTION = b"CONCAT_WS('', `Field`, `Type`, `Default`, `Comment`)"
 _IS_NOT_ASCII = b"HEX(%b) <> HEX(CONVERT(%b USING ascii))" % (_DESCRIPTION, _DESCRIPTION)
 _UNSORTABLE = re.compile(rb"json|vector|geom|(multi)?(point|linestring|polygon)")
@@ -167,6 +173,10 @@ class HazardChecks:
         return not answer.status & packets.IN_TRANSACTION
 
     async def _of_hazards(self, request: Request) -> str:
+        """Return the reason for the first real hazard, or "" if the request may pass.
+
+        A hazard that a sort can cure does not count, and sets `sorting` instead.
+        """
         for hazard in self._watch.open_hazards(request):
             if cause := hazard.is_certain or await self._cause(hazard):
                 table, engine = _shown(hazard.table), self._facts.origin.engine
@@ -292,6 +302,7 @@ class HazardChecks:
     async def _copied_columns(self, hazard: Hazard, condition: bytes) -> list[list[bytes]]:
         """Return the name, type and default of the selected columns that meet a condition."""
         question = b"SHOW FULL COLUMNS FROM %b WHERE %b" % (_quoted(hazard.table), condition)
+        # In SHOW FULL COLUMNS, these are the positions of `Field`, `Type` and `Default`.
         columns = ([it[at] or b"" for at in (0, 1, 5)] for it in await self._rows(question) or ())
         return [each for each in columns if hazard.names & {b"*", folded(each[0])}]
 
@@ -327,6 +338,7 @@ class HazardChecks:
                 return True
             # The server counts the probe's table, which must not be taken for the client's.
             self._facts.explained[b"create_temporary_table"] += 1
+            # Of the probe's remaining statements, only the second returns the values.
             _, values, _ = [await self._rows(each) for each in others]
             if sum((it[0] or b"").count(b"?") for it in values or ()) < (declared + default).count(
                 b"?"
@@ -361,6 +373,7 @@ class HazardChecks:
         return _plain(usual) != _plain(assignment.word if assignment else own)
 
     async def _writing_code(self, hazard: Hazard) -> str:
+        """Return the label of stored code that the statement can reach and that writes, or ""."""
         possible = Possible(names={*hazard.names, folded(self._facts.database)})
         with suppress(ConnectionError):
             reached = (await self._read_inventory()).reach(possible).code
@@ -369,6 +382,7 @@ class HazardChecks:
 
 
 def _plain(value: bytes | None) -> bytes:
+    """Normalise a variable's value, so that ON and 1 compare as equal."""
     text = (value or b"").lower()
     return _SWITCHES.get(text, text)
 

@@ -3,6 +3,10 @@
 A *hazard* is a condition under which a statement would have another effect on a replica. In an XA
 transaction, the router notes the first table of each write, and asks about its key at `XA END`. A
 table that has a key is asked about only once.
+
+A request's `steps` are its statements. To *ask* is to query the server before the request is sent,
+which `hazard_checks.py` does. A prepared XA transaction that has written a table without a primary
+key can make a replica wait for ever, so its XA PREPARE may be refused.
 """
 
 from collections.abc import Iterator
@@ -31,6 +35,7 @@ class HazardWatch:
         """The tables without a key for which XA PREPARE is refused."""
 
     def needs_review(self, request: Request) -> bool:
+        """Whether the request must be held to examine its hazards or its XA transaction."""
         is_xa_open = self.unexamined_tables(request) or self.keyless_in_prepared(request)
         return bool(is_xa_open) or any(self.open_hazards(request))
 
@@ -40,13 +45,15 @@ class HazardWatch:
             needs_order = hazard.kind in (Kind.ROW_ORDER, Kind.DUPLICATES)
             is_ordered = needs_order and hazard.table in self._ordered
             is_usual = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
-            # A question would change the value that such a copy is to store.
+            # A question would change ROW_COUNT() and FOUND_ROWS(), which such a copy of a table
+            # may be about to store.
             is_copy = hazard.kind in (Kind.CHARACTER_SET, Kind.LITERALS) and not hazard.is_certain
             is_unaskable = is_copy and request.asks & {Value.ROW_COUNT, Value.FOUND_ROWS}
             if not (is_ordered or is_usual or is_unaskable or hazard.kind is Kind.DROPPED_KEY):
                 yield hazard
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:
+        """Return the unlogged variables that may have been assigned and that concern the hazard."""
         assigned = sorted(self._assigned.union(each.name for each in hazard.assignments))
         return [name for name in assigned if UNLOGGED_SETTINGS[name].concerns(hazard)]
 
@@ -95,6 +102,7 @@ class HazardWatch:
         return sorted(self._xa_tables_at(request, b"end") - self._keyed)
 
     def on_keyless(self, table: Name, *, is_risky: bool) -> None:
+        """Note a table without a key. `is_risky` says whether a replica could get stuck on it."""
         self._keyless = self._keyless | {table} if is_risky else self._keyless - {table}
 
     def on_keyed(self, table: Name) -> None:
