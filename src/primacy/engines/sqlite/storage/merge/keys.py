@@ -42,6 +42,7 @@ class KeyGenerator:
     """One sequence for all tables. `last` is stored with the origin's position."""
 
     def __init__(self, metadata: Metadata, rules: Authorizer, refresh: Callable[[], None]) -> None:
+        """`refresh` loads the site's metadata again if it is stale, as after a rollback."""
         self._metadata = metadata
         self._rules = rules
         self._refresh = refresh
