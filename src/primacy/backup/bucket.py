@@ -59,6 +59,7 @@ class Bucket:
         """The URL's parameters override the credentials file, which overrides the environment."""
         self._location = location
         given = {key: value for key, value in credentials.items() if not self._is_in_url(key)}
+        # `UNCONDITIONAL` is a parameter of primacy's own, which the library would not know.
         self._config = given | {k: v for k, v in location.options.items() if k != UNCONDITIONAL}
         self._has_credentials = any(map(_is_credential, given))
         self._stores: dict[float, ObjectStore] = {}
@@ -83,6 +84,7 @@ class Bucket:
             yield {each["path"]: _stored(each) for each in page if each["path"] > after}
 
     def folders(self, prefix: str, timeout_s: float) -> list[str]:
+        """Return the names of the folders directly below `prefix`."""
         found = obstore.list_with_delimiter(self.store(timeout_s), prefix)
         return [each.rpartition("/")[2] for each in found["common_prefixes"]]
 
@@ -128,6 +130,8 @@ class Bucket:
             obstore.put(self.store(timeout_s), name, data, mode=mode, **options)
 
     def delete(self, names: Sequence[str], timeout_s: float) -> None:
+        """Delete the objects, in one request if the store allows. A missing one is no error."""
+
         def delete_one(name: str) -> None:
             with suppress(FileNotFoundError):
                 obstore.delete(self.store(timeout_s), name)

@@ -6,6 +6,10 @@ archiver compares each time with its monotonic clock, and records the step in th
 Commit times come from the primary's clock, so after a failover they are also compared with the
 previous primary's. A step forwards is deliberately underestimated, so that a late report is not
 taken for one. The error is the archiver's lag, plus about three seconds after a failover.
+
+A *step* is a jump of the time of day. The *archiver* is the process that uploads the log, and the
+*head* is its record in the archive. A *report* is a node's status in the store, which has that
+node's time of day.
 """
 
 from bisect import bisect_left
@@ -63,6 +67,8 @@ class ClockWatch:
 
         `previous_s` is 0 if there is no earlier commit.
         """
+        # The clock was set back, so lower the offset by as much, or a later step forwards would be
+        # hidden.
         if time_s < previous_s - DISORDER_MAX_S:
             self._offset_s -= previous_s - time_s
         offset_s = time_s - self._now_s()

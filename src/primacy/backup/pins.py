@@ -4,7 +4,12 @@ A new backup uses its parent's blocks long before its own manifest says so. A *p
 that names them meanwhile. A *collection* deletes the blocks that no pin and no manifest needs.
 There is no lock, and any process may stall or die between two requests.
 
-A listing need only show the objects that exist throughout it. An uploader takes these steps:
+The *parent* is the earlier backup whose unchanged blocks a new one shares. A backup's *manifest*
+describes it and is written last. Its *layers* are the objects in `blocks/` with its new blocks. A
+*pruner* is the process that deletes old backups.
+
+The protocol asks little of the storage: a listing need only show the objects that exist throughout
+it. An uploader takes these steps:
 
 1. It writes `pins/ID`, which lists its parent's objects in the form of a manifest's `shared`, and
    also protects its own.
@@ -115,6 +120,7 @@ def publish(archive: Archive, base: Base) -> None:
 
 def expired_pins(objects: Mapping[str, Stored], before_s: float) -> list[str]:
     """The objects of the pins whose upload has shown no progress since `before_s`."""
+    # A name that belongs to no backup, such as `TOKEN`, has no owner.
     owners = {name: base_id_of(name) for name in objects if name.startswith(PINS)}
     alive = {owner for name, owner in owners.items() if objects[name].modified_s >= before_s}
     return [name for name, owner in owners.items() if owner and owner not in alive]

@@ -10,6 +10,9 @@ divided in three steps:
 1. `_stream` parses it into *spans*, each either a header or a run of one file's data.
 2. `Splitter` gathers the spans into *segments*: 8 MiB of a large file, or a group of small files.
 3. `Cut.block_lengths` divides a segment into *blocks*, at each span and each 8 KiB of a file.
+
+A `Cut` holds one segment. Its *key* lets the next backup find the corresponding segment, and share
+the blocks that have not changed.
 """
 
 import hashlib
@@ -62,6 +65,7 @@ class Cut:
     """Where each span begins in `data`, and in its file."""
 
     def block_lengths(self) -> Iterator[int]:
+        """Yield the length of each block. Blocks are aligned to their file, not to the segment."""
         for (start, offset), (end, _) in pairwise([*self.starts, (len(self.data), 0)]):
             inner = range(start + BLOCK_BYTES - offset % BLOCK_BYTES, end, BLOCK_BYTES)
             yield from (later - earlier for earlier, later in pairwise([start, *inner, end]))
@@ -82,6 +86,7 @@ class Splitter:
         """The bytes that remain of the current stretch, and that have been taken of the span."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Take the next bytes of the stream."""
         rest = memoryview(data)
         while rest:
             if not self._left:
@@ -117,6 +122,7 @@ class Splitter:
             key, is_due = cut.key, False
         else:
             key = hashlib.sha256(b"%d %b" % (offset // SEGMENT_BYTES, name)).digest()[:8]
+            # A cut can lie only where the key changes: at a new file, or at its next 8 MiB.
             is_inside = offset >= SEGMENT_BYTES  # A later segment of a large file.
             is_due = key != self._last_key and (is_inside or self._begins_group(key, count))
             self._last_key = key

@@ -55,6 +55,8 @@ BaseOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Opened:
+    """An open archive, and what this host knows about its cluster."""
+
     archive: Archive
     config: Config | None
     """The configuration, if it was given explicitly or names this archive."""
@@ -136,11 +138,13 @@ def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
     if within_s := catalog.head.write_within_s:
         return _after_last_write(archive, catalog, wanted_s, within_s if time_s else 0.0)
 
+    # An archive that has not grown for `CATCH_UP_S` is not being written, so waiting is useless.
     def is_behind(found: Catalog) -> bool:
         return found.end_s < wanted_s and clock.wall_s() < found.end_s + CATCH_UP_S
 
     if not is_behind(catalog):
         return catalog
+    # `tail` lists only the end of the log, which is cheap enough to poll.
     while is_behind(archive.tail()):
         run_to_end(clock.sleep(POLL_S))
     return archive.catalog()
@@ -149,7 +153,12 @@ def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
 def _after_last_write(
     archive: Archive, catalog: Catalog, wanted_s: float, within_s: float
 ) -> Catalog:
-    """An idle cluster uploads rarely, so wait only for as long as a write would take to appear."""
+    """Return the catalog once any write up to `wanted_s` must have been archived.
+
+    An idle cluster uploads rarely, so this waits only for as long as a write would take to appear:
+    `within_s`, plus a margin. After `silence_max_s` without an upload, the cluster counts as
+    stopped.
+    """
     clock = SystemClock()
     silence_max_s = IDLE_UPLOAD_S + 2 * catalog.head.write_within_s + CATCH_UP_S
     due_s = wanted_s + within_s + CATCH_UP_S

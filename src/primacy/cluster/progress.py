@@ -49,12 +49,15 @@ class ProgressTracker:
     def __init__(self, now_s: float) -> None:
         self._heartbeat = 0
         self._heartbeat_at_s = now_s
+        # The last heartbeat's error, and the same again if it is one of `_HOST_ERRORS`.
         self._heartbeat_error = self._write_error = ""
         self._write_error_since_s = now_s
         self._positions: dict[NodeId, tuple[object, float]] = {}
         """For each node, its position and whether it is behind this one, and since when that holds.
         """
+        # When the server was started, or None if its next exit would not count as early.
         self._started_at_s: float | None = None
+        # The early exits in a row, with the last reason and the time of the next attempt.
         self._exits = NOT_FAILING
 
     def note_heartbeat(self, error: str, now_s: float) -> None:
@@ -82,6 +85,7 @@ class ProgressTracker:
             self._heartbeat_at_s = asked_at_s
         if seen.is_read_only:
             self._heartbeat_error = self._write_error = ""
+        # An observation that was requested before the start says nothing about it.
         if self._started_at_s is None or asked_at_s < self._started_at_s:
             return None
         if asked_at_s - self._started_at_s >= EARLY_EXIT_S:
@@ -94,6 +98,7 @@ class ProgressTracker:
         return None
 
     def view(self, store: StoreView, seen: Observation, now_s: float) -> ProgressView:
+        """Return the planner's summary, after noting which nodes' positions have moved."""
         previous, self._positions = self._positions, {}
         for node, status in store.nodes.items():
             state = (status.received, status.received < seen.received)

@@ -29,6 +29,7 @@ OWNED_SETTINGS = frozenset(
 )
 """Variables that the guarantees depend on, or that other configuration keys set."""
 
+# All variables with these prefixes are refused like `OWNED_SETTINGS`.
 _OWNED_FAMILIES = ("rpl_semi_sync_", "replicate_")
 _SET_BY_TLS = ("ssl_ca", "ssl_cert", "ssl_key", "require_secure_transport")
 _CHOOSE_ENGINE = ("default_storage_engine", "enforce_storage_engine")

@@ -3,6 +3,10 @@
 The store admits one holder at a time, and the token increases with each. The lock expires when its
 holder dies. A paused holder can outlive its lease, so the protected resource must check the token.
 Each waiter uses one lease, and locks are not re-entrant.
+
+Each waiter creates a key under the lock's prefix, which lives as long as its lease. The oldest key
+holds the lock, and the revision that created it is the token. A `Contender` manages that key, and a
+`LeaseKeeper` renews the lease.
 """
 
 import asyncio
@@ -81,6 +85,8 @@ class Claim:
 
         Raises `Unavailable`, with nothing held, if the store does not respond. Raises `Conflict` if
         the claim is already in use, since replacing its lease would leak the first one.
+
+        Unless `is_patient`, it raises `Conflict` instead of waiting for another holder.
         """
         if self._is_in_use:
             raise AlreadyHeld(
@@ -111,6 +117,7 @@ class Claim:
                 raise AlreadyHeld(f"this task already holds {self._prefix}", hint=hint)
 
     async def _wait_in_line(self, *, is_patient: bool) -> None:
+        """Join the queue under a new lease, and wait to be first. Any failure leaves it again."""
         self._token = None
         keeper = await self._new_keeper()
         contender = Contender(self._store, self._prefix, keeper.lease)
@@ -164,6 +171,11 @@ class Claim:
             self._is_in_use = False
 
     async def _leave(self) -> None:
+        """Stop the renewals, delete the key and revoke the lease.
+
+        A task that is being cancelled, or whose lease is lost, makes only one brief attempt to
+        revoke.
+        """
         tasks, self._tasks = self._tasks, None
         keeper, contender = self._keeper, self._contender
         if tasks is None or keeper is None:
@@ -195,6 +207,7 @@ def _cancel_count() -> int:
 
 
 async def _release_quickly(keeper: LeaseKeeper) -> None:
+    """Try for `RELEASE_WITHIN_S` to revoke the lease, which otherwise expires."""
     cancel_count = _cancel_count()
     try:
         async with asyncio.timeout(RELEASE_WITHIN_S):

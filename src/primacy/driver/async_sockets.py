@@ -53,6 +53,7 @@ class _Stream(asyncio.Protocol):
         self._on_lost = on_lost
         self._waiter: asyncio.Future[bytes] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        # When the current wait ends, and when the timer fires, which may be earlier.
         self._deadline_s = self._timer_s = math.inf
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -82,6 +83,7 @@ class _Stream(asyncio.Protocol):
             self.transport.write(data)
 
     def take(self) -> bytes:
+        """Return and clear the bytes that arrived while nothing was waiting for them."""
         data, self.unread = self.unread, b""
         if len(data) > READ_AHEAD_MAX and not self.is_over:
             self.transport.resume_reading()
@@ -156,13 +158,15 @@ class AsyncRunner:
             stream.loop.call_soon_threadsafe(stream.write_if_open, data)
 
     def close(self, *, resets: bool = False) -> None:
-        """Close both sockets. Each swap discards the one that is active."""
+        """Close both sockets. With `resets`, the active one ends with a TCP reset."""
         if resets and self._active is not None:
             reset_on_close(self._active.transport.get_extra_info("socket"))
+        # Each swap discards the socket that is active.
         self._swap(discard=True)
         self._swap(discard=True)
 
     def _swap(self, *, discard: bool) -> None:
+        """Make the spare socket the active one. The former becomes the spare, or is closed."""
         former = self._active
         self._active, self._spare = self._spare, None if discard else former
         if discard and former is not None:
@@ -183,6 +187,7 @@ class AsyncRunner:
         return stream.next_data(exchange.within_s)
 
     async def _carry_out(self, effect: Effect) -> bytes:
+        """Perform one effect. The result is the received bytes, or empty for other effects."""
         match effect:
             case Connect(host, within_s):
                 if self._active is not None:

@@ -8,6 +8,10 @@ The client cannot count SQLite's instructions, so it calls the progress handler 
 sends `Cancel` if the handler returns true.
 
 The module does no I/O. Its errors have the messages of Python's sqlite3.
+
+A `Call` has one or more *invocations*. Each is a plain function's "call", or a method of an
+aggregate's *instance*, of which each group has one. A `Progress` message only shows that the server
+is still working, and has nothing to do with the progress handler.
 """
 
 from collections.abc import Callable
@@ -81,6 +85,7 @@ class Callbacks:
         self._now_s = now_s
         self._functions: tuple[ClientFunction, ...] = ()
         self._aggregates: dict[int, Any] = {}
+        # The handler of the current request, which is usually `progress_handler`.
         self._handler: Callable[[], object] | None = None
         self._due_s = 0.0
         """When the progress handler is called next."""
@@ -103,10 +108,15 @@ class Callbacks:
     def ask(
         self, channel: Channel, request: Run | Fetch, deadline_s: float
     ) -> Steps[Done | Failure]:
-        """As `Channel.ask`. Each call from the server starts the time limit again."""
+        """Send a request, answer the server's calls, and return its response.
+
+        Each call starts the time limit again. If the progress handler asks for it, the request is
+        cancelled, and its failure is reported as SQLite's "interrupted".
+        """
         allowed_s = deadline_s - self._now_s()
         is_interrupted = self._wants_interrupt()
         yield from channel.check_idle()
+        # The handler has already said no. The request must still be sent, to get its response.
         if is_interrupted:
             yield from channel.send(Cancel(request.number), deadline_s=deadline_s)
         yield from channel.send(request, deadline_s=deadline_s)
@@ -170,6 +180,7 @@ class Callbacks:
         except Exception as error:  # noqa: BLE001 - it becomes the cause of the statement's error.
             self.error = error
             self._aggregates.clear()
+            # The last field says that a result was too large.
             return Return(call.serial, None, _message(error, method), type(error) is OverflowError)
         finally:
             self.is_running = False
@@ -211,6 +222,7 @@ def _value_of(result: Any) -> Value:
 
 
 def _message(error: Exception, method: str) -> str:
+    """Return sqlite3's message for an error in a function or in an aggregate's `method`."""
     if isinstance(error, NestedUse):
         return str(error)
     if method == "call":

@@ -124,6 +124,7 @@ class ChangeFeed:
     def _read(self) -> Iterator[Change]:
         """Hold one change back, until it is known whether its transaction has another."""
         previous: Change | None = None
+        # `delivered` is the N of a position inside a piece: that many changes are skipped.
         skip = 0 if self.position == OLDEST else parse_position(self.position).delivered
         for page in self._pages():
             for piece in page.pieces:
@@ -139,6 +140,7 @@ class ChangeFeed:
                 self.position = page.position
 
     def _wanted(self, piece: Piece, skip: int) -> Iterator[Change]:
+        """Yield the piece's changes after the first `skip`, filtered by table, with positions."""
         for count, change in enumerate(changes_in(piece.payload), 1):
             name = change.table
             if count > skip and (not self._tables or name is None or name.lower() in self._tables):
@@ -206,7 +208,11 @@ def read_page(connection: Connection, request: Request) -> Page:
 
 
 def ask_feed(connection: Connection, request: Request) -> Page | Batch | Blocked:
-    """Send one request, outside a transaction. Raises `PositionPurged` or `PositionLost`."""
+    """Send one request, outside a transaction. Raises `PositionPurged` or `PositionLost`.
+
+    A `Batch` or `Blocked` answers only the request of a linked site. The server's `Gap` says that
+    the position cannot be continued, and becomes one of those errors.
+    """
     connection.token = ""  # The request's position is checked instead.
     try:
         (answer,) = connection.execute(READ, (images.encode(request),)).fetchone()

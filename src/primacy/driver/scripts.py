@@ -22,6 +22,7 @@ def numbered_statements(script: str, *, line: int = 1) -> Iterator[tuple[int, st
     ends = (mark.end() for mark in _MARKS.finditer(script) if mark["end"])
     for end in chain(ends, [len(script)]):
         text = script[begin:end]
+        # A semicolon inside a trigger's body leaves the statement incomplete.
         if end == len(script) or is_complete(text):
             if not is_blank(text):
                 yield line + text.count("\n", 0, blanks_end(text)), text.strip()
@@ -34,6 +35,7 @@ LONG_SQL_CHARS = SQL_BYTES_MAX // 4
 
 LONG_VALUE_CHARS = 500
 
+# Matches blob and string literals, and also comments and quoted names, so as to step over them.
 _VALUES = re.compile(
     rf"x'(?P<blob>[0-9a-f]*)'|(?P<text>{SQLITE.string})|{SQLITE.not_code}", re.I | re.S
 )
@@ -50,6 +52,7 @@ def bound(sql: str) -> tuple[str, list[Value]]:
     values: list[Value] = []
 
     def taken(found: re.Match[str]) -> str:
+        """Replace a long literal by `?`. An invalid blob, with an odd length, stays."""
         blob = found["blob"]
         text = (found["text"] or "")[1:-1]
         if len(blob or text) < LONG_VALUE_CHARS or len(blob or "") % 2:

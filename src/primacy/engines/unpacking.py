@@ -72,6 +72,7 @@ class BaseReader:
         """The part in which the current entry begins. None until its first byte is read."""
         self._part = start.entry_part
         self._pieces = self._read_from(start.entry_part)
+        # The piece that is being read, and the offset in the stream at which it ends.
         self._piece = memoryview(b"")
         self._piece_end = start.entry_part.offset
 
@@ -110,6 +111,7 @@ class BaseReader:
                 while piece:
                     written = os.pwrite(fd, piece, offset)
                     piece, offset = piece[written:], offset + written
+                # Start writing to the disk now, so that the later sync is short.
                 write_behind(fd, start, offset)
                 self.journal.changed(path)
         finally:
@@ -157,6 +159,7 @@ def path_inside(root: Path, name: str) -> Path:
 
 
 def make_directory(base: BaseReader, path: Path) -> None:
+    """Create a directory and its missing parents, and tell the journal to sync each."""
     if not path.is_dir():
         make_directory(base, path.parent)
         path.mkdir(mode=0o700)
@@ -184,6 +187,7 @@ def _extract(base: BaseReader, member: tarfile.TarInfo, path: Path) -> None:
     if not member.isfile():
         raise malformed(f"{member.name} is a link or a special file")
     make_directory(base, path.parent)
+    # A sparse file lists the offset and length of each run of data. Any other file is one run.
     extents = cast("list[tuple[int, int]] | None", member.sparse)
     for offset, count in extents or [(0, member.size)]:
         # Keep only the owner's permissions, and always allow reading and writing.

@@ -85,6 +85,7 @@ class ClusterOptions:
 
     def initial(self) -> dict[str, Any]:
         """Return the settings of a new cluster: local defaults, then the requested ones."""
+        # If `primacy restore` wrote the source, these give its engine and a new cluster identity.
         restored = restored_settings(self.source)
         engine = (restored | self.requested().get("cluster", {})).get("engine", DEFAULT_ENGINE)
         defaults = {
@@ -101,6 +102,7 @@ class ClusterOptions:
         }
         if engine_named(engine).router_mode == "session":
             defaults["router"]["mode"] = "session"
+        # These make the router refuse writes that would not be replicated.
         for key, choice in engine_named(engine).router_refusals:
             defaults["router"][key] = choice
         if not engine_named(engine).is_builtin:
@@ -109,6 +111,7 @@ class ClusterOptions:
             defaults["backup"] = dict(NEW_CLUSTER_BACKUP)
         if self.store_only:
             defaults["nodes"] = {name: {"database": False} for name in self.names}
+        # These are the server's settings on which restored data depends.
         tables = restored_tables(self.source)
         return merged(defaults, local_engine(engine).SETTINGS, tables, self.requested())
 

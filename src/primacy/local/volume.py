@@ -51,6 +51,7 @@ def prepare_volume(config_path: Path, node: str, bundle: Path) -> None:
 
 def _has_joined(state_dir: Path) -> bool:
     """Whether the node has data, or has ever reached the store."""
+    # The agent writes the feature level to that file once it has read it from the store.
     return (state_dir / LEVEL_FILE).exists() or Layout(state_dir).data.exists()
 
 
@@ -64,8 +65,11 @@ def _unpack(bundle: Path, config_path: Path) -> None:
     try:
         for entry in _in_directory(bundle) if bundle.is_dir() else _in_archive(bundle):
             path = config_path.parent / entry.name
+            # Create the directory itself, or the one that holds the file.
             make_open_folder(path.parent if entry.content else path)
             if entry.content is None:
+                # The owner always has full rights. Others keep what the bundle and `allowed` both
+                # give.
                 path.chmod(0o700 | entry.mode & allowed)
                 sync_directory(path.parent)
             elif path == config_path:

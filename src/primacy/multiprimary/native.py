@@ -6,6 +6,11 @@ has applied without an error, creates the channel if it is missing, and reads it
 the channel is also the way to retry, since the next round creates it again.
 
 An open conflict stops the link until an operator resolves it. A *standby* link has no channel.
+
+A `LinkRun` has the link's settings and the state that this loop reports. A site's *origin* is its
+name, its GTID domain and its auto-increment number. *Positions* map each domain to its last applied
+sequence. `channels.exclusive` is a lock on the server that keeps commands from changing links
+meanwhile.
 """
 
 import re
@@ -73,6 +78,7 @@ class NativeLink:
         self._check_at_s = self._follow_at_s = clock.now_s()
 
     def run(self) -> None:
+        """Run rounds until `run.stop` is set or an error occurs, then remove the channel."""
         run, own = self._run, self._own
         check_servers(own, self._peer, run.peer)
         try:
@@ -84,15 +90,18 @@ class NativeLink:
         finally:
             if own.open:
                 with channels.exclusive(own):
-                    # Such a channel reconnects by itself. Stopped, it would log an empty table.
+                    # Keep a channel that is in the middle of CREATE OR REPLACE TABLE ... SELECT. It
+                    # reconnects by itself, whereas stopping it would log an empty table.
                     if run.stop.is_set() or not recovery.is_replacing(own, run.peer):
                         channels.remove(own, run.peer)
 
     def _step(self) -> None:
+        """Keep a standby idle, stop at a conflict, or else create or watch the channel."""
         run, own = self._run, self._own
         if run.is_standby:
             channels.remove(own, run.peer)
             if self._check():
+                # Nothing is left to check for this link, so forget how far its checks had come.
                 detection.end(own, run.peer)
             run.state = "standby"
             run.error = None
@@ -179,6 +188,7 @@ class NativeLink:
         run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
 
     def _refusal(self, code: int, error: str) -> Exception:
+        """Return the exception for an error of the receiver: paused, expired or unreachable."""
         peer = self._run.peer
         if code in ACCESS_DENIED:
             what = f"site {peer} has paused this link, or has not added it"

@@ -145,8 +145,10 @@ async def connect(
     `tcp_s` limits the wait for the other host's kernel. It does not limit the TLS handshake, which
     also waits for the server's process.
     """
+    # An open SSH tunnel to that address takes its place.
     address = routed(address)
     session = None if tls is None else TlsSession(tls, is_server=False)
+    # With TLS, a dummy holds the socket until the handshake hands it to `protocol`.
     first = _Attempt(protocol if session is None else asyncio.Protocol())
     async with asyncio.timeout(tcp_s):
         try:
@@ -224,6 +226,7 @@ class _Handshake(asyncio.Protocol):
         self._finish()
 
     def data_received(self, data: bytes) -> None:
+        """Tell from the first bytes whether the client uses TLS, and start, refuse or pass on."""
         self._head += data
         if len(self._head) < SNIFF_BYTES:
             return
@@ -248,6 +251,7 @@ class _Handshake(asyncio.Protocol):
         self._raw.abort()
 
     def _on_ready(self, transport: TlsTransport) -> None:
+        """After the TLS handshake, check the peer's kind of certificate. Raising refuses it."""
         peer = transport.session.peer
         kind = None if peer is None else peer.kind
         if kind is Kind.DATABASE:

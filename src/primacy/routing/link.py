@@ -7,6 +7,10 @@ during the login and for the router's own statements, and sets `receiver` while 
 
 The base class, `Side` in `pipe.py`, is one socket of a session. Its `other` is the opposite socket,
 and `hold` and `release` pause and resume reading for a given reason.
+
+Those reasons are a full opposite socket (`OTHER_IS_FULL`), a full `buffer` (`EARLY_IS_FULL`), and a
+large read that is still being handled in pieces (`BACKLOG`). `_silence` notices a peer that has
+stopped answering.
 """
 
 import asyncio
@@ -29,6 +33,7 @@ class Link(Side):
         super().__init__(on_change)
         self._may_pass = may_pass
         self._arrived = asyncio.Event()
+        # Whether this socket's write buffer is full.
         self._is_full = False
         self.buffer = bytearray()
         self.receiver: Callable[[bytes], None] | None = None
@@ -65,7 +70,10 @@ class Link(Side):
         self._receive(received)
 
     def pair(self, other: "Link | None") -> None:
-        """Read from `other` only while this socket can be written, and the other way round."""
+        """Make `other` the opposite socket, in place of any earlier one. None only unpairs.
+
+        Each of the two is then read only while the other can be written.
+        """
         if isinstance(old := self.other, Link):
             old.other = self.other = None
             old.release(PauseReason.OTHER_IS_FULL)
@@ -77,6 +85,7 @@ class Link(Side):
                     each.pause_writing()
 
     def _receive(self, data: bytes) -> None:
+        """Decrypt arriving bytes, and pass them to `receiver` or else to the buffer."""
         if self._may_pass is not None and not self._may_pass():
             self.is_withheld = True
             self.abort()

@@ -3,6 +3,10 @@
 This wakes a program that would wait too long for an unresponsive host. Its descriptors stay open,
 and incoming connections are untouched. It uses pidfd_getfd(2), which needs Linux 5.6 and permission
 to ptrace the process.
+
+The sockets are found by their inodes in /proc/PID/net/tcp, and then among the process's
+descriptors. Each is copied into this process and shut down, which ends the connection for both. A
+`Watched` is a process with an open pidfd.
 """
 
 import ctypes
@@ -63,6 +67,7 @@ def cut_outgoing(
 
 
 def _is_to(found: TcpSocket, to: Address, own_port: int) -> bool:
+    """Whether the socket is an outgoing connection to `to` on which a reply may be awaited."""
     if found.state not in _WAITING_STATES or found.local_port == own_port or found.port != to.port:
         return False
     try:

@@ -2,6 +2,9 @@
 
 A bundle is a directory with everything that one node needs to start. It never contains the CA
 key, the administrator's certificate or the key of another host.
+
+The *authority* is the cluster's CA with its key. A node has a certificate for its agent and, unless
+the engine is built in, another for its database server.
 """
 
 import os
@@ -117,6 +120,7 @@ def write_bundle(
     those that must never reach a host (`is_reserved`). The certificates of all nodes on the same
     host are included.
     """
+    # `named_files` are the other files to which the configuration refers, such as secrets.
     files = [config.api.token_file or TOKEN_FILE, *(each.name for each in named_files(config))]
     files = [each for each in (*files, FIRST_USER_FILE) if not is_reserved(config, each)]
     has_ca_key = current_authority(config) is not None
@@ -133,6 +137,7 @@ def write_bundle(
     write_file(bundle / name, text.encode(), mode=PUBLIC)
     for source in {Path(os.path.normpath(base / each)) for each in files}:
         if source.is_file() and source.is_relative_to(base):
+            # A private file stays private, and none gets more rights than `PUBLIC`.
             mode = source.stat().st_mode & PUBLIC
             write_file(bundle / source.relative_to(base), source.read_bytes(), mode=mode)
     return bundle

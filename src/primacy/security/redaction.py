@@ -55,6 +55,7 @@ class Redactor:
         self._known = re.compile("|".join(map(re.escape, ordered))) if ordered else None
 
     def text(self, given: str) -> str:
+        """Return the text without known secrets, and without values that look like secrets."""
         cleaned = self._known.sub(REMOVED, given) if self._known else given
         cleaned = _KEYED.sub(_without_value, cleaned)
         cleaned = _ARGUMENT.sub(lambda found: f'{found[1]}"{REMOVED}"', cleaned)
@@ -91,4 +92,5 @@ def secrets_in(file: str) -> list[str]:
 
 
 def _without_value(found: re.Match[str]) -> str:
+    """Replace the value of a match of `_KEYED`, unless the setting is a harmless one."""
     return found[0] if _HARMLESS.fullmatch(found[0]) else f'{found[1]}"{REMOVED}"'

@@ -2,6 +2,13 @@
 
 Each message is a msgpack array in one frame of `primacy.wire`. Decoding enforces the limits below.
 New fields go at the end and have defaults, so that different releases can talk to each other.
+
+The server opens with a `Greeting`. The client sends `Login`, answers any `Challenge` with a
+`Proof`, and gets a `Welcome`. Each `Request` then gets one `Done` or `Failure`. Before that, the
+server may send `Progress`, or a `Call` of the client's functions, which a `Return` answers.
+
+A *token* names a transaction in the log, and lets a later read wait for it. A *deferred*
+transaction has not written yet, and so holds no write lock.
 """
 
 from enum import Enum
@@ -59,6 +66,7 @@ TEMPORARY_NAMES_MAX = 256
 VALUE_BYTES_MAX = 8 << 20
 """The size limit of a value or row, which must fit in one record with its old image."""
 
+# The hint by which a driver recognizes that a request was too large.
 SMALLER_PARTS = "Send it in smaller parts."
 
 NONCE_BYTES = 16
@@ -290,11 +298,15 @@ class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
+    """Commit or roll back the open transaction."""
+
     number: int
     is_commit: bool
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag="fetch"):
+    """Ask for the next page of a result's rows."""
+
     number: int
     cursor: int
     rows_max: int = PAGE_ROWS_MAX
@@ -310,6 +322,8 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag="settle"):
 
 
 class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag="close-cursor"):
+    """Discard the remaining rows of a result. It has no response."""
+
     cursor: int
 
 

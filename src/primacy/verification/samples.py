@@ -11,6 +11,10 @@ A restored backup has no replication to wait for, so a sample hashes random rang
 whose log position is known exactly. SQLite and MariaDB report that position. MySQL has it whenever
 no transaction is committing. A PostgreSQL standby has it whenever it has replayed all that it
 received, or else it pauses for a moment.
+
+A `Range` is the rows of a table whose keys lie after one key and up to another, where None leaves
+an end open. The `Reader` gives with `seek` a key at some fraction of a table, with `boundary` the
+key after so many rows or pages, and with `shape` a value that changes with the table's definition.
 """
 
 import random
@@ -96,6 +100,7 @@ def take_sample(
         covered: dict[TableName, int] = {}
         tables = [each for each in chosen if each.name in starts]
         for number, table in enumerate(tables):
+            # Each table gets an equal share of the time and the ranges that remain.
             left = len(tables) - number
             until_s = clock.now_s() + (deadline_s - clock.now_s()) / left
             count_max = (RANGES_MAX - sum(map(len, hashed.values()))) // left
@@ -154,6 +159,7 @@ def _choose(tables: Sequence[Table], rng: random.Random) -> list[Table]:
     """Draw tables of one database, by size. The smallest come first and leave time to the rest."""
     # These random keys give an order in which a table comes first in proportion to its size.
     drawn = sorted(tables, key=lambda each: rng.expovariate(1.0) / (each.size_bytes + 1))
+    # Take the database of the first table that is a user's, and keep the definitions in any case.
     database = min(drawn, key=lambda each: each.is_system).name.database
     drawn.sort(key=lambda each: each.name != DEFINITIONS)
     chosen = [each for each in drawn if each.name.database == database][:TABLES_MAX]
@@ -161,7 +167,11 @@ def _choose(tables: Sequence[Table], rng: random.Random) -> list[Table]:
 
 
 def _starts(reader: Reader, tables: Sequence[Table], rng: random.Random) -> dict[TableName, Range]:
-    """Choose where the hashing of each table begins."""
+    """Choose where the hashing of each table begins.
+
+    A table starts at a random key. Many definitions are limited to a random run of
+    `DEFINITIONS_MAX`. A large table that cannot be split is left out.
+    """
     starts = {}
     for table in tables:
         whole = Range(table.name)

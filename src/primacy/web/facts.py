@@ -55,6 +55,8 @@ class ProcessFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
+    """What this node knows about itself at one moment."""
+
     cluster: str
     node: NodeId
     is_witness: bool
@@ -87,6 +89,7 @@ class Facts:
 
     @property
     def is_primary(self) -> bool:
+        """Whether it may accept writes now. `role` also counts a primary that may not."""
         return self.page.allows_writes
 
     @property

@@ -31,6 +31,7 @@ WAIT = "Wait"
 """The action that is recorded while the planner has nothing to do."""
 
 HISTORY_COLUMNS = ("epoch", "when (UTC)", "kind", "primary", "lost", "cause", "reason", "steps")
+# This many columns stay columns in the table. The rest become lines of its last cell.
 SHORT_COLUMNS = 4
 
 
@@ -126,6 +127,8 @@ def decision_line(decision: DecisionAnswer) -> str:
 
 def history_row(record: EpochAnswer) -> list[str]:
     """Return the cells for one epoch, in the order of `HISTORY_COLUMNS`."""
+    # A loss is counted once the transactions are saved. Otherwise an operator may have accepted it
+    # by giving up nodes, or it is merely possible.
     lost = "-"
     if record.lost_count:
         lost = f"{record.lost_count} (saved: {record.lost_path})"
@@ -154,6 +157,7 @@ def further_details(record: EpochAnswer) -> list[tuple[str, str]]:
     ]
     unopened = ", ".join(map(str, range(record.epoch - record.unopened_epochs, record.epoch)))
     return [
+        # These are objects that the log does not carry, and that stayed on the former primary.
         ("left behind", named(record.left_behind)),
         ("epochs that never enabled writes", unopened),
         *sessions,

@@ -31,6 +31,11 @@ def up_group(
     timeout_s: float,
     as_json: bool,
 ) -> None:
+    """Create the members that are missing, start them all, and describe the group.
+
+    `count` is the wanted number of members, or None to keep it. If the start fails, the group is
+    stopped again only if nothing was running before.
+    """
     group = Group(root, record, timeout_s=timeout_s, progress=progress_printer("waiting: "))
     group.prepare(count, options, warn=complain)
     was_running = bool(_running(group))
@@ -52,6 +57,7 @@ def up_group(
 
 
 def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) -> None:
+    """Stop all members. Without `kill`, each first gets time to archive its log."""
     group = Group(root, record)
     group.open()
     running = _running(group)
@@ -64,6 +70,7 @@ def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) ->
                 warn_unless_archived(member, member.config.backup.log_every_s + ARCHIVE_WITHIN_S)
                 run_to_end(record_stop(member.config))
             run_to_end(member.processes.shut_down(member.processes.nodes))
+    # This kills whatever still runs.
     group.close()
     if as_json:
         echo_json({"stopped": list(running), "config": str(group.first.config_path)})
@@ -74,6 +81,7 @@ def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) ->
 
 
 def _record_restore_point(group: Group, timeout_s: float) -> None:
+    """Record a point to which all shards can be restored together. A failure only warns."""
     if group.record.kind != "shards" or not group.first.config.backup.url:
         return
     from primacy.operations.restore_points import request_point
@@ -96,6 +104,7 @@ def member_and_node(root: Path, record: GroupRecord, text: str) -> tuple[Path, s
 
 
 def _running(group: Group) -> list[str]:
+    """List the nodes that have any live process, as MEMBER/NODE."""
     return [
         f"{name}/{node}"
         for name, member in group.members.items()

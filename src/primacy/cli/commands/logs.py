@@ -1,4 +1,8 @@
-"""`primacy logs`: show or follow a log of one node, through that node's HTTP API."""
+"""`primacy logs`: show or follow a log of one node, through that node's HTTP API.
+
+Each answer has a *cursor*, which marks where its lines end. A query with `after` set to that cursor
+returns only newer lines.
+"""
 
 import os
 from collections.abc import Iterator
@@ -116,6 +120,7 @@ def _reader(config: Config, node: str | None, token_file: Path | None) -> LogRea
         if not os.access(path, os.R_OK):
             host = config.node(node).host
             raise Unavailable(reason, hint=f"Run this command as root on {host}, or read {path}.")
+        # Say so once, and not for every poll of `--follow`.
         if query.after is None:
             complain(f"note: the agent of {node} did not send its log; reading {path}")
         return read_log(config, node, query)
@@ -125,6 +130,7 @@ def _reader(config: Config, node: str | None, token_file: Path | None) -> LogRea
 
 def _client(config: Config, node: str, token_file: Path | None) -> ApiClient:
     listen, own = config.api.listen, config.node(node)
+    # On one machine, an API that listens on a loopback address is reached at that address.
     is_beside = listen and is_loopback(listen) and is_loopback(own.host)
     address = Address(listen if is_beside else own.host, own.api_port)
     if token_file is None and config.api.token_file:

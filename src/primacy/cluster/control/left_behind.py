@@ -1,7 +1,8 @@
 """Shows in a status what a change of primary would leave behind. No I/O.
 
-`cluster/left_behind.py` compares two nodes. This module applies it to the primary and each possible
-successor, and words the result as answers and findings.
+Some objects, such as logical replication slots, are not carried by the log, and so are *left
+behind* on a former primary. `cluster/left_behind.py` compares two nodes. This module applies it to
+the primary and each possible successor, and words the result as answers and findings.
 
 It also reports a dispute about data that clients have seen on one node, the *origin*. Its *side* is
 that node and the copies that have the same data. See `replication/suspicion.py`.
@@ -73,6 +74,7 @@ def left_behind_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     """Warn about what a change of primary would destroy or strand, and about slots already left."""
     groups: dict[tuple[str, str], list[str]] = defaultdict(list)
     for each in left_behind_answers(snapshot):
+        # `unreplicated_findings` reports the changes that were not replicated.
         if each.harm in SERIOUS and not each.what.startswith(UNREPLICATED):
             groups[" or ".join(each.missing_on), each.remedy].append(each.what)
     for (nodes, remedy), names in groups.items():
@@ -118,6 +120,7 @@ def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeI
     """Give the commands that keep the data of `side` and replace that of the `others`."""
     steps = [f"`primacy reinit {node} --yes`" for node in others]
     if snapshot.primary is None or snapshot.primary.node not in side:
+        # A node with a `mismatch` has stopped applying, because the log does not fit its rows.
         stopped = {node for node, status in snapshot.nodes.items() if status.mismatch}
         running = [node for node in side if node not in stopped]
         if not running:

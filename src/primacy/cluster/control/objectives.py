@@ -2,6 +2,9 @@
 
 The recovery point is the age of the oldest acknowledged write that a failure now would lose. The
 recovery time is the length of the current outage or, if there is none, of the last failover.
+
+An `ObjectiveAnswer` has, in this order, the objective's name, its target, the measured seconds or
+None if there is no measurement, whether it is met, and a description.
 """
 
 from collections.abc import Iterable
@@ -78,6 +81,7 @@ def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -
         if lag_s >= worst_s:
             worst_s = lag_s
             detail = f"the lag of the {kind} {node}"
+    # A lag of zero at this moment does not promise that no write can be lost.
     if groups and target_s == 0:
         detail = "asynchronous replication cannot guarantee it"
     is_met = not groups or (target_s > 0 and worst_s <= target_s)

@@ -69,6 +69,7 @@ class ClusterStatus:
     policy: DurabilityPolicy | None = None
     policy_mod: Revision = Revision(0)
     """The runtime policy that overrides it, and its revision."""
+    # Each entry describes transactions or files that were set aside when a node was repaired.
     diverged: tuple[DivergedRecord, ...] = ()
     """The entries that have not been dismissed, oldest first."""
     nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
@@ -92,6 +93,7 @@ class ClusterStatus:
     """The results of the test restores that check the backups."""
     router_problems: tuple[str, ...] = ()
     """The messages of routers that cannot reach the present primary."""
+    # The operator's requests that are still under way.
     switchover: SwitchoverRequest | None = None
     failover: FailoverRequest | None = None
     last: HistoryRecord | None = None
@@ -106,6 +108,7 @@ class ClusterStatus:
     """The latest comparison, as far as it applies to the nodes' present data."""
     migration: Migration | None = None
     """The latest schema change, and whether a comparison of the copies is due after it."""
+    # Each node's configured place in the cluster, such as its purpose.
     placements: Mapping[NodeId, Placement] = field(default_factory=dict)
     objectives: Objectives = field(default_factory=Objectives)
 
@@ -128,7 +131,10 @@ class ClusterStatus:
 
 
 def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
-    """Add the decoded records to `base`, ignoring unrelated keys."""
+    """Add the decoded records to `base`, ignoring unrelated keys.
+
+    `base` has what does not come from the keys: the configuration and the members' own states.
+    """
     by_key = {item.key: item for item in items}
     nodes = [
         _read(NodeStatus, item) for key, item in by_key.items() if key.startswith(NODES_PREFIX)
@@ -144,6 +150,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
     reports = (
         _read(EndReport, item) for key, item in by_key.items() if key.startswith(CAUSES_PREFIX)
     )
+    # Find out why the previous epoch ended, from the last two epochs and the nodes' reports.
     cause = cause_of(past[-1], past[-2], reports) if len(past) > 1 else Cause()
     marks = [_read(SuspectRecord, each) for each in items if each.key.startswith(SUSPECTS_PREFIX)]
     primary = by_key.get(PRIMARY_KEY)

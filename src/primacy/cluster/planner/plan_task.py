@@ -5,6 +5,9 @@ starts, or the agent's process. While the node still has that value, the work re
 Once it has another, only the outcome is recorded, so a task takes effect only once.
 
 A task waits while the sync set cannot spare the node.
+
+A task ends with `is_done` true for success and false for failure. `view.why_failed` has the last
+error of each kind of action, by the name of its class.
 """
 
 from primacy.cluster.actions import (
@@ -84,6 +87,14 @@ def is_to_be_copied(view: View) -> bool:
 def _restart_database(
     view: View, policy: Policy, record: PrimaryRecord, task: NodeTask
 ) -> Plan | None:
+    """Plan a restart of this node's server, by the first case that applies.
+
+    1. This is the primary: fail the task.
+    2. The server is not running: leave it to the other planners, unless it cannot start.
+    3. It has started again since the request: report the outcome.
+    4. Writes need this node, or its routers are still draining: wait.
+    5. Otherwise stop it. The ordinary plan then starts it again.
+    """
     if record.node == view.node:
         return _end_when_healthy(
             view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCHOVER_HINT}"
@@ -137,6 +148,7 @@ def _stop_outside_upgrade(view: View, task: NodeTask) -> Plan:
 
 
 def _switch_programs(view: View, task: NodeTask, switch: SwitchPrograms) -> Plan:
+    """Plan the change of programs, or fail the task once that has kept failing."""
     if SwitchPrograms.__name__ in view.failures and view.store.task_for_s > SWITCH_WITHIN_S:
         why = view.why_failed[SwitchPrograms.__name__]
         return _end(view, task, is_done=False, reason=f"{view.node}: {why}")
@@ -144,6 +156,7 @@ def _switch_programs(view: View, task: NodeTask, switch: SwitchPrograms) -> Plan
 
 
 def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
+    """Plan the waiting and the outcome of a new copy. The primary refuses the task."""
     if record.node == view.node and view.node in view.store.suspects:
         return None  # It hands over first.
     if record.node == view.node:

@@ -2,6 +2,9 @@
 
 etcd cannot recognise a repeated write, so a transaction whose reply is lost raises
 `OutcomeUnknown` and is never sent again.
+
+A *probe* is a linearizable read, which succeeds only if the member can reach a majority. Its header
+has the current revision and Raft term.
 """
 
 import asyncio
@@ -56,6 +59,7 @@ async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore
 @asynccontextmanager
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
     async with open_store(url, clock) as store:
+        # The locks are built from the store's own leases and transactions.
         yield NativeStoreLocks(store, clock)
 
 
@@ -134,7 +138,10 @@ class EtcdStore:
         return aclosing(self._batches(messages.span(key, is_prefix=is_prefix), from_revision))
 
     async def _batches(self, span: Json, start: int) -> AsyncGenerator[WatchBatch, None]:
-        """Yield the changes to the keys from revision `start` on, reconnecting after failures."""
+        """Yield the changes to the keys from revision `start` on, reconnecting after failures.
+
+        `span` is etcd's form of a key or a prefix. Raises `Compacted` if `start` is no longer kept.
+        """
         while True:
             with suppress(Unavailable, aiohttp.ClientError, OSError):
                 async with aclosing(self._stream(span | {"start_revision": start})) as replies:
@@ -193,7 +200,10 @@ class EtcdStore:
         return dict(reply["header"])
 
     async def _call(self, method: str, body: Json, *, is_repeatable: bool = True) -> Json:
-        """Send a request and return its reply. After a refusal, log in again and retry once."""
+        """Send a request and return its reply. After a refusal, log in again and retry once.
+
+        `is_repeatable` allows the HTTP client to send it again if the reply is lost.
+        """
         url = self._http.url
         is_retry = False
         while True:

@@ -2,6 +2,10 @@
 
 The token is the Lease's `leaseTransitions`. The store is a Secret because a cluster's state
 includes password hashes.
+
+Every write compares the object's `resourceVersion`, so each is an atomic swap. `HeartbeatLocks`
+builds locks from such swaps of a `Record`: the holder keeps rewriting it, and another takes over
+once it has stayed the same for its duration.
 """
 
 import os
@@ -98,6 +102,7 @@ class _Secret:
         """The Secret as it was last read. A write keeps all that others have added to it."""
 
     async def read(self) -> tuple[bytes | None, str | None]:
+        """Return the data and its version, or two Nones if the Secret does not exist."""
         found = self._last = await self._objects.get(OBJECT_NAME)
         if found is None:
             return None, None
@@ -105,6 +110,7 @@ class _Secret:
         return data, found["metadata"]["resourceVersion"]
 
     async def swap(self, version: str | None, data: bytes) -> bool:
+        """Write if the Secret still has `version`, or create it. Return whether that worked."""
         state = {"state": b64encode(data).decode()}
         if not version:
             return await self._objects.put(OBJECT_NAME, {}, data=state)
@@ -130,6 +136,8 @@ class _Leases(HeartbeatLocks):
         return Record() if lease is None else _record_of(lease)
 
     async def write(self, name: str, old: Record, new: Record) -> bool:
+        """Replace `old` by `new`, or return False if the Lease has changed since it was read."""
+        # `source` is the whole Lease as it was read, so fields that others have set are kept.
         lease = old.source or {"metadata": {}, "spec": {}}
         now = datetime.fromtimestamp(self._clock.wall_s(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = lease["spec"] | {

@@ -1,5 +1,8 @@
 """Tells a command's guard which processes have already been asked to stop by someone else.
 
+The command is the user's, run by `primacy lock` or the like, and its *guard* is the process that
+stops it when the lease ends.
+
 Ctrl-C, `kill %1`, `timeout` and systemd signal primacy together with its command. A further SIGTERM
 from the guard would interrupt the cleanup that the first signal began. No process can see what
 another has received, so the guard keeps an idle process in the command's process group. It blocks
@@ -52,7 +55,9 @@ class Witness:
             with suppress(PermissionError):  # It has done so itself and executed its program.
                 os.setpgid(self.pid, self.pid)
         self.group = self.pid if leads_group else os.getpgrp()
+        # The witness reads this pipe, and so exits when the guard closes it or dies.
         self._writer: int | None = writer
+        # By signal number, when the witness and when the guard itself received it.
         self._group_signalled_s: dict[int, float] = {}
         self._guard_signalled_s: dict[int, float] = {}
 
@@ -74,6 +79,7 @@ class Witness:
         return _recent(self._group_signalled_s)
 
     def has_seen_stop(self) -> bool:
+        """Whether the witness's group has just been sent SIGTERM, SIGINT or SIGQUIT."""
         return not self.recent_signals.isdisjoint(STOP_SIGNALS)
 
     def pass_on_group_signals(self) -> None:

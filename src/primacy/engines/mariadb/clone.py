@@ -209,7 +209,7 @@ class CloneServer:
         position = advanced(reported, str(logged or ""))
         if logged is not None and position == reported:
             return wire.Trailer(is_ok=True)
-        # A receiver below feature level 8 would ignore the corrected position.
+        # The position cannot be corrected if the log lacks it, or below feature level 8.
         if logged is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
             raise Unavailable("the backup's position is not exact", hint="Try again.")
         return Trailer(is_ok=True, position=position)

@@ -39,6 +39,7 @@ if TYPE_CHECKING:  # Generic in the stubs only.
     Connection: TypeAlias = pymysql.connections.Connection[pymysql.cursors.DictCursor]
 else:
     Connection = pymysql.connections.Connection
+# A query is any function that uses the connection. It may run several statements.
 Query = Callable[[Connection], T]
 
 LOCK_WAIT_S = 86400
@@ -133,6 +134,7 @@ def _ignore_global_defaults(connection: Connection, user: str) -> None:
     own = _MARIADB_SESSION if is_mariadb(connection) else _MYSQL_SESSION
     rows(connection, f"SET SESSION {_SESSION}, {own}")
     rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ WRITE")
+    # The rest concerns only the two privileged accounts, and not those for replication.
     if user not in (ADMIN, MAINTENANCE):
         return
     if not is_mariadb(connection):  # With an active role, a REVOKE would reach this session.
@@ -253,6 +255,7 @@ class _Worker:
         self._connection: Connection | None = None
         self._socket: socket.socket | None = None
         self._is_retired = False
+        # The jobs finished and the jobs queued. Each count is written by one thread only.
         self._served_count = 0
         self._given_count = 0
         self._thread = threading.Thread(target=self._serve, name=f"mariadb-{purpose}", daemon=True)
@@ -293,6 +296,7 @@ class _Worker:
         self._disconnect()
 
     def _attempt(self, query: Query[object]) -> tuple[object, Exception | None]:
+        """Run a query, and return its result and None, or None and the error to raise."""
         try:
             connection = self._connected()
             if self._is_retired:  # The socket may be newer than the one that `retire` shut down.
@@ -344,6 +348,7 @@ def _has_ended(opened: socket.socket) -> bool:
 
 
 def _settle(answer: "asyncio.Future[object]", outcome: object, error: Exception | None) -> None:
+    """Pass a job's outcome to its caller. This runs on the event loop."""
     if answer.done():
         return  # The caller's deadline has passed.
     if error is None:

@@ -3,7 +3,7 @@
 The required values are those of the option file with which the server was started. `server_id`
 differs at each start, so it only has to lie in this node's range. A linked site is recognised by an
 ID above `SERVER_ID_BASE`, from which its own GTID domain follows. Nothing is reset there while a
-link holds its lock.
+link holds its lock, since it may be changing those variables on purpose.
 """
 
 import re
@@ -60,6 +60,7 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
     defaults = {"require_secure_transport": "OFF", **_DEFAULTS[settings.dialect.engine]}
     required = {name: value for name, value in defaults.items() if name not in options}
     required |= {name: value for name, value in options.items() if WATCHED.fullmatch(name)}
+    # The next two are required only if they have primacy's value, and not one of the user's.
     if options.get("enforce_storage_engine") == "InnoDB":
         required["enforce_storage_engine"] = "InnoDB"
     if options.get("init_slave") == LENIENT_APPLIER:
@@ -70,6 +71,7 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
         required.pop("require_secure_transport", None)  # Replicas connect either way.
     supported = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
     required = {name: value for name, value in required.items() if name in supported}
+    # The default is the largest value, which means no limit.
     required["sql_select_limit"] = options.get("sql_select_limit", str(2**64 - 1))
     return {**required, "server_id": options.get("server_id", "0")}
 
@@ -90,6 +92,7 @@ def repair_drift(
     actual = rows(connection, f"SELECT {columns}, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking")[0]
     server_id = int(str(actual["server_id"]))
     required = dict(required)
+    # This is positive only at a linked site, which has another server ID and domain by design.
     site_domain = server_id - SERVER_ID_BASE
     node_number = int(required["server_id"]) // SERVER_IDS_PER_NODE
     is_in_range = server_id // SERVER_IDS_PER_NODE == node_number  # Each start has another id.

@@ -16,6 +16,7 @@ EventName = tuple[str, str]
 """The schema and the lower-case name: event names are case-insensitive."""
 
 HEAD_BYTES_MAX = 1 << 16
+# The delimiter with which those programs end each statement.
 _END = b"/*!*/;"
 _HEAD = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
@@ -33,6 +34,8 @@ class EventStatements:
         self._statement = b""
 
     def feed(self, line: bytes) -> None:
+        """Take one line of output, and apply the statement that it completes, if any."""
+        # `# at` begins a new log event. Other `#` lines are comments unless inside a statement.
         if line.startswith(b"# at ") or (line.startswith(b"#") and not self._statement):
             self._statement = b""
             return
@@ -44,6 +47,7 @@ class EventStatements:
                 self._apply(text.decode(errors="replace"))
 
     def _apply(self, statement: str) -> None:
+        """Follow one USE, or one DROP, CREATE or ALTER EVENT. Anything else is ignored."""
         tokens = list(_tokens(statement))
         # Quoted names and strings become "?", so that they cannot be taken for keywords.
         words = [each.upper() if each[0] not in "`'\"" else "?" for each in tokens]
@@ -60,6 +64,8 @@ class EventStatements:
         name, at = self._name(tokens, at + 3 if is_conditional else at)
         if is_conditional and name in self.enabled:
             return
+        # A new event is enabled by default. An altered one keeps its state, which None leaves
+        # unknown.
         state = True if words[0] == "CREATE" else self.enabled.pop(name, None)
         # DO begins the event's body, whose words do not count.
         if "DO" in words[at:]:

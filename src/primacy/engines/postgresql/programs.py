@@ -1,4 +1,9 @@
-"""Finds PostgreSQL's programs and runs them as the server's user."""
+"""Finds PostgreSQL's programs and runs them as the server's user.
+
+A `version` is a major version, and 0 means that none is asked for. `pgdata` is a data directory.
+After `primacy upgrade`, a node remembers a directory of programs for each major version, which
+takes precedence over the configured one.
+"""
 
 import re
 import shutil
@@ -42,6 +47,7 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None, version: i
     for place in places:
         if all((place / name).exists() for name in PROGRAMS):
             return place
+    # No directory is complete. Name one that has at least the server.
     for place in places:
         if (place / "postgres").exists():
             missing = [name for name in PROGRAMS if not (place / name).exists()]
@@ -119,6 +125,7 @@ class Programs:
         self._version = version
 
     def path(self, name: str) -> str:
+        """Return the path of a program. It is looked up each time, since an upgrade changes it."""
         if not self._version:
             return str(bin_dir_of(self._settings) / name)
         chosen = chosen_bin_dir(self._settings, self._version)

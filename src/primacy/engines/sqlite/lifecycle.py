@@ -1,6 +1,10 @@
 """Starts and stops the SQLite server under its guard.
 
 The server starts idle: it neither truncates nor applies its log until it is given a role.
+
+The server reads all its settings from one file, the `Spec`. The agent talks to it through `client`,
+on a Unix socket, and `client.forget` closes that connection. Under root, the server may run as an
+`account` of its own.
 """
 
 import os
@@ -107,10 +111,12 @@ class Lifecycle:
         except Unavailable:
             await self.kill()
             return
+        # These commits have no acknowledgement, and must not be reported to their clients.
         if shown.waiting_commits:
             await self.kill()
             return
         self._client.forget()
+        # The connection is also closed afterwards, in case a health check has opened it again.
         await self._process.stop(within_s=self._settings.timing.stop_s)
         self._client.forget()
 
@@ -192,6 +198,7 @@ def _users_path(settings: SqliteSettings) -> Path | None:
 
 
 def _server_network(settings: SqliteSettings) -> Network:
+    """Return the node's network settings, with the server's own certificate files."""
     files = settings.tls_files
     tls = None if files is None else Tls(str(files.ca), str(files.pem), cluster=settings.cluster)
     return msgspec.structs.replace(settings.network, tls=tls)

@@ -7,6 +7,10 @@ STDOUT works in one of two ways:
   one after another, so a sharded table needs the lasting snapshot of REPEATABLE READ.
 - A query or a view runs through the planner, and the gateway formats its rows. So does a sharded
   table if the client's open transaction has another isolation level.
+
+The `executor` plans and runs statements on the shards, and `executor.run` repeats a function if the
+shard map has changed meanwhile. `blocks` follows the client's transaction block, and
+`before_statement` gives a read-only one its snapshot of all shards.
 """
 
 from collections.abc import Callable, Iterator
@@ -44,6 +48,7 @@ def run_copy(database: Database, client: Client, sql: str) -> bytes:
             return b"COPY %d" % load(executor, sql, partial(_input, database, client))
         return b"COPY %d" % _copy_out(database, client, copy)
     except Exception as error:
+        # Remove the error's position, which may refer to a text that the client did not send.
         move_position(error, None)
         raise
     finally:
@@ -59,6 +64,8 @@ def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
             if database.executor.is_cancelled:
                 raise cancelled()
             if kind == FrontendType.COPY_DATA:
+                # This takes all consecutive CopyData messages that have arrived, as one piece of
+                # data.
                 yield link.take_run(keeps_headers=False)
                 continue
             body = link.take_body()
@@ -171,5 +178,6 @@ def _table_query(catalog: Catalog, relation: Relation | None, copy: Copy) -> str
     stored = [each.name for each in relation.columns if not each.is_generated]
     names = ", ".join(quote(each, ENGINE) for each in copy.columns or stored)
     children = (each for each in catalog.relations.values() if relation.name in each.inherits)
+    # A child with a `parent` is a partition, and ONLY would leave a partitioned table empty.
     only = "ONLY " if any(not each.parent for each in children) else ""
     return f"SELECT {names} FROM {only}{copy.table_sql}"

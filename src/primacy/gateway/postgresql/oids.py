@@ -46,6 +46,7 @@ class UserType(NamedTuple):
     """The type of its elements or bounds, or its base type."""
 
 
+# The built-in types whose values can contain a user's OID. The kind "oid" is just one OID.
 _BUILT_IN = {
     RECORD: UserType("", "c", 0),
     RECORD_ARRAY: UserType("", "a", RECORD),
@@ -103,6 +104,8 @@ class Types:
         return bytes(value)
 
     def _translate(self, other: "Types", oid: int, data: memoryview, depth: int) -> None:
+        """Rewrite in place the OIDs in `data`, a value of this shard's type `oid`."""
+
         def replace(offset: int) -> int:
             """Translate the OID at `offset`, and return the original one."""
             original: int = _OID.unpack_from(data, offset)[0]
@@ -127,6 +130,7 @@ class Types:
         elif kind == "d":
             self._translate(other, inner, data, depth + 1)
         elif kind == "a":
+            # The elements follow a header of 12 bytes, and 8 more for each dimension.
             inner = replace(8)
             offset = 12 + 8 * _OID.unpack_from(data)[0]
         while offset < len(data):

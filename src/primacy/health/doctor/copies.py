@@ -27,6 +27,7 @@ _SCHEDULE = "Run `primacy verify`, and set verify.every_s to repeat it in the ba
 
 
 def check_copies(evidence: Evidence) -> Iterator[Finding]:
+    """Report stores that differ, and whether the last comparison was complete and recent."""
     summary = evidence.status.comparison
     every_s = evidence.config.verify.every_s
     if summary is not None:
@@ -44,6 +45,7 @@ def check_copies(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _agreement(summary: Summary) -> Finding:
+    """Describe a comparison without gaps: "ok" if all were equal, and otherwise "unknown"."""
     at = f"at {when(summary.finished_at_s)} UTC"
     others = [
         f"{node}: {in_words(each)}"
@@ -73,6 +75,7 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
         if result.result == "incomplete" and not (is_on_its_way or config.node(node).delay_s):
             message = f"{node} was not compared in full {at}. The reason then was: {result.reason}"
             yield warning(message, _VERIFY)
+    # With a schedule, the limit on its age is two intervals and a day.
     if evidence.status.read_at_s - summary.finished_at_s > (
         2 * every_s + DAY_S if every_s else AGE_MAX_S
     ):

@@ -3,6 +3,9 @@
 A URL is often a credential. It is read from its file for each use, and errors are described in this
 module's own words, since an exception's text can quote it. The functions that send return such a
 description, or an empty string on success.
+
+The *heartbeat* is a URL that is requested at intervals, so that an outside monitor notices when the
+cluster falls silent. It carries no message.
 """
 
 import asyncio
@@ -50,7 +53,7 @@ class Channels:
         self._node = node
 
     def inspect(self) -> tuple[Readiness, list[str]]:
-        """Return what would keep this node from sending, and its URLs and its program. Blocks."""
+        """Return each channel's obstacle, and the URLs or programs of the others. Blocks."""
         obstacles, targets = {}, []
         for channel in self._config.notify.channels:
             try:
@@ -71,6 +74,7 @@ class Channels:
     async def _attempt(self, channel: Channel, message: Message | None) -> str:
         try:
             async with asyncio.timeout(TIMEOUT_S + 1):  # A receiver may answer byte by byte.
+                # `spawn` uses a thread that cannot keep the process from exiting.
                 return await asyncio.wrap_future(spawn(partial(self._send, channel, message)))
         except Rejected as error:
             return str(error)
@@ -177,6 +181,7 @@ def _cleaned(text: str) -> str:
 
 
 def _described(error: object) -> str:
+    """Describe an error without quoting its text, which might contain the URL."""
     match error:
         case urllib.error.URLError():
             return _described(error.reason)

@@ -1,8 +1,8 @@
 """Does on a cluster what a program means to do with its database file, or refuses it.
 
 The hooks in `__init__.py` call this when the program opens, copies, deletes or replaces a
-redirected path. An empty cluster counts as a file that does not exist yet. `placeholder.py`
-describes what is really at the path.
+redirected path. An empty cluster counts as a file that does not exist yet. What is really at the
+path is a *placeholder*, a small file without the data (`placeholder.py`).
 """
 
 import sqlite3
@@ -29,6 +29,7 @@ _TO_REPLACE = "To start afresh, drop the tables. To return to a backup, use `pri
 
 def is_empty(target: Target) -> bool:
     """Whether the cluster's database has no more in it than a file that does not exist."""
+    # Ask the server, since a local copy could be out of date.
     with closing(Connection(replace(target, local=""))) as connection:
         return not connection.execute(_HAS_CONTENT).fetchone()[0]
 
@@ -37,6 +38,8 @@ class ClusterFile:
     """A redirected path and its cluster."""
 
     def __init__(self, path: str, url: str, directory: str) -> None:
+        """Relative paths in the URL's options are taken from `directory`."""
+        # As in a local SQLite file, foreign keys are off unless the URL says otherwise.
         defaults = {} if "foreign_keys=" in url.partition("?")[2] else {"foreign_keys": "off"}
         target = target_of(url, **defaults)
         files: dict[str, Any] = {

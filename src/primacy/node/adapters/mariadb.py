@@ -5,6 +5,9 @@ The MySQL adapter is a subclass.
 
 `programs` are those that the configuration names. After `primacy upgrade`, a host may have others
 for each *series*, or major version, and `installed` returns the ones in use.
+
+A *seed* is existing data from which a new cluster starts. The methods whose names end in `problems`
+yield what would keep a node from starting on this host.
 """
 
 import ipaddress
@@ -84,6 +87,7 @@ class MariaDbAdapter:
         return self.programs_of(config, read_installations(_host_dir(config)).current)
 
     def programs_of(self, config: Config, series: str) -> Programs:
+        """The programs for a series: those that an upgrade has chosen, or the configured ones."""
         if series not in read_installations(_host_dir(config)).directories:
             return self.programs(config)
         return _settings(self, config, upgraded_node(config), secret=b"").programs_of(series)
@@ -95,12 +99,14 @@ class MariaDbAdapter:
         return error_packet(refusal, message)
 
     def page(self, config: Config, node: NodeId) -> Path:
+        """Return the path of the node's deadline page."""
         return self.settings(config, node).page
 
     @asynccontextmanager
     async def engine(
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
+        """Create the engine, and serve clones and watch schema changes until the block ends."""
         from primacy.cluster.suspects import record_unreplicated
         from primacy.engines.mariadb.schema_watch import watch_schema_changes
         from primacy.node.policy import compares_migrations
@@ -131,6 +137,7 @@ class MariaDbAdapter:
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
+        """Always raise `Rejected`, since only the SQLite engine has such a URL."""
         address = config.node(config.members[0]).rw
         name = config.cluster.engine
         raise Rejected(
@@ -164,9 +171,11 @@ class MariaDbAdapter:
                 yield Problem(f"{config.cluster.engine}.server", repr(server), why)
 
     def confined_program(self, config: Config) -> str:
+        """Return the server's path, for which there may be an AppArmor profile, or ""."""
         return shutil.which(self.installed(config).server, path=SEARCH_PATH) or ""
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        """Check and copy an existing data directory, and return warnings about what is lost."""
         check_directory(config.cluster.engine, source)
         variables = self.section(config).variables
         # Only data from `primacy restore` has a companion file.
@@ -183,11 +192,13 @@ class MariaDbAdapter:
         return [*warnings, dropped]
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
+        """List the ways in which the seed's data could act outside its cluster."""
         from primacy.engines.mariadb.outbound import find_outbound
 
         return find_outbound(self.restorer(config), seed, report)
 
     def isolate_seed(self, config: Config, seed: Path, report: Report) -> list[str]:
+        """Turn off what would act outside the cluster by itself. There are no notes to return."""
         from primacy.engines.mariadb.outbound import isolate
 
         isolate(self.restorer(config), seed, report)
@@ -204,6 +215,7 @@ class MariaDbAdapter:
                 yield Problem(f"{section.section}.user", repr(section.user), rule)
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
+        """Report a foreign data directory or, if there is none yet, bad settings or versions."""
         key = f"nodes.{node}.state_dir"
         place = config.state_dir(node)
         try:
@@ -247,6 +259,7 @@ class MariaDbAdapter:
         return MariaDbBackupSource(self.settings(config, node))
 
     def restorer(self, config: Config | None) -> "MariaDbRestorer":
+        """Return a restorer with the cluster's programs, or without `config` those on PATH."""
         from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
 
         if config is not None:
@@ -265,6 +278,7 @@ class MariaDbAdapter:
         ]
 
     def secrets(self, config: Config) -> set[str]:
+        """Return the passwords of primacy's accounts, which a diagnostic report must hide."""
         accounts = [ADMIN, MAINTENANCE, *map(replication_account, config.data_nodes)]
         secret = config.secret()
         return {login(secret, name, n).password for name in accounts for n in PASSWORD_VERSIONS}

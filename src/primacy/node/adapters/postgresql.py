@@ -1,6 +1,9 @@
 """The adapter of the PostgreSQL engine: its settings, programs and host checks.
 
 `node/adapter.py` describes the methods, and `node/seeding.py` those for a start from existing data.
+
+A *seed* is existing data from which a new cluster starts. The methods whose names end in `problems`
+yield what would keep a node from starting on this host.
 """
 
 import os
@@ -61,6 +64,7 @@ class PostgresAdapter:
         return error_response(refusal, message)
 
     def page(self, config: Config, node: NodeId) -> Path:
+        """Return the path of the node's deadline page."""
         return _without_credentials(config, node).page
 
     @asynccontextmanager
@@ -75,6 +79,7 @@ class PostgresAdapter:
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
+        """Always raise `Rejected`, since only the SQLite engine has such a URL."""
         node = config.node(config.members[0])
         address = node.ro if is_read else node.rw
         raise Rejected(
@@ -83,6 +88,7 @@ class PostgresAdapter:
         )
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        """Copy an existing data directory, and return warnings about its settings and files."""
         copy_seed(source, target, report)
         from primacy.engines.postgresql.outbound import ARCHIVING
         from primacy.engines.postgresql.risks import file_warnings
@@ -102,11 +108,13 @@ class PostgresAdapter:
         return warnings + file_warnings(target) + version_warnings(settings, target)
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
+        """List the ways in which the seed's data could act outside its cluster."""
         from primacy.engines.postgresql.outbound import find_outbound
 
         return find_outbound(_of_this_host(config), seed, report)
 
     def isolate_seed(self, config: Config, seed: Path, report: Report) -> list[str]:
+        """Turn off what would act outside the cluster by itself, and return notes on that."""
         from primacy.engines.postgresql.outbound import isolate
 
         return isolate(_of_this_host(config), seed, report)
@@ -132,6 +140,7 @@ class PostgresAdapter:
             yield Problem("postgresql", "", f"{server}: {why}")
 
     def confined_program(self, config: Config) -> str:
+        """Return "", since PostgreSQL's packages have no AppArmor profile."""
         return ""
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
@@ -143,7 +152,10 @@ class PostgresAdapter:
             text = render_parameters({**DEFAULTS, **settings.parameters})
             Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
             loads = PRELOAD in settings.parameters and _copy_control_files(settings, Path(folder))
-            asked = "shared_memory_size" if loads else "port"  # The first loads the libraries.
+
+            # `postgres -C NAME` checks the file and prints one setting. To compute
+            # `shared_memory_size` it must load the preloaded libraries, which tests them too.
+            asked = "shared_memory_size" if loads else "port"
             if owner := settings.owner:
                 for path in (*Path(folder).rglob("*"), Path(folder)):
                     os.chown(path, *owner)
@@ -200,6 +212,7 @@ class PostgresAdapter:
         return [f"server {output_of(str(programs / 'postgres'), '--version', owner=owner)}"]
 
     def secrets(self, config: Config) -> set[str]:
+        """Return the passwords and other secrets that a diagnostic report must hide."""
         settings = replace(
             _without_credentials(config, config.data_nodes[0]), secret=config.secret()
         )
@@ -232,6 +245,7 @@ def _copy_control_files(settings: PostgresSettings, folder: Path) -> bool:
 
 
 def _of_this_host(config: Config) -> PostgresSettings:
+    """Return the settings of a data node, preferably one with upgraded programs here."""
     return _without_credentials(config, upgraded_node(config))
 
 

@@ -33,6 +33,7 @@ from primacy.runtime.features import Level
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# How long a mere check of the storage retries a failed request.
 CHECK_RETRY_S = 8.0
 
 
@@ -123,5 +124,6 @@ def _own_archive(config: Config, owner: str, on_retry: Report, new_format: int |
     archive = Archive(storage, passphrase)
     check_owner(archive.label, owner, storage.url)
     if is_missing:
+        # If only the label was lost, the archive was opened from its spare copy. Write it again.
         archive.save_label(LABEL)
     return archive

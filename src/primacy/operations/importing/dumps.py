@@ -1,4 +1,10 @@
-"""Runs `pg_dump` and `pg_restore`, and divides a dump into the parts that different roles load."""
+"""Runs `pg_dump` and `pg_restore`, and divides a dump into the parts that different roles load.
+
+`primacy import` copies a *source* database into a *target*, a database of this cluster. The
+definitions are dumped into a temporary *archive*, and for each `Part` a file beside it lists the
+entries that `pg_restore --use-list` is to load. The rows are piped straight from one program to the
+other. `NAME` names both the import's own role and its schema.
+"""
 
 import re
 import shutil
@@ -90,6 +96,7 @@ class Dumps:
             yield archive
 
     def script(self, archive: Path) -> str:
+        """Return the archive's definitions as SQL text."""
         return self._read(archive, "--no-tablespaces", f"--use-list={archive.with_name('all')}")
 
     def restore(self, archive: Path, part: Part, target: Target, *options: str) -> list[Failure]:
@@ -100,6 +107,7 @@ class Dumps:
         return [Failure(*each) for each in _FAILURE.findall(errors)]
 
     def copy_rows(self, snapshot: str, target: Target) -> None:
+        """Load the source's rows as of its exported `snapshot`, except extensions' own tables."""
         skipped = column(self._source, _CONFIGURATION_TABLES)
         dump = self._dump(self._source_login, "--section=data", f"--snapshot={snapshot}")
         dump += [f"--exclude-table-data={each}" for each in skipped]
@@ -111,6 +119,7 @@ class Dumps:
         An excluded schema remains if an extension needs it. `_divide` drops its own objects.
         """
         command = [str(self._programs / "pg_dump"), f"--dbname={conninfo(login)}", "--no-password"]
+        # -B leaves out large objects. Below, -T leaves out tables and -N a whole schema.
         command += ["--format=custom", "--compress=0", "--no-sync", "-B", *options]
         command += ["--no-publications", "--no-subscriptions"]
         needed = column(self._source, _EXTENSION_SCHEMAS)
@@ -187,6 +196,7 @@ class Dumps:
             has_failed = any(each.wait() for each in reversed(running))
             errors.seek(0)
             text = errors.read().decode(errors="replace")
+        # pg_restore also exits with an error after it has merely skipped failed statements.
         has_gone_on = re.search(r"errors ignored on restore: \d+$", text) and _FAILURE.search(text)
         if has_failed and ("--exit-on-error" in commands[-1] or not has_gone_on):
             summary = " ".join(text[:ERROR_CHARS_MAX].split())
@@ -200,6 +210,7 @@ def _find_programs(target: Target) -> Path:
     An older one cannot read the copy, and the dump of a newer one may not load.
     """
     wanted = target.version
+    # None stands for PATH.
     places = (target.bin_dir, f"/usr/lib/postgresql/{wanted}/bin", f"/usr/pgsql-{wanted}/bin", None)
     for program in filter(None, (shutil.which("pg_dump", path=it) for it in places if it != "")):
         if program_version(Path(program), None).partition(".")[0] == str(wanted):

@@ -2,6 +2,10 @@
 
 The agent adopts new node lists while it runs. It ends when its own node has been removed or
 replaced, or was left behind by a recovery, and restarts when its own address has changed.
+
+The configuration file is published in the store, and its `nodes_version` rises with each change of
+nodes. A *recovery* rebuilds a cluster from one node under a new cluster id. Here an `incarnation`
+identifies the disk of this node's store member.
 """
 
 import asyncio
@@ -81,9 +85,11 @@ class NodeFollower:
             # `take_over` writes the file. Its second result is the reason for a refusal.
             elif not (await asyncio.to_thread(take_over, self._parts.path, record))[1]:
                 await self._adopt(newer)
+        # `adopt_nodes` has updated `config` in place. Version 0 means that no change was ever made.
         return config.cluster.nodes_version > 0 and not changes(config, newer)
 
     async def _adopt(self, newer: Config) -> None:
+        """Take the new nodes into the running configuration, or restart if this one has moved."""
         config = self._parts.config
         if is_moved(config, newer, self._parts.node):
             await self._leave(self._lifecycle.restart)
@@ -93,6 +99,7 @@ class NodeFollower:
             callback()
 
     async def _retire(self, reason: str) -> None:
+        """Record durably why this node may not take part any more, and end the agent."""
         path = removal_file(self._parts.config, self._parts.node)
         path.parent.mkdir(mode=0o700, exist_ok=True)
         replace_file(path, [reason.encode()])
@@ -128,6 +135,7 @@ class NodeFollower:
             await self._parts.clock.sleep(CHECK_EVERY_S)
 
     async def _ask(self, peer: Store, incarnation: str) -> None:
+        """Read one peer's own copy of the store, and act on a removal or a newer file."""
         with contextlib.suppress(PrimacyError, OSError, msgspec.DecodeError):
             key = REMOVED_PREFIX + incarnation
             for item in (await peer.range(key, is_serializable=True)).items:
@@ -149,6 +157,7 @@ class NodeFollower:
         own = digest(await asyncio.to_thread(read_text, self._parts.path))
         seen = await records.files_seen(self._store)
         is_agreed = all(name in seen and seen[name].running == own for name in config.members)
+        # A majority of the present voters must remain, or they could not commit the change.
         if is_agreed and 2 * len(set(stored.voters) & set(config.members)) > len(stored.voters):
             compares = (unchanged(TARGET_KEY, mod), absent(ACTIVE_PREFIX + JOB_GROUP))
             await self._store.txn(Txn(compares, (Put(TARGET_KEY, encoded(wanted)),)))

@@ -3,6 +3,9 @@
 While the upgrade's record in the store is in the phase `rolling`, a request to restart a server
 also changes its programs. A node is *due* until it runs the record's version. Each step is a poll,
 which is called again with a fresh view of the store until it returns `DONE`.
+
+`self.nodes` has each node's latest status, and `doing(node)` returns a `Waiting` that says what it
+is doing. `end` closes the record, and returns False if it has to be called again.
 """
 
 from collections import Counter
@@ -35,6 +38,7 @@ class Rolling(Steps):
         super().__init__(config, store, job)
         self._context = requests.ControlContext(store, roster(config), self.clock)
         self._tries: Counter[str] = Counter()
+        # Why the last restart or switchover was refused, for the error after too many tries.
         self._refusal = ""
 
     async def replicas(self, run: JobRun, view: StoreView) -> Outcome:
@@ -103,6 +107,7 @@ class Rolling(Steps):
         return is_due(record, self.nodes[node].version, self.nodes[node].bin_dir)
 
     def _problem(self, view: StoreView) -> str:
+        """Return what is unhealthy in the cluster, or "" if a node may be restarted."""
         silent = {node: self.silent_s(node) for node in self.nodes}
         seen = replace(view, nodes=self.nodes, silent_for_s=silent)
         acks = view.durability.acks if view.durability else 0

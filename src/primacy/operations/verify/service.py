@@ -5,6 +5,9 @@ follow schema changes.
 
 An *order* asks a replica for hashes of its data. `ACTIVE_KEY` holds the ID of the running job, and
 `ROUND_KEY` exists while a round is wanted.
+
+A *side process* is one that the agent starts for slow work. The *job* compares all data, and a
+*round* compares what a schema change has affected.
 """
 
 import asyncio
@@ -59,6 +62,7 @@ class _Service:
         self._store = store
 
     async def repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Call `work` again and again. An error is logged unless it is a repeat or a `Conflict`."""
         reported = ""
         while True:
             try:
@@ -71,6 +75,7 @@ class _Service:
                 await self._clock.sleep(RETRY_S)
 
     async def until_idle(self) -> None:
+        """Return once there has been neither a job nor a round for `LINGER_S`."""
         active_s = self._clock.now_s()
         while self._clock.now_s() - active_s < LINGER_S:
             await self._clock.sleep(2 * POLL_S)
@@ -102,6 +107,7 @@ class _Service:
         )
         async with asyncio.TaskGroup() as tasks:
             job = tasks.create_task(self._attempt(active[0].value.decode(), steps))
+            # `wait` returns the finished tasks first, so this polls for as long as the job runs.
             while not (await asyncio.wait([job], timeout=POLL_S))[0]:
                 with suppress(PrimacyError):  # Without the store, the job loses its lock.
                     if await self._election() != election:

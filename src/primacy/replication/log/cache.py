@@ -16,7 +16,7 @@ CHUNK_OVERHEAD_BYTES = 200
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
-    """The records written by one append."""
+    """The records written by one append: indexes `first` to `last`, at `offset` in `file`."""
 
     first: int
     last: int
@@ -62,7 +62,10 @@ class TailCache:
             self._size_bytes = 0
 
     def read(self, after: int, *, bytes_max: int, until: int) -> bytes | None:
-        """Return one or more records from `after` + 1 up to `until`, or None on a cache miss."""
+        """Return consecutive records from `after` + 1 up to `until`, or None on a cache miss.
+
+        They fit into `bytes_max`, except that the first one is returned whatever its size.
+        """
         chunks = self._from(after + 1, bytes_max=bytes_max)
         if not chunks:
             return None

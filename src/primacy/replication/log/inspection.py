@@ -1,6 +1,11 @@
 """Verifies, lists and searches a log directory without modifying or locking it.
 
 On a running node, the last record may be partly written and is then reported as a torn tail.
+
+The log consists of numbered *segment* files. Each begins with a `Head`, whose `before` is the last
+record of the earlier files. A *sync mark* shows that everything before it has reached the disk. A
+*torn tail* is an incomplete end after the last mark, which a crash explains; any other invalid data
+is *damage*. A `Span` says which node and epoch wrote a run of records, and so gives their GTIDs.
 """
 
 from collections.abc import Iterator
@@ -141,6 +146,7 @@ def verify(directory: Path) -> Report:
 def _verified(
     directory: Path, head: Head, before: Point, *, is_last: bool
 ) -> tuple[Scanned, FileReport]:
+    """Check one file, which must continue from the record `before`. Damage is not raised."""
     path = file_path(directory, head.number)
     scanned = Scanned(path, head, path.read_bytes())
     size_bytes = path.stat().st_size
@@ -159,6 +165,7 @@ def _verified(
             raise corrupt(path, size_bytes, "it has a successor, and does not end with a mark")
     except Corrupt as error:
         damage = error.what
+    # The scan has stopped at invalid data, but `raise_damage` has taken it for a torn tail.
     is_torn = scanned.damage is not None and damage is None
     return scanned, FileReport(
         file=path.name,

@@ -1,10 +1,13 @@
-"""Keep the part of the log that receivers, and the nodes behind them, still need.
+"""Keep the part of the log that receivers, and the nodes that depend on them, still need.
 
 A receiver's position is retained until `kept_s` after it disconnects or this process starts. A node
 that stays away longer, or lags until the disk fills, needs a new copy.
 
 Each receiver has a named *hold* on the log (see `log/holds.py`), which keeps the records after an
 index from being purged. The pull server moves it forward as the receiver reports progress.
+
+A *receiver* is a replica that pulls this node's log. In the names here, *behind* an index means
+after it.
 """
 
 import asyncio
@@ -50,6 +53,7 @@ class Retention:
         self._events = events
         self._left: deque[tuple[float, NodeId]] = deque()
         """The expiry time and name of each disconnected receiver, soonest first."""
+        # After a restart, every receiver that has a hold counts as having just disconnected.
         for name in log.holds:
             if name.startswith(_PREFIX):
                 self.left(NodeId(name.removeprefix(_PREFIX)), now_s)
@@ -108,6 +112,8 @@ def needed_behind(hello: Hello, report: Report | None, first: Point, held: int |
     """The index after which a receiver, or a node cloned from it, needs the log.
 
     `first` is the start of the log, and `held` is the receiver's current hold.
+
+    `hello` has the end of the receiver's log when it connected, and `report` is its latest.
     """
     if report is None:  # It has not yet reported whether other nodes still depend on it.
         return hello.point.index if held is None else min(hello.point.index, held)

@@ -10,6 +10,8 @@
 
 `context.view()` is the router's current copy of the cluster's records. Its `announced_mod` is
 nonzero while a switchover has been requested and has not begun.
+
+A router may run as several processes, which are each other's *siblings*.
 """
 
 import asyncio
@@ -124,18 +126,21 @@ class SessionMode(ABC):
         """
 
     def start(self, tasks: asyncio.TaskGroup, context: SessionContext, store: Store) -> None:
+        """Start the three background tasks, and answer the siblings' questions."""
         context.siblings.handlers[Parcel.FIND] = self.answer_sibling
         tasks.create_task(self._keep(context))
         tasks.create_task(self._release_idle(context))
         tasks.create_task(self._publish_counts(context, store))
 
     def count(self, reason: Moved | Ended) -> None:
+        """Count one session that has moved or ended, under its reason."""
         one = {reason.value: 1}
         added = SessionCounts(moved=one) if isinstance(reason, Moved) else SessionCounts(ended=one)
         self.counts += added
         self._unpublished += added
 
     def note_loss(self, epoch: Epoch, now_s: float) -> None:
+        """Note that a session has lost the primary of `epoch`, so that a failover may follow."""
         self._lost = (epoch, now_s)
 
     async def _keep(self, context: SessionContext) -> None:
@@ -176,6 +181,7 @@ class SessionMode(ABC):
             for session in self.sessions:
                 session.note_idle()
             await context.clock.sleep(RELEASE_AFTER_S)
+            # The tasks share one iterator, so each session is released by only one of them.
             sessions = iter(tuple(self.sessions))
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(RELEASES_AT_ONCE):

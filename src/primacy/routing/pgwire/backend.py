@@ -90,11 +90,13 @@ class Result:
     """The answer to each Describe."""
     error: Report | None = None
     """The first error."""
+    # That error as a whole message, which can be passed on to a client.
     error_message: bytes = b""
     description: bytes = b""
     """The body of the last RowDescription."""
     status: bytes = b""
     """The last transaction status."""
+    # Messages were skipped, because the answers exceeded their limit.
     is_truncated: bool = False
     interruption: Report | None = None
     """The warning of a commit that has stopped waiting for replicas."""
@@ -111,6 +113,7 @@ class Backend:
         """What the server sent during the login, apart from authentication requests."""
 
     async def encrypt(self, tls: Tls, *, is_required: bool) -> None:
+        """Ask the server for TLS. If it declines, go on without unless `is_required`."""
         self.link.write(messages.first_packet(SSL_REQUEST))
         answer = await self.link.read(1)
         if answer == b"S":
@@ -147,6 +150,7 @@ class Backend:
         self.link.write(messages.message(b"p", response))
 
     async def _read_greeting(self, awaited: bytes) -> Message:
+        """Return the next login message of an `awaited` type, and keep others in `greeting`."""
         while len(self.greeting) < LOGIN_MESSAGES_MAX:
             header = await self.link.read(messages.HEADER.size)
             length = messages.body_length(header, messages.LOGIN_MESSAGE_BYTES_MAX)
@@ -179,7 +183,10 @@ class Backend:
     async def run_without_sync(
         self, batch: bytes, on_notification: Callable[[bytes], None] | None
     ) -> Result:
-        """The batch has to end with a Close. After an error, the server waits for a Sync."""
+        """Run a batch without ending it, so that a client's open batch can go on.
+
+        The batch has to end with a Close. After an error, the server waits for a Sync.
+        """
         self.link.write(batch + messages.FLUSH)
         count = messages.count_messages(batch, b"C")
         return await self._collect_until(b"3", count, on_notification, RESULT_BYTES_MAX)
@@ -209,6 +216,7 @@ class Backend:
             header = await self.link.read(messages.HEADER.size)
             kind, length = header[:1], messages.body_length(header, 1 << 31)
             left_bytes -= length
+            # Beyond the limit, skip rows and their descriptions. Skip others only if they are huge.
             if left_bytes < 0 and length > (0 if kind in b"DT" else RESULT_BYTES_MAX):
                 result.is_truncated = True
                 await self.link.skip(length)

@@ -149,6 +149,7 @@ def decode_first_packet(packet: bytes) -> Startup | Cancel:
         return Cancel(rest)
     if code[:2] != PROTOCOL_3_0[:2]:
         raise violation("only version 3 of the protocol is supported")
+    # Names and values alternate, each ending in a zero byte, and one more zero ends the list.
     words = rest.split(b"\0")
     if len(words) % 2 or words[-2:] != [b"", b""] or not all(words[:-2:2]):
         raise violation("invalid startup packet layout")
@@ -165,6 +166,7 @@ def authentication(request: Auth, data: bytes = b"") -> bytes:
 
 
 def fatal(sqlstate: str, text: str) -> bytes:
+    """Return an ErrorResponse that ends the session."""
     return error(sqlstate, text, "FATAL")
 
 
@@ -190,6 +192,7 @@ def with_hint(body: bytes, hint: str) -> bytes:
 
 
 def error(sqlstate: str, text: str, severity: str = "ERROR") -> bytes:
+    # Each field begins with its code: S and V for the severity, C the SQLSTATE, M the message.
     fields = (f"S{severity}", f"V{severity}", f"C{sqlstate}", "M" + text.replace("\0", ""))
     return message(b"E", "\0".join(fields).encode("ascii", "replace"), b"\0\0")
 
@@ -201,6 +204,7 @@ class Report:
     is_fatal: bool
     sqlstate: str
     text: str
+    # The name of the server's C function that has reported it.
     routine: str
 
 
@@ -234,16 +238,19 @@ def close(name: bytes) -> bytes:
 
 def execute(name: bytes, *values: bytes | None, portal: bytes = b"") -> bytes:
     """Bind text values to a prepared statement, and execute it."""
+    # The zeros end the names and ask for text format throughout. In Execute, they mean all rows.
     bind = message(b"B", portal, b"\0", name, b"\0\0\0", _encode_values(values), b"\0\0")
     return bind + message(b"E", portal, b"\0\0\0\0\0")
 
 
 def function_call(oid: int, *values: bytes | None, is_result_binary: bool = False) -> bytes:
+    """Return a FunctionCall of the function `oid`, with arguments in text format."""
     result_format = int(is_result_binary).to_bytes(2)
     return message(b"F", oid.to_bytes(4), b"\0\0", _encode_values(values), result_format)
 
 
 def _encode_values(values: Sequence[bytes | None]) -> bytes:
+    """Encode a count and the values, each after its length. NULL has the length -1."""
     encoded = (b"\xff" * 4 if each is None else len(each).to_bytes(4) + each for each in values)
     return len(values).to_bytes(2) + b"".join(encoded)
 

@@ -1,6 +1,9 @@
 """Encodes and decodes the messages that carry statements and their results. No I/O.
 
 Invalid input raises `Corrupt`.
+
+A function whose name begins with `decode` takes a message's body, without its type and length,
+unless it says otherwise. A *format* is 0 for text and 1 for binary. In `Values`, None is NULL.
 """
 
 import struct
@@ -22,6 +25,7 @@ DESCRIBE_PORTAL = message(b"D", b"P\0")
 EXECUTE_AND_SYNC = message(b"E", bytes(5)) + SYNC
 """This and `DESCRIBE_PORTAL` are for the unnamed portal."""
 
+# The members of `Field` after its name.
 _FIELD = struct.Struct("!IhIhih")
 _LENGTH = struct.Struct("!i")
 _NULL = _LENGTH.pack(-1)
@@ -106,6 +110,7 @@ def decode_bind(body: bytes) -> Bind:
     portal, statement, rest = _strings(body, 2)
     formats, offset = _counted(rest, 0, "H")
     values = decode_values(rest, offset)
+    # Skip the values: their count, a length for each, and their bytes.
     offset += 2 + 4 * len(values) + sum(map(len, filter(None, values)))
     result_formats, end = _counted(rest, offset, "H")
     _check_end(len(rest) - end)
@@ -129,7 +134,10 @@ def decode_execute(body: bytes) -> tuple[bytes, int]:
 
 
 def each_format(formats: Sequence[int], count: int) -> Sequence[int]:
-    """Bind gives no format for text, one for all values, or one for each."""
+    """Return a format for each of `count` values.
+
+    A Bind has no format if all are text, one that applies to all, or one for each.
+    """
     if len(formats) == count:
         return formats
     if len(formats) > 1:
@@ -222,5 +230,6 @@ def decode_notice(body: bytes) -> dict[bytes, bytes]:
 
 
 def notice(kind: bytes, fields: dict[bytes, bytes]) -> bytes:
+    """Return an ErrorResponse (E) or a NoticeResponse (N) with these fields."""
     parts = (code + value.replace(b"\0", b"") + b"\0" for code, value in fields.items())
     return message(kind, *parts, b"\0")

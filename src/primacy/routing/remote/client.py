@@ -1,4 +1,9 @@
-"""An application host's view of the cluster, through whichever node's router answers."""
+"""An application host's view of the cluster, through whichever node's router answers.
+
+A router on an application's host has no access to the store. It sends each request to a node's
+router instead, on a new connection, and `server.py` answers within that router's rights. A *survey*
+is a request of `primacy sessions`, which each router answers in *pages*.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -75,6 +80,7 @@ class RemoteCluster:
         while turn == self._turn:
             async with asyncio.timeout(self.silence_s):
                 reply = await _reply(link)
+            # Any other reply is only a sign of life.
             if isinstance(reply, protocol.Changes):
                 yield reply.batch
 
@@ -113,6 +119,7 @@ class RemoteCluster:
 
 
 async def _reply(link: Link) -> Reply:
+    """Read one reply. A final failure raises `Rejected`, and any other `ConnectionError`."""
     reply = await protocol.receive(link, protocol.REPLIES, protocol.REPLY_BYTES_MAX)
     if isinstance(reply, Failure) and reply.is_final:
         raise Rejected(reply.what, hint="Run `primacy app-router add` again with that role.")

@@ -48,6 +48,8 @@ class VerifierSource(Protocol):
 
 
 class RemoteService:
+    """Serves one request on each connection: a single answer, or a watch that lasts."""
+
     def __init__(
         self,
         context: SessionContext,
@@ -62,7 +64,9 @@ class RemoteService:
         self._count = 0
 
     async def serve(self, side: ClientSide, record: AppRouterRecord) -> None:
+        """Answer a connection from the router of `record`, and close it."""
         link = Link(lambda: None, None)
+        # The link continues with the bytes that arrived after the PROXY header.
         link.take_over(side, side.take_early())
         self._count += 1
         try:
@@ -98,6 +102,8 @@ class RemoteService:
             case protocol.ReadSettings():
                 return self._settings()
             case protocol.Read(key, is_prefix):
+                # A read of any prefix returns all cluster records, and is then filtered like any
+                # other.
                 found = await (
                     read_all(self._store, PREFIX) if is_prefix else self._store.range(key)
                 )

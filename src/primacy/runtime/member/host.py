@@ -5,6 +5,11 @@ caller opens and closes the transport and the storage.
 
 If the disk fails, `run` raises inside an ExceptionGroup and the process must stop. After
 `DiskFull`, storage and machine can be opened again.
+
+The machine does no I/O. Each *step* gives it one event, such as a peer's message, a finished write
+or a `Tick`, and returns *effects*. The host sends messages and snapshots and writes the log itself,
+and passes the other effects to `on_effect`. A snapshot travels in *pieces*, each answered by a
+*receipt*.
 """
 
 import asyncio
@@ -210,7 +215,9 @@ class MachineHost(Generic[M, E, F]):
             if timer is not None:
                 timer.cancel()
         if self._clock.now_s() - self._hosted.wake_at_s > STALL_S:
-            await self._clock.sleep(LAST_LOOK_S)  # Or peers would be blamed for this stall.
+            # This process has stalled. Read the peers' waiting messages before the `Tick`, or the
+            # machine would take its own absence for their silence.
+            await self._clock.sleep(LAST_LOOK_S)
 
     def _take(self, item: "machine.Event[M] | E | _Call[F]") -> None:
         if isinstance(item, _Call):
@@ -284,6 +291,7 @@ class MachineHost(Generic[M, E, F]):
     # ---- peers ----------------------------------------------------------------------------
 
     def _send(self, to: NodeId, message: M) -> None:
+        """Send a message, followed now and then by `_PATH_PROBE`."""
         self._transport.send(to, _MESSAGE + self._encode(message))
         now_s = self._clock.now_s()
         if now_s - self._probed_at_s.setdefault(to, now_s) >= self._probe_every_s:

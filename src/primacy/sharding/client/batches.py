@@ -27,6 +27,11 @@ class RowBatches:
         *,
         begins_transaction: bool,
     ) -> None:
+        """`send` runs the statement for one batch of rows.
+
+        `begins_transaction` says that the statement implicitly begins a transaction, which stays
+        open after the call.
+        """
         self._transaction = transaction
         self._send = send
         self._begins_transaction = begins_transaction
@@ -35,10 +40,14 @@ class RowBatches:
         self._result = Result(iter(()), rowcount=0)
         self._atomic: ExitStack | None = None
         """The atomic block around the batches. It is None until `flush` sends the first one."""
+        # The error of a failed batch, which every later row raises again.
         self._error: BaseException | None = None
 
     def run(self, rows: Iterable[Parameters]) -> Result:
+        """Send all rows, and return their combined result."""
         transaction = self._transaction
+        # If so, the transaction is the caller's and outlasts this call, so only a savepoint is
+        # undone.
         was_open = transaction.is_open or transaction.is_aborted or self._begins_transaction
         try:
             for row in rows:

@@ -9,6 +9,8 @@ A run without `Choices` draws them from its seed. A run given its own record rep
     quiet     the fault rates and clock skews that are reset to their defaults
     salt      varies network delays, fsync times and election timeouts
 
+To *shrink* a failing run is to remove choices for as long as it still fails. A *strike* is a fault
+that is injected on purpose, such as a crash, and a *mishap* a minor one that occurs at some rate.
 The policy, the rates and ordinary delays always come from the seed.
 """
 
@@ -154,6 +156,7 @@ class Striking:
     node: NodeId | None
     lot: random.Random
     """Chooses the time, the fault and the node. Only these results are recorded, not the draws."""
+    # Supplies the fault's own further draws, which are recorded.
     rng: Draws
 
     @property
@@ -242,6 +245,7 @@ class Chooser:
     def record(
         self, setup: Cluster, duration_s: float, heal_at_s: float, *, broken: str | None, luck: Luck
     ) -> Choices:
+        """Return the run's choices. The caller still has to set their `level`."""
         replayed = self.replayed
         return Choices(
             seed=self.seed,

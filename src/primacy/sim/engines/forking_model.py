@@ -3,6 +3,10 @@
 Its log can end within a record. If that part is still there when the next epoch arrives, the server
 stores and acknowledges the epoch beyond a hole, and soon crashes and loses it. Only a rewind
 removes whole records, and rewound data is unusable until it has received more of the primary's log.
+
+A *hole* is a place in the log beyond which nothing can be replayed. Here *torn* describes a partial
+record, whereas `is_torn` in an observation means an unfinished rewind. `files.synced` counts the
+durable records, and `_pass` lets simulated time go by.
 """
 
 from dataclasses import replace
@@ -65,6 +69,7 @@ class ForkingModel(StoppingModel):
         return files.position(min(files.synced, files.hole_after or files.synced))
 
     def _applicable(self) -> int:
+        """Return the last record that may be applied, which is never beyond a hole."""
         return min(super()._applicable(), self.files.hole_after or self.files.synced)
 
     def received(self, records: tuple[Record, ...]) -> None:
@@ -78,6 +83,7 @@ class ForkingModel(StoppingModel):
                 self.world.after(PANIC_AFTER_S, None, self._panic)
 
     def _panic(self) -> None:
+        """Crash, unless an earlier crash has already removed the hole."""
         if self.files.hole_after is not None:
             self.crash()
 
@@ -134,6 +140,7 @@ class ForkingModel(StoppingModel):
         return source.process.is_running and removed <= len(self.files.log)
 
     def _limit_wait(self, waited_s: float) -> None:
+        """Give up a rewind whose primary has supplied no log for `SOURCE_SILENT_S`."""
         if waited_s >= SOURCE_SILENT_S:
             self.world.trace.sometimes("rewind given up")
             raise Unavailable("recovery gets no log", hint="Clone the node.")

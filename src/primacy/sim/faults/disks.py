@@ -3,6 +3,11 @@
 A data disk is removed only while every acknowledged write is also on another, and is returned at
 the end unless the node was cloned. Fewer than half of the voters lose their store disk, and they
 stay excluded. A disk that lies about fsync is not simulated, but corruption within a log is.
+
+Each node has a *data disk*, `node.engine.disk`, and a *store disk*, `node.member.disk`. A voter is
+*spoiled* once its store disk has been wiped or corrupted. `ledger.may_be_lost` says whether the
+cluster must survive the loss of a node's data. `context.later(low_s, high_s, action, ...)` runs an
+action after a random delay between those bounds.
 """
 
 from collections.abc import Callable, Mapping
@@ -37,6 +42,7 @@ class DiskFaults:
             "disk-full": self._disk_full,
             "store-disk-full": self._store_disk_full,
             "wipe-data": self.wipe_data,
+            # This fault waits until the primary accepts writes with a full sync set.
             "power": context.when_settled(self._power),
             "wipe-store": self.wipe_store,
             "rot-store": self._rot_store,
@@ -61,6 +67,7 @@ class DiskFaults:
     # ---- slow, full, failing
 
     def _slow(self, disk: Disk, factor: float = SLOW, low_s: float = 0.5) -> None:
+        """Slow a disk down by `factor`, for between `low_s` and four leases."""
         disk.slowness = factor
         self._context.later(low_s, 4 * self._context.ttl_s, setattr, disk, "slowness", 1.0)
 

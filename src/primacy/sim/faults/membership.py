@@ -3,6 +3,11 @@
 The *target* is the record that lists the wanted voters and learners, towards which the store's
 leader moves. These faults write it as `primacy node` does, but do not wait for one change before
 the next. A *passive* node is one that the policy keeps out of the sync set.
+
+A member is *admitted* once the others have accepted its disk, which its *incarnation* identifies.
+For a simulated node, `node.member` is the host of its store member, and `node.member.member` the
+running member, or None while it is down. `trace.sometimes` records that a run has reached a
+situation.
 """
 
 from collections.abc import Callable, Collection
@@ -36,6 +41,7 @@ OPERATOR_LOOKS_AFTER_S = 30.0
 class MembershipFaults:
     def __init__(self, context: FaultContext) -> None:
         self._context = context
+        # The number of targets written so far, and the encoded value of the latest.
         self._serial = 0
         self._value = b""
         self._is_replacing = self._is_healed = False
@@ -71,6 +77,7 @@ class MembershipFaults:
             own = node.member.member
             if name in group.members or own is None or not isinstance(own.raft, Raft):
                 continue
+            # It still believes in the initial configuration, of which it was a member.
             if own.raft.is_admitted and not own.raft.membership.is_stored:
                 node.crash_agent()
                 node.member.wipe()
@@ -97,7 +104,10 @@ class MembershipFaults:
         self._when(lambda _: True, lambda: context.after(delay_s, cut))
 
     def _replace_voter(self, name: NodeId) -> None:
-        """Wipe the disk of a voter, remove it, and add the empty disk under the same name."""
+        """Wipe the disk of a voter, remove it, and add the empty disk under the same name.
+
+        This takes three targets in turn: all nodes, all but `name` after the wipe, and all again.
+        """
         context = self._context
         others = [each for each in context.names if each != name]
 

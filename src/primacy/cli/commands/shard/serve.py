@@ -54,6 +54,7 @@ def serve(
     """Serve the PostgreSQL protocol in front of PostgreSQL shards, in the foreground."""
     from primacy.sharding.client.options import options_of
 
+    # The options take the form of the file, in which "" and 0 mean that nothing was given.
     given = GatewayFile(
         cluster="",
         url=url or "",
@@ -98,12 +99,14 @@ def _tls(certificate: str, key: str) -> Tls | None:
         if key:
             raise Rejected("--tls-key needs --tls-cert", hint="Give both.")
         return None
+    # The first argument is the file of trusted CAs, for which the certificate stands in.
     tls = Tls(certificate, certificate, key)
     tls.context(is_server=True)  # Raises now if the files cannot be loaded.
     return tls
 
 
 def _listen(host: str, port: int, *, has_tls: bool) -> socket.socket:
+    """Open the port. Without TLS, only a loopback address is allowed."""
     try:
         family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         if not (has_tls or ip_address(address[0]).is_loopback):

@@ -60,7 +60,10 @@ def incomplete_tables(data: Path) -> list[Path]:
 
 
 def reunite_partitions(stems: list[Path], connection: Connection) -> str:
-    """Describe a table that stays unreadable, or return nothing. Call it before any write."""
+    """Repair these tables, and describe one that stays unreadable, or return "".
+
+    Call it before any write.
+    """
     finding = ""
     for stem in stems:
         table = _table_at(connection, stem)
@@ -81,6 +84,7 @@ def _partitions_by_stem(data: Path) -> dict[Path, set[str]]:
 
 
 def _reunite(connection: Connection, table: TableName, stem: Path) -> None:
+    """Take the steps of the module's introduction, or stop if the stray files are ambiguous."""
     data = stem.parent.parent
     partitions = _partitions_by_stem(data)
     definition, listing = stem.with_suffix(".frm"), stem.with_suffix(".par")
@@ -120,6 +124,7 @@ def _reunite(connection: Connection, table: TableName, stem: Path) -> None:
 
 
 def _put_back(data: Path) -> None:
+    """Give the files that were set aside their own names again."""
     for aside in data.glob(f"*/*{_ASIDE}"):
         aside.replace(aside.with_suffix(""))
         sync_directory(aside.parent)
@@ -147,6 +152,7 @@ def _is_orphan(stem: Path) -> bool:
 
 
 def _is_readable(connection: Connection, table: TableName) -> bool:
+    """Whether the table's files can be read. An error with another cause counts as yes."""
     try:
         rows(connection, f"SELECT 1 FROM {table.quoted} LIMIT 0")
     except pymysql.MySQLError as error:

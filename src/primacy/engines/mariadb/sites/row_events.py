@@ -24,6 +24,7 @@ from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Conflict
 
+# These are the type codes of the row events. `COMPRESSED` maps each compressed type to its own.
 WRITE = 23
 UPDATE = 24
 DELETE = 25
@@ -83,6 +84,7 @@ class RowEvent(NamedTuple):
         plain_kind = COMPRESSED.get(kind, kind)
         width = _read_count(data)
         for _ in range(2 if plain_kind == UPDATE else 1):
+            # Every column's bit must be set. An update has a bitmap for each of its two images.
             if ~_read_bitmap(data, width) & ((1 << width) - 1):
                 return None
         images = data.read()
@@ -141,9 +143,11 @@ class RowWriter:
         return is_inserted
 
     def apply(self, event: RowEvent) -> None:
+        """Send a row event with its table map to the server, in one BINLOG statement."""
         table = event.table
         names = (each.encode() for each in (table.database, table.name))
         mapping = b"".join(bytes([len(each)]) + each + b"\0" for each in names) + table.columns
+        # The number of columns is copied in its encoded form, of one byte or three.
         width = table.columns[: 1 if table.width < 251 else 3]
         present = b"\xff" * ((table.width + 7) // 8) * (2 if event.kind == UPDATE else 1)
         data = self._framed(TABLE_MAP, 1, mapping) + self._framed(
@@ -152,6 +156,7 @@ class RowWriter:
         rows(self._sql, "BINLOG %s", b64encode(data).decode())
 
     def _framed(self, kind: int, flags: int, rest: bytes) -> bytes:
+        """Build a whole event from its body after the table id and the flags."""
         body = _TABLE_ID + flags.to_bytes(2, "little") + rest
         size = HEADER.size + len(body) + (4 if self._has_checksums else 0)
         event = HEADER.pack(self._time_s, kind, self._server_id, size, 0, 0) + body
@@ -192,6 +197,11 @@ def _size(kind: int, metadata: BytesIO) -> _Size:
 
 
 def _size_from_pair(kind: int, first: int, second: int) -> _Size:
+    """Return the size for a type with two bytes of metadata.
+
+    They are a VARCHAR's maximum length with the low byte first, a BIT's odd bits and whole bytes, a
+    DECIMAL's precision and scale, or a STRING's real type and length.
+    """
     if kind in (TYPE.VARCHAR, _COMPRESSED_VARCHAR):
         return _Size(prefix=2 if second else 1)
     if kind == TYPE.BIT:

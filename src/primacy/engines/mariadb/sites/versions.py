@@ -71,6 +71,7 @@ class Versions:
         self._stack = stack
         self._shapes: dict[Table, Shape | None] = {}
         self._session: tuple[Connection, RowWriter] | None = None
+        # The table of which the scratch table is a copy at present.
         self._scratch_of: Table | None = None
 
     def shape(self, table: Table) -> Shape | None:
@@ -95,7 +96,10 @@ class Versions:
         return net_changes
 
     def steps(self, transaction: Transaction) -> Iterator[tuple[str, Change]]:
-        """Yield an update as a delete and an insert, since it may change the key."""
+        """Yield each row's id and change, in order.
+
+        An update becomes a delete and an insert, since it may change the key.
+        """
         for event in transaction.events():
             if shape := self.shape(table := event.table):
                 for before, after in event.changes():
@@ -113,6 +117,7 @@ class Versions:
         return blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
 
     def are_equal(self, table: Table, one: Image | None, other: Image | None) -> bool:
+        """Whether two versions of a row agree in all columns that are not virtual."""
         shape = self.shape(table)
         if one is None or other is None or shape is None:
             return one == other
@@ -166,6 +171,7 @@ def row_versions(own: Server) -> Iterator[Versions]:
 
 
 def _shape(sql: Connection, table: Table) -> Shape | None:
+    """Read a table's shape from the server, or return None if it is not tracked."""
     names = table.database, table.name
     if table.database == DATABASE or not rows(sql, _HAS_PLAIN_ROWS, *names):
         return None
@@ -179,6 +185,7 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
     weights = {
         at: _weight_query(columns[at], prefix_bytes, indexed.get(columns[at]["name"]))
         for at, prefix_bytes in enumerate(length_prefixes(table))
+        # Strings are the values that begin with their length.
         if prefix_bytes and at in key
     }
     return Shape(len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names)), key, stored, weights)

@@ -4,6 +4,10 @@
 and records the new directory of programs (`engines/installations.py`). For a major one, this class
 only checks and registers the programs, and `converter.py` changes the data. It also deals with
 packages that were replaced under a running server.
+
+A `bin_dir` is a directory of PostgreSQL's programs. `series_of` gives a version's major version as
+a tuple, such as `(16,)`. `trusted_version` returns the version of a directory's programs, and
+raises if they may not be run.
 """
 
 import asyncio
@@ -56,6 +60,8 @@ class PostgresUpgrader:
         self._restarted_at_s = -math.inf
 
     async def refresh(self) -> None:
+        """Look up again which programs this node would start, and their version."""
+
         def look() -> None:
             self.bin_dir = chosen_bin_dir(self._settings, self._server.version)
             find_server = partial(self._server.programs.path, "postgres")
@@ -85,6 +91,7 @@ class PostgresUpgrader:
         if target is None or not target.lacks_receiver:
             return
         await self.refresh()
+        # Programs of another major version could not start this data again.
         if series_of(self.installed.version) != (server.version,):
             return
         is_replaced = self.installed.replacement(short_version((await server.sample()).version))
@@ -100,6 +107,7 @@ class PostgresUpgrader:
             await server.kill()
 
     async def assess(self, bin_dir: str, report: Report) -> Assessment:
+        """Check whether the programs in `bin_dir` could take over. The server is not changed."""
         version = await asyncio.to_thread(trusted_version, self._settings, bin_dir)
         workspace = Workspace(self._server, f"check{secrets.token_hex(4)}", bin_dir)
         check = VersionCheck(self._server, workspace)
@@ -130,11 +138,13 @@ class PostgresUpgrader:
         return ("; ".join(reasons) or output.strip()) if code else ""
 
     async def register(self, bin_dir: str) -> None:
+        """Record the programs of another major version, for the time when the data has it."""
         version = await asyncio.to_thread(trusted_version, self._settings, bin_dir)
         if series_of(version)[0] != self._server.version:
             await self._choose(version, bin_dir)
 
     async def switch(self, bin_dir: str) -> None:
+        """Stop this standby, and have its next start use `bin_dir`. "" keeps the directory."""
         if self._server.role.is_primary:
             raise Conflict("the server is the primary", hint="Switch over first.")
         if not bin_dir:
@@ -150,6 +160,7 @@ class PostgresUpgrader:
         await self._choose(version, bin_dir)
 
     async def match(self, version: str) -> None:
+        """Prepare to clone a donor that runs `version`. Raises if its programs are missing."""
         await self.require_major(series_of(version)[0])
         self._server.donor_version = series_of(version)[0]
 

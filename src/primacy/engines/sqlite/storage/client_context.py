@@ -45,6 +45,7 @@ class ClientContext:
     ) -> None:
         """`is_in_schema` tells whether the definition of a table or an index calls a function."""
         self.temporary = temporary = TemporaryDatabase(connection, rules)
+        # The stubs stand in for the client's functions, and forward each call to it.
         self.stubs = FunctionStubs(
             connection, rules, lambda name: is_in_schema(name) or temporary.uses(name)
         )
@@ -53,6 +54,7 @@ class ClientContext:
         self.is_in_transaction = False
         self.overrides: dict[str, int] = {}
         """The flags that differ from the cluster's defaults. Never modified in place."""
+        # Called before flags or functions change, so that the owner can discard its cached plans.
         self.on_flags_changed: Callable[[], None] = lambda: None
         self.total_at_start = 0
         """The shared connection's own total when the current statement began."""
@@ -105,7 +107,12 @@ class ClientContext:
             self._apply(after_transaction(self.state).pragmas)
 
     def run_pragma(self, sql: str) -> Reply | None:
-        """Handle a per-client pragma. Returns None for any other statement."""
+        """Handle a per-client pragma and return its reply, or None for SQLite to run the statement.
+
+        A pragma that lists the columns of a lost temporary table gets an empty reply. Setting one
+        of the `FIXED` pragmas is ignored. As in SQLite, only the `ECHOED` ones answer an assignment
+        with their value.
+        """
         name, argument = pragma_of(sql) or ("", None)
         if name not in pragmas.PER_CLIENT:
             self.prepare_for(sql)
@@ -140,6 +147,7 @@ class ClientContext:
             if is_case_sensitive != self.stubs.like.is_case_sensitive:
                 self._set_like(is_case_sensitive=is_case_sensitive)
             with self._rules.as_caller(Caller.OWN):
+                # These are the flags that are overridden either before or afterwards, but not both.
                 for name in overrides.keys() ^ self.overrides.keys():
                     set_flag(self._connection, name, overrides.get(name, self._defaults[name]))
         self._pragmas = wanted
@@ -163,6 +171,7 @@ class ClientContext:
             self._replace_table(name, self._tables_to_replace.pop(name))
 
     def _replace_table(self, name: str, value: Callable[[], int]) -> None:
+        """Define `pragma_NAME` as a virtual table whose only row has the client's value."""
         from apsw import ext  # Slow to import, and rarely needed.
 
         def rows() -> Iterator[tuple[int]]:

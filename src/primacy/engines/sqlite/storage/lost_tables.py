@@ -6,6 +6,10 @@ here. The client can drop the table or create it again.
 
 For a lost table `t`, this *placeholder* is `CREATE VIEW "t" AS SELECT * FROM _primacy_lost_74`,
 where 74 is the name in hexadecimal. A loss is *reported* once the client has had the error for it.
+
+`temporary` is the client's temporary database. Its `entries` map each lower-case name to a type and
+a definition, and its `image` is the saved copy. A lost index has a placeholder too, whose name
+begins with `index_prefix` of the index and ends with `table_suffix` of its table.
 """
 
 import re
@@ -104,9 +108,10 @@ def valid_placeholders(
 
 
 def replaced_placeholders(sql: str, temporary: TemporaryDatabase) -> list[str]:
-    """The placeholders of what a statement drops or creates again, with those of its indexes.
+    """Return the placeholders of the object that a statement drops or creates again.
 
-    With IF NOT EXISTS, a client that has not been told of the loss expects its rows to be there.
+    A table takes those of its indexes with it. CREATE ... IF NOT EXISTS replaces nothing until the
+    loss has been reported, because the client would still expect its rows to be there.
     """
     if first_word(sql) not in ("CREATE", "DROP"):
         return []
@@ -120,6 +125,7 @@ def replaced_placeholders(sql: str, temporary: TemporaryDatabase) -> list[str]:
         return []
     lost = [each for each in temporary.entries if _is_lost(each, temporary)]
     if words[1] == "index":
+        # If a new index has that name by now, the statement drops that one.
         is_replaced = temporary.entries.get(name, ("", ""))[0] == "index"
         prefix = temporary_notes.index_prefix(name)
         return [each for each in lost if each.startswith(prefix) and not is_replaced]

@@ -2,6 +2,11 @@
 
 Rows are identified by rowid or primary key. Review the SQL before running it on a database that has
 changed since.
+
+A record's payload is a list of *steps*: changed rows, a statement to repeat, a schema change,
+AUTOINCREMENT counters, or messages for linked sites. In a `TableMap`, `stored` has the generated
+columns, `alias` the column that is the rowid, and `key` the primary key of a WITHOUT ROWID table,
+all as positions.
 """
 
 from collections.abc import Iterable, Iterator
@@ -42,6 +47,7 @@ def sql_of_record(header: Header, payload: bytes) -> Iterator[str]:
     if header.kind in DATA:
         yield from sql_of(payload)
     elif header.kind is Kind.PART:
+        # The run is the range of log indexes that the transaction's parts occupy.
         run = run_of(header, payload)
         yield f"-- part {header.index - run[0] + 1} of {len(run)}; void without the last"
         if header.index == run[0]:
@@ -147,6 +153,7 @@ def _statement(step: Statement) -> Iterator[str]:
 
 
 def _counters(step: Counters) -> Iterator[str]:
+    # `old` and `new` are rows of `sqlite_sequence`: a table's name and its counter.
     for counter in step.counters:
         new = "gone" if counter.new is None else f"{counter.new[0]} {literal(counter.new[1])}"
         old = "none" if counter.old is None else f"{counter.old[0]} {literal(counter.old[1])}"

@@ -7,6 +7,10 @@ An UPDATE or DELETE also compares the old values, if the log has them, so it cha
 row that differs from the primary's. The caller checks that exactly one row has changed:
 
     DELETE FROM "t" WHERE "id" = ? AND ("id" IS ? COLLATE BINARY AND "a" IS ? COLLATE BINARY)
+
+A *keyed* table is one WITHOUT ROWID. In `table.map`, `alias` is the column that is the rowid,
+`stored` has the generated columns, and `key` the primary key of a keyed table, all as positions.
+The `old` values of a row are its whole image before the change, or None.
 """
 
 from collections.abc import Callable
@@ -34,7 +38,10 @@ class TableSql:
         self._where = _where(table)
         self.is_as_logged = self._is_whole and (table.is_keyed or table.map.alias is not None)
         """Whether a logged insert's values can be bound without conversion."""
+        # The rowid is none of the declared columns, so it has to be written separately.
         self._has_rowid_column = not table.is_keyed and table.map.alias is None
+        # The cached UPDATEs, by the changed columns, whether old values are compared, and whether
+        # the rowid changes.
         self._updates: dict[tuple[tuple[int, ...], bool, bool], str] = {}
         name = quoted(table.name)
         names = [self._quoted[at] for at in self._written]

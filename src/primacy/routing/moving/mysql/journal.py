@@ -25,6 +25,7 @@ from primacy.routing.moving.mysql.sql_text import Request, Step
 ENTRIES_MAX = 100
 ENTRY_BYTES_MAX = 4096
 
+# The first words of statements that leave no state, unless their `effects` say otherwise.
 _HARMLESS = frozenset(
     b"select insert update delete replace with values table do load begin start commit rollback"
     b" savepoint release show explain describe desc create alter drop truncate rename analyze check"
@@ -52,6 +53,8 @@ class Journal:
 
     def __init__(self) -> None:
         self._entries: list[_Entry] = []
+        # False once the journal has given up. Only a new journal, after a reading, is complete
+        # again.
         self.is_complete = True
 
     @property
@@ -65,6 +68,7 @@ class Journal:
         self._entries.clear()
 
     def on_step(self, step: Step, *, has_failed: bool = False) -> None:
+        """Take a statement that has run: record it, ignore it, or give up."""
         if step.kind == b"use":
             if not has_failed:
                 self.on_use(bytes([Command.QUERY]) + b"USE " + quoted(term_at(step.terms, 1).name))
@@ -90,6 +94,8 @@ class Journal:
         self._add(_Entry(Command.RESET_CONNECTION, bytes([Command.RESET_CONNECTION])))
 
     def _on_set(self, step: Step, assignments: tuple[Assignment, ...]) -> None:
+        """Record a SET if repeating its text gives the same values, and otherwise give up."""
+        # `Facts` keeps track of a mode that applies only to the next transaction.
         if all(each.scope is Scope.NEXT_TRANSACTION and each.is_constant for each in assignments):
             return None
         text, names = step.exact_text, frozenset((each.scope, each.name) for each in assignments)

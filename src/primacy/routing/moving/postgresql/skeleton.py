@@ -40,10 +40,12 @@ class Skeleton:
 
     def __init__(self, text: bytes, *, has_escapes: bool = False) -> None:
         self._has_escapes = has_escapes
+        # The original strings and quoted names, with their quotes, by their number.
         self._enclosed: list[bytes] = []
         self.has_read_empty_string = False
         """Whether `string` has returned an empty value. A caller that has blanked the strings
         beforehand learns from this that their contents matter."""
+        # Whether the text ends inside a string, a name or a comment.
         self.is_unclosed = False
         parts: list[bytes] = []
         end = 0
@@ -74,6 +76,7 @@ class Skeleton:
         return self._enclosed[int(word[1:-1])][1:-1].replace(b'""', b'"')
 
     def string(self, number: bytes) -> bytes:
+        """Return the value of the string with this number, without its quotes and escapes."""
         raw = self._enclosed[int(number)]
         if raw.startswith(b"$"):
             tag_length = raw.index(b"$", 1) + 1
@@ -100,6 +103,7 @@ def arguments(code: bytes, start: int) -> Iterator[bytes]:
         if mark[0] in b"([":
             depth += 1
         elif depth:
+            # Within brackets, a comma changes nothing and a closing bracket ends one level.
             depth -= mark[0] != b","
         else:
             yield code[start : mark.start()].strip()
@@ -121,6 +125,7 @@ def _unicode(escape: re.Match[bytes]) -> bytes:
 
 
 def _unescaped(escape: re.Match[bytes]) -> bytes:
+    """Return the bytes for one match of `_ESCAPE`."""
     octal, hexadecimal, short, long, other = escape.groups()
     if octal or hexadecimal:
         return bytes([int(octal, 8) & 0xFF if octal else int(hexadecimal, 16)])

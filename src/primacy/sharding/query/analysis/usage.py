@@ -25,6 +25,7 @@ def is_existence_test(select: Node) -> bool:
 def is_member_list(select: Node) -> bool:
     """Whether its rows are on the right of IN, ANY or ALL."""
     operand = _outermost(select)
+    # sqlglot keeps the subquery of IN under the key "query".
     return operand.arg_key == "query" or isinstance(operand.parent, exp.Any | exp.All)
 
 
@@ -36,6 +37,7 @@ def is_operand(select: Node) -> bool:
 
 
 def _outermost(query: Node) -> Node:
+    """Climb out of the parentheses and set operations around a query."""
     while isinstance(query.parent, exp.Subquery | exp.SetOperation):
         query = query.parent
     return query
@@ -65,8 +67,10 @@ def is_only_counted(query: Node) -> bool:
 def starts_recursion(names: Names, select: Node) -> bool:
     """Whether it gives a recursive CTE its first rows, and with them the types of its columns."""
     cte = select.find_ancestor(exp.CTE)
+    # `cte.this` is the CTE's query, and `cte.this.this` the left side of its UNION.
     if cte is None or not isinstance(cte.this, exp.Union) or not is_within(select, cte.this.this):
         return False
+    # The CTE is recursive if it reads itself.
     return any(each.cte is cte and is_within(each.node, cte) for each in names.sources)
 
 
@@ -85,7 +89,10 @@ def nests_json(select: Node) -> bool:
 
 
 def is_matched_by_order(names: Names, arm: Node) -> bool:
-    """Whether the ORDER BY of a UNION repeats an expression, which must then stay as it is."""
+    """Whether `arm` is part of a UNION whose ORDER BY repeats an expression.
+
+    The server matches that with an arm's select list, which must therefore stay as it is.
+    """
     compound = arm
     while isinstance(compound.parent, exp.SetOperation):
         compound = compound.parent

@@ -42,6 +42,7 @@ _PLAIN = (
 _UNFORMATTED = (*_INTEGERS, *_TEXTS, "numeric", "boolean", "uuid", "bytea", "json", "jsonb")
 """The types whose text depends on neither DateStyle nor extra_float_digits."""
 _FORMATS = qualified("current_setting('DateStyle'), current_setting('extra_float_digits')")
+# A column's type and collation. `qualified` makes the names independent of the search path.
 _FACTS = qualified("format_type(pg_typeof({0}), -1), pg_collation_for({0}::text)")
 _CODE_POINT_ORDER = ("c", "posix", "c.utf-8", "c.utf8", "ucs_basic", "pg_c_utf8")
 """The collations under which Python can sort text."""
@@ -65,6 +66,7 @@ class PostgresTransport(Transport):
         with run.shards.bookkeeping():
             [(style, digits, *row)] = run.on_coordinator(sql).rows
         types = []
+        # After the two settings, the row has a type and a collation for each column.
         for name, collation in zip(row[::2], row[1::2], strict=True):
             explicit = "" if collation in (None, '"default"') else collation
             effective = explicit.strip('"') or run.context.catalog.default_collation
@@ -76,6 +78,7 @@ class PostgresTransport(Transport):
         return types
 
     def exported(self, query: str, types: list[ColumnType]) -> str:
+        """Return the query with all but text and integers cast to text, or refuse it."""
         if any(each.is_anonymous for each in types):
             raise refused("anonymous records cannot be sent between shards", "Select their fields.")
         for each in types:
@@ -100,6 +103,7 @@ class PostgresTransport(Transport):
         return f"CAST({sql} AS {_type.name})"
 
     def inline(self, run: Run, gathered: Gathered) -> str:
+        """Return what follows SELECT in a query that yields the gathered rows."""
         names = column_names(len(gathered.types))
         columns = list(zip(*gathered.rows, strict=True)) or [()] * len(names)
         arrays = (
@@ -143,6 +147,7 @@ def _leading(value: Decimal) -> tuple[int, int]:
 
 
 def _array(values: Sequence[object], kind: ColumnType) -> str:
+    """Format one column's values as the text of a PostgreSQL array."""
     if kind.name in _INTEGERS and None not in values:
         return "{" + ",".join(map(str, values)) + "}"
     return "{" + ",".join(map(_element, values)) + "}"

@@ -3,6 +3,10 @@
 `ReadPlan` is the plan of a SELECT. If its parameters leave more than one shard, it needs a
 *strategy*, and `_choose` lists those in order of cost. Each raises `CannotSplit` if it does not
 apply. A query that locks rows, as with FOR UPDATE, counts as one that `writes`.
+
+`Placement` knows which shards hold the query's rows. To *gather* is to fetch rows from the shards
+and finish the query on one of them, the *coordinator*. `pin` is the table and the parameter that
+alone decide the shard, if there are such.
 """
 
 from collections.abc import Hashable
@@ -56,11 +60,13 @@ class ReadPlan(Plan):
         self._has_variables = names.context.is_mysql and bool(names.tree.find(exp.Parameter))
 
     def single_shard(self, values: Values) -> str | None:
+        """Return the shard that has all the rows, or None if several are needed."""
         shards = self._placement.shards(values)
         return shards[0] if len(shards) == 1 else None
 
     @cached_property
     def side_reads(self) -> SideReads | None:
+        """For a locking query, the tables that the shards read without a common snapshot."""
         return side_reads_among(self._names, self._names.sources) if self.writes else None
 
     def execute(self, run: Run) -> Result:
@@ -73,9 +79,11 @@ class ReadPlan(Plan):
         """Run a query that locks rows, in one transaction on all its shards."""
         names = self._names
         tree = names.tree
+        # In sqlglot's tree, `wait` is None unless the lock has an option such as NOWAIT.
         waits = all(each.args.get("wait") is None for each in tree.find_all(exp.Lock))
         with run.shards.atomic():
             if waits:
+                # These advisory locks wait for an UPDATE that is moving rows to another shard.
                 locks = key_locks(names.context, (each.relation for each in self._placement.tables))
                 lock_keys(run, locks, self._placement.shards(run.values))
             result = strategy.execute(run)
@@ -151,6 +159,7 @@ class ReadPlan(Plan):
 
 
 def _is_concatenation(placement: Placement, query: Node) -> bool:
+    """Whether the result is just the shards' own results, one after another."""
     return placement.is_partitioned(query) and all(
         each.table and each.table.is_sharded for each in placement.tables
     )

@@ -8,6 +8,9 @@ partial form. `SELECT rank() OVER (ORDER BY n) FROM t WHERE n > 0` becomes two q
 
 `redirect` finds each column that the later clauses use, adds it to the first query, and puts its
 new name into the second.
+
+The shards' rows are *gathered* as the `Input` of the second query. A `Reference` is a pair of a
+source in FROM and a column's name. `CannotSplit` means that this split does not apply.
 """
 
 from collections.abc import Callable, Hashable
@@ -30,8 +33,10 @@ class ProjectionSplit:
         self.editor = Editor(select.names.text)
         self.columns: list[str] = []
         """The select list for the shards."""
+        # The index in `columns` of each key that `add` was given.
         self.positions: dict[Hashable, int] = {}
         self.alias = f"_input{select.node.depth or ''}"
+        # The clauses that the second query evaluates, such as the select list and ORDER BY.
         self.parts = clauses(select.node, *RESULT_CLAUSES)
 
     def add(self, key: Hashable, sql: str) -> int:
@@ -51,11 +56,16 @@ class ProjectionSplit:
         name = self.name(self.add(reference, sql))
         if select.engine != "sqlite" or select.names.stored_column(reference):
             return name
+        # On SQLite, a computed column must not gain an affinity or a collation by being gathered.
         [kind] = select.transport.probe(select.run, f"SELECT {sql} {select.rows_sql()}", 1)
         return select.restored(name, reference, kind)
 
     def redirect(self, node: Node) -> None:
-        """Make an expression read from the gathered rows."""
+        """Make an expression read from the gathered rows.
+
+        Aliases of the select list, a `*` in that list and columns of other queries are left alone.
+        Raises `CannotSplit` for a name that cannot be traced to one column.
+        """
         names = self.select.names
         if not isinstance(node, exp.Column):
             for child in node.iter_expressions():
@@ -88,14 +98,17 @@ class ProjectionSplit:
         outputs = self.select.named_outputs()
         for part in self.parts:
             self.redirect(part)
+        # A result column without a node comes from a `*`. The others get "" here.
         starred = [
             self.column(each.reference) if each.reference and not each.node else ""
             for each in outputs
         ]
+        # These columns depend on a grouped primary key, and must now be grouped themselves.
         dependent = "".join(f", {self.column(each)}" for each in select.dependent_columns())
         source = self.input()
         source.outputs = [self.positions.get(each.reference) for each in outputs]
         for query in subqueries(*self.parts, *clauses(select.node, "limit", "offset")):
+            # A subquery inside a replaced expression has already gone to the shards.
             if not (has_span(query) and editor.hides(query)):
                 rewrite(query, editor)
         items = [

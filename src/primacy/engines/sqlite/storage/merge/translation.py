@@ -1,7 +1,8 @@
 """Rewrites the SQL of an index, view or trigger for renames that its writer did not know of.
 
-Only SQLite can tell which words of a statement name a table or column. The object is therefore
-created in an empty database, on tables with the writer's names, and these are renamed there.
+The *writer* is the linked site that has created the object. Only SQLite can tell which words of a
+statement name a table or column. The object is therefore created in an empty database, on tables
+with the writer's names, and these are renamed there.
 
 If this site has renamed column `a` to `b`, another site's `CREATE INDEX i ON t (a)` thus becomes an
 index on `b`. A dropped column is renamed to a reserved name, whose presence in the result shows
@@ -43,11 +44,13 @@ def translated(
     `renamings` is keyed by the writer's table names. An object that is invalid for another reason
     is left as it is.
     """
+    # These are the tokens in lower case, without quotes around names.
     words = normalized(sql)
     if renamings.keys().isdisjoint(words):
         return sql
     with closing(apsw.Connection(":memory:")) as scratch:
         _imitate(connection, scratch, words, renamings)
+        # The object will be the only row of the schema after this one.
         before = scratch.execute("SELECT max(rowid) FROM sqlite_schema").get
         try:
             check_definition(scratch, sql)
@@ -68,6 +71,7 @@ def translated_column(
     Each CHECK is translated as the condition of a view.
     """
     tokens = tokens_of(sql)
+    # A part in parentheses is one token. Going backwards keeps the earlier offsets valid.
     for keyword, group in reversed(list(pairwise(tokens))):
         if renaming is None or keyword.word != "check":
             continue
@@ -112,6 +116,7 @@ def _imitate(
 def _imitate_one(
     connection: apsw.Connection, scratch: apsw.Connection, name: str, kind: str
 ) -> None:
+    """Create a table or view with the same columns in the scratch database."""
     try:
         names = list(connection.execute("SELECT name FROM pragma_table_xinfo(?)", (name,)))
         columns = ", ".join(quoted(column) for (column,) in names)
@@ -132,6 +137,7 @@ def _rename(scratch: apsw.Connection, renamings: Mapping[str, Renaming]) -> None
             continue
         alter = f"ALTER TABLE {quoted(old)} RENAME"
         changed = [(was, now) for was, now in columns.items() if now is None or fold(now) != was]
+        # Every changed column gets a reserved name, and only the dropped ones keep it.
         for at, (was, _) in enumerate(changed):
             first.append(f"{alter} {quoted(was)} TO {_DROPPED}{at}")
         for at, (_, now) in enumerate(changed):
