@@ -2,7 +2,14 @@
 
 An `Archive` joins a `Storage`, which holds named objects, with an `Envelope`, which compresses,
 checks and encrypts them. It also makes the listings from which a `Catalog` is built. `catalog.py`
-defines heads, manifests, parts and histories.
+has the details of these terms:
+
+- A *head* is one primary's record of how far the archived log counts. It is named by its epoch,
+  which is also the *writer* of that primary's other objects.
+- A *base* is a base backup. Its *manifest* describes it, and its data is in numbered *parts*. From
+  format 3, parts are called *blocks*, and a backup may use those of an earlier one, their *owner*.
+  The label's `owner` is unrelated, and identifies the cluster.
+- A *history* is the backups and log between two restores in place.
 
 The *label* identifies the archive. It is plain JSON, so it can be read without the key. The label
 and each head have a *spare* copy, which is read if the first is damaged or missing.
@@ -259,6 +266,7 @@ class Archive:
 
     def discarded(self, catalog: Catalog) -> Iterator[Catalog]:
         """The histories that restores in place have discarded, newest first."""
+        # `first_epoch` is 0 in the first history, which no restore has begun.
         while before := catalog.head.first_epoch:
             head, unreadable = self._newest_head(catalog.objects, before)
             if head is None:
@@ -279,6 +287,7 @@ class Archive:
         after = f"{LOGS}{head.epoch:012d}_"
         if head.end.epoch == head.epoch:
             after += f"{head.epoch}-{head.end.sequence:016d}"
+        # `KEYS` has the copies of the coordination store's keys, which each primary uploads.
         later_keys = spawn(partial(self.storage.list, KEYS, after=f"{KEYS}{head.epoch + 1:012d}"))
         objects = self.storage.list(LOGS, after=after) | later_keys.result()
         if max(map(writer_of, objects), default=0) > head.epoch:
@@ -371,6 +380,7 @@ class Archive:
             unreadable = {name: f"{name} and its spare copy are damaged or missing"}
             if (head := rebuilt_head(newest, objects, manifests)) is None:
                 raise damaged(name, "it is missing")
+        # The ids of all backups that have left a trace, including those without a manifest.
         uploads = {*folders.result(), *(base_id_of(each) for each in listed if is_part(each))}
         uploads |= {base_id_of(each) for each in objects if each.startswith(PINS)} - {""}
         errors |= unreadable | self._label_problems

@@ -6,6 +6,11 @@
 
 Both checks *mark* what is damaged, with a note under `damaged/` in the archive, so that restores,
 pruning and `status` learn of it. They remove the mark once the object is intact again.
+
+A `Catalog` is a listing of one *history*: the backups and log between two restores in place. A
+*base* is a base backup, whose *manifest* describes it and whose data is in *parts*, some of them
+shared with earlier backups. A *range* is a stretch of log without a gap that follows a base. A mark
+whose name begins with `VERIFIED` concerns a whole backup, such as one that could not be restored.
 """
 
 import random
@@ -66,6 +71,10 @@ def verify(
     """Check every object that a restore could need, then restore `plan` and check the result.
 
     A failure is recorded in the archive if that is writable, so that the cluster reports it.
+
+    Returns the point that the restore has reached, and the verdict on the faults that the engine's
+    check has found. `look_up` says whether the live database has them too. Raises `Corrupt` if an
+    object is damaged or missing.
     """
     catalog = plan.catalog
     damage: dict[str, str] = {}

@@ -165,6 +165,7 @@ def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> Sequence[b
             raise damaged(segment.layers[source].name, "a block does not match its hash")
         blocks[each] = block
     own_frames = layers[0][1:]
+    # If the first layer has every block and none repeats, its frames are already the segment.
     is_stored_in_order = not any(wanted.sources) and len(blocks) == len(hashes)
     if is_stored_in_order and sum(map(len, own_frames)) == sum(map(len, blocks.values())):
         return own_frames

@@ -6,6 +6,12 @@
 
 A running action is cancelled when the epoch, the primary record or this node's lease changes. The
 loop wakes on events; only the database is polled.
+
+`Records` is the agent's copy of the cluster's records. The `ViewBuilder` combines it with the last
+observation of the database (`_builder.engine`). The `Executor` performs actions, the `Publisher`
+writes this node's status and decisions to the store, and the `Pruner` deletes old records. A
+`Plan`, here called a `step`, is one action or a wait, with its reason. The agent is *idle* while
+the database gets no writes, and then polls less often.
 """
 
 import asyncio
@@ -159,7 +165,9 @@ class Agent:
         )
         self._pruner = Pruner(store, self._records, clock, events)
         self._wake = asyncio.Event()
+        """Set to make the planner run again."""
         self._poll_now = asyncio.Event()
+        """Set to have the database polled without waiting for the interval."""
         self._poll_lock = asyncio.Lock()
         self._records_changed = asyncio.Event()
         self._may_idle = may_idle and policy.lease_ttl_s >= idleness.LEASE_MIN_S
@@ -288,12 +296,14 @@ class Agent:
 
     def _give_up_if_stuck(self) -> None:
         """Let the lease expire if a failed disk blocks an action, and with it the planner."""
+        # `claimed_epoch` is set while the lease is that of a primary.
         if self._is_acting and self._lease.claimed_epoch:
             view = self._view()
             if reason := write_failure(view, self._policy.under(view.store.policy)):
                 self._lease.give_up(self._lease.claimed_epoch, reason)
 
     async def _observe(self) -> None:
+        """Poll the database at the fast, normal or idle interval, or sooner on request."""
         while True:
             is_recent = self._clock.now_s() - self._observed_at_s < OBSERVE_EVERY_S
             # During an action, keep to the normal interval, since polls would only delay it.
@@ -312,6 +322,7 @@ class Agent:
                 self._poll_now.clear()
 
     async def _observe_once(self) -> None:
+        """Poll the database, note any crash loop, and wake the planner if something has changed."""
         async with self._poll_lock:  # Concurrent polls would only queue behind each other.
             before, asked_at_s = self._builder.engine, self._clock.now_s()
             observation = await self._engine.observe()

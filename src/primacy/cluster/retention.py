@@ -9,7 +9,7 @@ that it must save and remove, so it needs all branches since the last epoch that
 cluster. The *horizon* is the epoch from which the store still has all branches.
 
 1. The horizon advances to the oldest epoch that is kept in the history, but only if every node has
-   reached that epoch. Only a node that is down, outside the sync set and not delayed is passed.
+   reached that epoch. It ignores only a node that is down, outside the sync set and not delayed.
 2. A transaction that deletes branches also stores the horizon, so no node sees one change without
    the other.
 3. A node whose data ends before the horizon does not compare its log, and follows no primary. It
@@ -19,6 +19,9 @@ Step 3 loses no acknowledged write, because the promotion rule counts only on th
 durability record, to which the step never applies. An outdated view in step 1 can therefore cost a
 needless copy, but nothing more. Earlier releases lack step 3, so the horizon waits for feature
 level 9.
+
+A *branch* records where an epoch begins in the log. `store.reached` has the furthest position that
+each node has applied, and `store.forgotten` has the horizon and the totals of the deleted history.
 """
 
 import math
@@ -117,7 +120,7 @@ def _nodes_of_durability_record(store: StoreView) -> set[NodeId]:
 
 
 def _have_all_reached(epoch: Epoch, view: View, policy: Policy) -> bool:
-    """Whether every node that may not be passed has applied the log of `epoch` (step 1)."""
+    """Whether every node that may not be ignored has applied the log of `epoch` (step 1)."""
     store = view.store
     if store.durability is None:
         return False

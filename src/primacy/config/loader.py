@@ -56,6 +56,7 @@ def path_of(given: Path | None, *, or_local: bool = True) -> Path:
 
 
 def _file_in(directory: Path) -> Path:
+    """Return the directory's own configuration file, or else that of its default cluster."""
     own, first = directory / CONFIG_NAME, directory / FIRST_MEMBER / CONFIG_NAME
     return next(filter(os.path.exists, (own, Path(os.path.realpath(first)))), own)
 
@@ -153,6 +154,7 @@ _NAME_RULES = {
 
 
 def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object) -> Problem:
+    """Turn one of pydantic's errors, given by its location, type and message, into a `Problem`."""
     # pydantic adds the names of union branches to the location. No key has these prefixes.
     place = [str(each) for each in loc if not str(each).startswith(("literal[", "constrained-"))]
     if loc[:2] == ("durability", "acks"):
@@ -162,6 +164,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
         place = place[:3]
         message = "must be a string, a whole number, true or false"
     key = ".".join(place)
+    # `acks` may be a word, so advice to remove the quotes is right only for digits.
     is_word = key == "durability.acks" and not str(value).isdigit()
     match kind:
         case "extra_forbidden":
@@ -219,6 +222,7 @@ def _without_invalid_keys(
 
 
 def _without(tree: Mapping[str, object], places: list[tuple[int | str, ...]]) -> dict[str, object]:
+    """Return a copy of the tree without the keys at these paths."""
     left: dict[str, object] = {}
     for key, value in tree.items():
         inner = [place[1:] for place in places if place[0] == key]

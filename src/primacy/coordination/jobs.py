@@ -69,6 +69,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an agent continues the job when its runner has gone."""
     state: Literal["running", "failed", "done", "cancelled"] = "running"
     steps: tuple[str, ...] = ()
+    """The names of the steps. It may be empty until the job first runs."""
     steps_done: int = 0
     progress: str = ""
     fraction: float | None = None
@@ -245,6 +246,7 @@ class Jobs:
         return False
 
     async def _run(self, job_id: str, steps: Sequence[Step], report: Report) -> Job:
+        """Run the remaining steps under the lock, or finish undoing a job that a step refused."""
         names = tuple(step.name for step in steps)
         async with self._locked(job_id, report) as run:
             if run.job.state == "cancelled":

@@ -53,6 +53,7 @@ def close_base(connection: ConnectionBase) -> None:
 
 
 def attach_base(cursor: CursorBase, connection: ConnectionBase) -> None:
+    """Initialize a cursor's base on the base of its connection."""
     if stdlib.IS_PRESENT:
         _CURSOR.__init__(cursor, connection)
 
@@ -118,7 +119,11 @@ def _combined(subclass: Any, own: Any) -> Any:
 
 
 def made_by(factory: Any, own: Any, database: Any, options: dict[str, Any]) -> Any:
-    """Open a connection of the driver's class `own` through the `factory` of `sqlite3.connect`."""
+    """Open a connection of the driver's class `own` through the `factory` of `sqlite3.connect`.
+
+    `database` describes the target, and its `ARGUMENTS` names the standard options of that
+    function.
+    """
     if not (isinstance(factory, type) and issubclass(factory, ConnectionBase)):
         made = factory(database, **options)
         if not isinstance(made, own):

@@ -10,6 +10,11 @@ The application sees one transaction, while the server may run several for it in
    *outdated*, and a write fails with SQLite's "database is locked".
 
 After its first write it is an ordinary transaction of `Core`.
+
+`Core` is the protocol's state machine. Methods that return `Steps` are generators, which yield
+their I/O to the caller. `Access` is the kind of a transaction on the server: READ has a snapshot,
+WRITE has the write lock, and NONE means no transaction. `core.generation` rises with each new
+connection, and `core.is_in_transaction` refers to the server's transaction.
 """
 
 from collections.abc import Callable
@@ -83,6 +88,7 @@ class DeferredTransaction:
         core.trace_sql("BEGIN")
 
     def run(self, request: RunRequest) -> Steps[Done]:
+        """Run a request as a read if possible, and otherwise as the transaction's first write."""
         core = self._core
         if core.trace is not None and not request.is_internal:
             core.trace(request.statements)
@@ -123,6 +129,7 @@ class DeferredTransaction:
             except (Unavailable, Conflict) as error:
                 if error.what == LOCK_RELEASED:
                     self._held = Access.NONE if self._held is Access.NONE else Access.READ
+                # The transaction was not lost during this attempt, or the error is SQLite's own.
                 elif core.deferred_loss_count == loss_count or error.sqlite_errorcode:
                     raise
                 if not attempts_left or SLOW_FUNCTION in error.what or self._now_s() >= deadline_s:
@@ -151,10 +158,15 @@ class DeferredTransaction:
             return None
         generation, count = self._generation, self._commit_count
         done = yield from self._read(_OBJECTS)
+        # The plan and the list of objects must come from the same state of the database.
         is_same_data = (generation, count) == (self._generation, self._commit_count)
         return replace(done, columns=None, rows=[], types=None) if is_same_data else None
 
     def _try_read(self, request: RunRequest) -> Steps[Done]:
+        """Run a query and add it to the read set, first beginning or replacing the transaction.
+
+        Raises `Unavailable` if the snapshot was lost and the earlier reads do not hold any more.
+        """
         core = self._core
         begin = Access.NONE
         if self.reads.is_empty and not core.is_in_transaction:
@@ -192,6 +204,7 @@ class DeferredTransaction:
         return done
 
     def _try_write(self, request: RunRequest) -> Steps[Done]:
+        """Take the write lock, create the open savepoints, and run the first write."""
         core = self._core
         if self.reads.is_empty and not (core.is_in_transaction or self._savepoints):
             self._held = Access.WRITE

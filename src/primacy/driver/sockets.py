@@ -79,6 +79,7 @@ class BlockingRunner:
         """Also guards the TLS session."""
         self._tls: TlsSession | None = None
         self._unread = b""
+        """Plaintext that arrived with the end of the TLS handshake."""
         self._spare: tuple[socket.socket | None, TlsSession | None] = None, None
         self._poll: select.poll | None = None
         """Watches both sockets. It is made again after either has changed."""
@@ -142,12 +143,14 @@ class BlockingRunner:
                 _send_all(sock, tls.encrypt(data) if tls else data, URGENT_WITHIN_S)
 
     def close(self, *, resets: bool = False) -> None:
+        """Close both sockets. With `resets`, the active one ends with a TCP reset."""
         if resets:
             reset_on_close(self._socket)
         self._swap(discard=True)
         self._close_active()
 
     def _swap(self, *, discard: bool) -> None:
+        """Exchange the active and the spare socket. With `discard`, close the active one first."""
         if discard:
             self._close_active()
         active = self._socket, self._tls
@@ -162,6 +165,7 @@ class BlockingRunner:
             sock.close()
 
     def _carry_out(self, effect: Effect) -> bytes:
+        """Perform one effect, and return the received bytes. Other effects return no bytes."""
         if isinstance(effect, Exchange):
             return self._exchange(effect)
         match effect:
@@ -207,6 +211,7 @@ class BlockingRunner:
             _send_all(self._connected(), self._tls.encrypt(data) if self._tls else data, within_s)
 
     def _readable(self, within_s: float) -> Collection[int]:
+        """Return the descriptors, of the active and the spare socket, that can be read in time."""
         active = self._connected()
         if self._poll is None:
             sockets = [each.fileno() for each in (active, self._spare[0]) if each]
@@ -240,6 +245,7 @@ class BlockingRunner:
         return plain
 
     def _read(self, within_s: float) -> bytes:
+        """Read from the active socket. No bytes mean that the session has ended on either one."""
         while ready := self._readable(within_s):
             sock = self._connected()
             try:

@@ -408,7 +408,11 @@ def start_blocking(
     """Start a program, which is killed when the block ends or this process dies.
 
     A program with an `owner` must refer to `cwd` by the argument `DIRECTORY`.
+
+    With `is_piped`, its standard output is a pipe. Otherwise that goes to the file with its
+    messages.
     """
+    # The error message continues this sentence.
     require_linux(f"this command starts {Path(argv[0]).name} and")
     with ExitStack() as stack:
         log = stack.enter_context(tempfile.TemporaryFile())

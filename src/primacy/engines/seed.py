@@ -86,6 +86,7 @@ class _Entry:
     linkers: frozenset[int] = frozenset()
     """The users other than root who control the links that have led here."""
     parents: tuple[Path, ...] = ()
+    """The directories above it, by which a link that forms a loop is recognised."""
 
 
 @contextmanager
@@ -131,6 +132,7 @@ def _checked(folder: _Entry, entry: Path) -> Iterator[_Entry]:
     with _pinned(entry, os.O_NOFOLLOW) as itself, _pinned(entry) as path:
         if os.geteuid() == 0 and not path.samefile(itself):
             linkers |= {folder.path.stat().st_uid, itself.stat().st_uid} - {0}
+        # A user's link may lead only to that user's files, or root would copy others' for them.
         if others := linkers - {path.stat().st_uid}:
             raise Rejected(
                 f"{shown} is reached through a link of user {min(others)}, who does not own it",

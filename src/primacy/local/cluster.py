@@ -302,6 +302,7 @@ class Cluster:
                 unmet = ["a majority of the nodes has not answered yet"]
                 try:
                     view = await read_view(store, self._clock)
+                    # The store has answered, so an error from here on is reported in its own words.
                     unmet = []
                     unmet = await asyncio.to_thread(problems, view)
                     if not unmet:

@@ -1,4 +1,9 @@
-"""Create the directory of a local cluster, or check an existing one against the options."""
+"""Create the directory of a local cluster, or check an existing one against the options.
+
+A *local cluster* runs all its nodes on this machine, as for `primacy up`. A *seed* is data that
+`--from` imports for the first primary. It is *staged* beside the configuration, and *confirmed*
+once the cluster exists, so that an interrupted import can be recognised.
+"""
 
 import random
 import warnings
@@ -55,7 +60,10 @@ def prepared(
     progress: Report = lambda _: None,
     warn: Report = warnings.warn,
 ) -> LocalCluster:
-    """Open or create the cluster's files, without starting any node."""
+    """Open or create the cluster's files, without starting any node.
+
+    With `partitions`, the nodes' traffic passes through a relay that can cut it.
+    """
     is_new = not is_local(directory)
     config = _create(directory, options, progress, warn) if is_new else _reopen(directory, options)
     relay = _relay(config) if partitions else None
@@ -93,6 +101,7 @@ def planned_config(directory: Path, options: ClusterOptions) -> Config:
 
 
 def _check_free(directory: Path, options: ClusterOptions) -> None:
+    """Raise `Rejected` if the directory has old processes, foreign files or a partial import."""
     if orphans(directory):
         raise Rejected(
             f"processes of a deleted cluster are still running in {directory}",
@@ -125,6 +134,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
         make_open_folder(directory)
         replace_file(directory / ".gitignore", [b"*\n"], mode=None)
     adapter = adapter_for(config)
+    # A security profile such as AppArmor's may keep the server out of this directory.
     if server := adapter.confined_program(config):
         from primacy.engines.mariadb.installation import check_access
 
@@ -149,6 +159,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
 
 
 def _reopen(directory: Path, options: ClusterOptions) -> Config:
+    """Load an existing cluster's configuration, and refuse options that contradict it."""
     if options.source is not None:
         raise Rejected(
             f"the cluster in {directory} already exists, and its data is never replaced",
@@ -165,6 +176,7 @@ def _reopen(directory: Path, options: ClusterOptions) -> Config:
 
 
 def _differences(actual: Settings, wanted: Settings) -> list[str]:
+    """Return `key = actual value` for each of the wanted settings that differs."""
     found = []
     for key, value in wanted.items():
         if isinstance(value, dict) and isinstance(actual.get(key), dict):

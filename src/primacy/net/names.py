@@ -76,6 +76,10 @@ class Name:
 
     @property
     def is_fresh(self) -> bool:
+        """Whether the last look-up has succeeded and no other is under way.
+
+        It does not test the age. Call `refreshed` first, which starts a look-up after `FRESH_S`.
+        """
         return self.lookup is None and self._error is None
 
     @property
@@ -149,6 +153,7 @@ class _Cache:
         self.names: dict[str, Name] = {}
         self.file: Path | None = None
         self.stamp: object = None
+        """The inode and change time of the file when it was last read."""
 
     def entry(self, host: str) -> Name:
         if host not in self.names:

@@ -2,6 +2,9 @@
 
 They do not use the event loop's executor. The application can fill that one, and Python shuts all
 executors down when the main thread returns, although other threads keep running.
+
+`names.py` keeps each host's last good addresses. They are *fresh* if the last look-up has succeeded
+and no other is under way. A name has *moved* if the resolver now gives it other addresses.
 """
 
 import asyncio

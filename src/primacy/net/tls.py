@@ -228,6 +228,10 @@ class TlsSession:
                 raise untrusted(f"the certificate authority of {self.peer} has been retired")
 
     def _identity(self, subject: dict[str, str]) -> Identity:
+        """Read the holder from a certificate's subject, and refuse one of another cluster.
+
+        Any kind that is not known counts as a user.
+        """
         cluster = subject.get("organizationName", "")
         if self._cluster and cluster != self._cluster:
             raise untrusted(f"the certificate is for cluster {cluster!r}, not {self._cluster!r}")

@@ -35,6 +35,7 @@ class ProcessLifecycle:
 
     def __init__(self) -> None:
         self.name = secrets.token_hex(4)
+        """Differs for each run, so that others can tell that the process has restarted."""
         self.should_restart = False
         self.is_leaving = False
         """The node was removed or moved, so its database and router must stop with the agent."""
@@ -51,6 +52,7 @@ class ProcessLifecycle:
         self._slow = slow
 
     def end(self) -> None:
+        """Stop the process's work, after cancelling and awaiting the task given to `stop_first`."""
         if self._slow is None or self._slow.done():
             self._end()
             return

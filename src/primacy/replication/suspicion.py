@@ -144,7 +144,10 @@ def current_suspects(
 
 
 def opponents(mark: SuspectRecord, suspects: Mapping[NodeId, SuspectRecord]) -> list[NodeId]:
-    """Return the nodes on the other sides of the dispute that `mark` is about."""
+    """Return the nodes on the other sides of the dispute that `mark` is about.
+
+    A mark about an unreplicated change has only other such marks as its opponents.
+    """
     return sorted(
         node
         for node, other in suspects.items()

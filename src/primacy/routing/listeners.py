@@ -6,6 +6,10 @@ peer port accepts only other routers, which must send a PROXY header in time.
 The *peer port* is where another router forwards its clients, or sends requests of its own. The
 header's `Purpose` tells these apart. An *app router* is a router on an application's host. A router
 may consist of several processes, its *siblings*, which share the limits.
+
+A session `is_passing` once a server has answered it, and is *held* or *queued* until then. In
+session mode it is *movable*, which means that the router can carry it to another server. A
+`ClientSide` is the client's socket, and its `early` bytes arrived before there was a session.
 """
 
 import asyncio
@@ -130,6 +134,7 @@ class Listeners:
         return sum(1 for session in self._sessions if not session.is_passing)
 
     def is_drained(self) -> bool:
+        """Whether no movable session is still connected to this node's database."""
         return not any(session.delays_drain for session in self._sessions)
 
     def count_movable(self) -> int:
@@ -174,6 +179,9 @@ class Listeners:
         """Serve or refuse a client.
 
         Return the session that has to be woken when the socket changes, or None if there is none.
+
+        An app router's control connection goes to `remote`. Any other connection is refused if
+        `router.allow` forbids it or a limit is reached, and otherwise gets a session.
         """
         if arrival.forwarded is not None:  # Its transaction may hold locks that others wait for.
             side.limit_silence(self._context.silent_s)

@@ -8,6 +8,10 @@ once that can enable writes, and None otherwise. To *review* the sessions is to 
 again whether it may go on. A router may consist of several processes, its *siblings*, each with a
 `Router` and with a *slot* of shared memory. To *drain* a node is to move the sessions off its
 database before that stops.
+
+A session is *movable* if session mode (`mode`) can carry it to another server, and a request is
+*held* while it waits in the router for a server. A *survey* is a question to the routers about
+their sessions. A field that ends in `_mod` is the revision of a record, or 0 if there is none.
 """
 
 import asyncio
@@ -136,13 +140,16 @@ class Router:
         self._events = events
         self._view = RouterView()
         self._watching: asyncio.Timeout | None = None
+        """A timeout around the running watch, which `_bound_lag` fires to restart it."""
         self._read_revision = Revision(0)
         self._turn = 0
         self._listeners: Listeners | None = None
         self._page_awaited = asyncio.Event()
         self._rw_changed = asyncio.Event()
         self._announced = asyncio.Event()
+        """Set when a switchover has been requested but has not begun."""
         self._surveyed = asyncio.Event()
+        """Set when the surveys in the store change."""
         self._was_rw_open = False
         self._load = Load()
         self._rw: tuple[object, ...] = ()
@@ -326,6 +333,9 @@ class Router:
         On the primary the view notes the end of the drain, and then no held request is let through.
         That waits until all processes are empty, since a transaction in one may depend on a request
         in another. Other routers go on letting held requests through now and then.
+
+        Each process publishes two revisions in its slot: `emptied` is the request for which it has
+        no movable session just now, and `drained` the one for which it will admit none again.
         """
         own, slots = self._settings.siblings.own, self._settings.siblings.slots
         if own.drained != request:

@@ -6,6 +6,10 @@ router answers with numbered pages: an empty one at once, then its sessions, and
 
 The router beside the primary also examines the database. It reports the tables that a change of
 primary would empty, and *blocking code*: stored code that keeps sessions from moving.
+
+Each process has its own block of `PAGES_PER_PROCESS` page numbers, and the last page takes the
+highest number of all. `mode` is the router's session mode, or None if it only passes bytes through,
+in which case the last page has just a count of connections.
 """
 
 import asyncio
@@ -132,6 +136,7 @@ class Surveyor:
         await write(siblings.count * PAGES_PER_PROCESS - 1, last)
 
     async def _answer_first_process(self, question: bytes) -> bytes:
+        """In another process, write the pages of its sessions. No bytes mean that it has failed."""
         name, survey = msgspec.msgpack.decode(question, type=tuple[str, Survey])
         numbers = count(self._context.siblings.index * PAGES_PER_PROCESS)
         with suppress(PrimacyError, TimeoutError):

@@ -9,6 +9,10 @@ time runs out. The result is a run that did fail, and is only locally minimal.
 A *strike* is one injected fault, and its *draws* are the random numbers that it has used. A
 *mishap* is a single lost, repeated or delayed message, or a slow fsync. The *salt* changes the
 random streams of a seed, and with them the timing. See `core/choices.py`.
+
+A *luck* is an offset to the salt. `Choices` has everything that determines a run, in which `quiet`
+names the rates and clock skews that are reset to their defaults. At `heal_at_s` all faults are
+repaired, and if the run `is_converging`, a write must then succeed.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -52,6 +56,7 @@ class Outcome:
     """The result of running one set of choices."""
 
     broken: str | None
+    """The name of the violated invariant, or None."""
     text: str
     at_s: float
     record: Choices

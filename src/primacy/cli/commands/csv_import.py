@@ -132,10 +132,12 @@ class _Loader:
         self._name = name
         self._columns: list[str] = []
         self._numeric_places: list[int] = []
+        """The indexes of the numeric columns in `_columns`."""
         self._is_point_ambiguous = is_point_ambiguous
         self._noted: set[tuple[int, str]] = set()
 
     def load(self, records: Iterator[Record]) -> int:
+        """Insert all records, and return the number of rows. A record is (line number, values)."""
         if (first := next(records, None)) is None:
             raise Rejected(f"{self._name} has no rows", hint="Check that it is the right file.")
         if not self._choose_columns(*first):
@@ -168,6 +170,7 @@ class _Loader:
         by_name = {name.lower(): name for name in types}
         named = [by_name[each.lower()] for each in header if each.lower() in by_name]
         is_header = len(set(named)) == len(header)
+        # If at least half of the values name columns, the line is probably a faulty header.
         if not is_header and len(named) * 2 >= len(header):
             unknown = next((each for each in header if each.lower() not in by_name), named[0])
             raise Rejected(

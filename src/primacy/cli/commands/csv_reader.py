@@ -49,7 +49,9 @@ class CsvReader:
             raise Rejected(f"unknown encoding {encoding}", hint="Try windows-1252.") from None
         self._lines: Iterator[str] = self._read_lines()
         self._skipped = 0
+        """The lines before the first that the CSV parser sees, which line numbers must include."""
         self._record_chars = 0
+        """The size of the current record so far, which may span several lines."""
         self.separator = ","
         self.empty_rows = 0
         """How many rows with only empty values were left out so far. Blank lines do not count."""
@@ -60,7 +62,11 @@ class CsvReader:
             self._record_chars = 0
 
     def choose_separator(self, usual: str, *, is_fixed: bool) -> None:
-        """Use the file's own `sep=` line, or else the separator that fits its first lines."""
+        """Use the file's own `sep=` line, or else the separator that fits its first lines.
+
+        `usual` applies if none fits, or if the user has chosen it (`is_fixed`) and there is no such
+        line. Raises `Rejected` if several fit equally well.
+        """
         head = []
         for line in islice(self._lines, LINES_EXAMINED):
             head.append(line)
@@ -86,6 +92,7 @@ class CsvReader:
         line = self._skipped + 1
         try:
             for values in reader:
+                # A line with just `""` is a row of one empty value. A blank line has no values.
                 if any(map(str.strip, values)) or values == [""]:
                     yield line, values
                 elif values:

@@ -213,6 +213,7 @@ def _with_restored(options: InitOptions) -> InitOptions:
     """Add what the output of `primacy restore` determines, including its engine."""
     restored = restored_settings(options.source)
     engine = restored.pop("engine", options.engine)
+    # An explicit --engine can be told from the default only if it differs.
     is_chosen = options.engine != DEFAULT_ENGINE
     return replace(options, restored=restored, engine=options.engine if is_chosen else engine)
 
@@ -242,7 +243,11 @@ def _create(
     *,
     as_json: bool,
 ) -> None:
-    """Write the cluster's files, or report `problems` together with all other mistakes."""
+    """Write the cluster's files, or report `problems` together with all other mistakes.
+
+    `files` maps options to the files with keys and URLs that they name. With `--from`, the seed is
+    staged first, and confirmed only once the configuration has been written.
+    """
     source = options.source
     user = options.user
     given = GivenFiles(path.parent)
@@ -327,6 +332,7 @@ def _pairs(
     *,
     form: str = "NAME=HOST, such as a=10.0.0.1",
 ) -> tuple[tuple[str, str], ...]:
+    """Split `NAME=VALUE` arguments, and append any mistakes to `problems`."""
     pairs: dict[str, str] = {}
     for each in given:
         name, equals, host = each.partition("=")
@@ -372,6 +378,11 @@ def _user_problems(user: str, engine: str, directory: Path) -> Iterator[Problem]
 
 
 def _write_user(config: Config, name: str, password: str) -> None:
+    """Write the password, and the user's definition for the first start.
+
+    The definition goes into the users file if the engine has one, and otherwise into a file of its
+    own.
+    """
     directory = config.directory
     _write_new(directory / f"{name}.password", f"{password}\n", mode=0o600)
     if config.users_path is not None:

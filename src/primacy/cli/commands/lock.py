@@ -3,6 +3,10 @@
 When renewals fail or primacy itself does, all of the command's processes get SIGTERM and then
 SIGKILL before the lease can end. After a host freeze they may run past the lease, so what they
 write to must check `PRIMACY_TOKEN`.
+
+`PRIMACY_TOKEN` is the fencing token, which grows with each holder. *Leftovers* are the processes
+that remain when the command itself has exited. In `LockOptions`, a `timeout_s` of None waits for
+ever, and 0 does not wait.
 """
 
 import asyncio
@@ -233,6 +237,10 @@ class _Job:
 
 
 async def _locked(opening: OpeningLocks, job: _Job, conflict_exit_code: int) -> int:
+    """Run the command once under the lock, and return the exit code.
+
+    That is `conflict_exit_code` if the lock stays taken. Raises `LeaseLost` if the lock is lost.
+    """
     name = printable(job.options.name)
     async with opening as backend:
         try:
@@ -263,6 +271,7 @@ async def _run_locked(job: _Job, backend: LockBackend, announcement: str) -> int
 
 
 async def _elected(opening: OpeningLocks, job: _Job) -> int:
+    """Campaign and run the command, again after each loss, until it exits by itself."""
     name = printable(job.options.name)
     async with opening as backend:
         while True:

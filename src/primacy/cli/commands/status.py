@@ -95,6 +95,7 @@ def _print_direct_urls(config: Config, *, is_json: bool) -> None:
 
 
 async def _once(options: AccessOptions, *, is_json: bool) -> bool:
+    """Print the status once, and return whether the cluster is healthy."""
     async with options.connect() as access:
         fields, text = await _read(access)
     if is_json:
@@ -170,6 +171,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
         members = ", ".join(durability.members) or "none"
         lines.append(f"durability: {durability.acks} of {{{members}}} must hold a write")
     elif durability is not None:
+        # "degraded" is the fallback after replicas have timed out, and "lossy" is the policy.
         kind = "degraded" if durability.is_degraded else "lossy"
         lines.append(f"durability: writes wait for no replica ({kind})")
     if answer.policy is not None:
@@ -281,6 +283,7 @@ def rows(answer: ClusterAnswer) -> list[list[str]]:
 
 
 def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list[str]:
+    # Without a report of its replication, a node is not shown as a replica.
     is_replica = node.role == Role.REPLICA.value and node.io_thread is not None
     store = (answer.store.external or "follower") if is_reachable else "-"
     return [
@@ -305,6 +308,7 @@ def _position(node: NodeAnswer) -> str:
     """Shorten a position to its newest ranges, since each epoch adds one. `--json` has all."""
     if node.delay_s and node.applied:
         return f"applied {node.applied}"
+    # `ORIGIN` is the position of an empty log.
     if node.applied == str(ORIGIN) != node.received:  # Its server does not answer.
         return f"at least {node.received}"
     ranges = (node.position or "-").split(",")
@@ -313,6 +317,7 @@ def _position(node: NodeAnswer) -> str:
 
 
 def _behind(node: NodeAnswer) -> str:
+    """Format the lag: the number of transactions, and the bytes if they are known."""
     if node.behind_transactions is None:
         return "-" if node.behind_bytes is None else f"{node.behind_bytes} B"
     size = f", {node.behind_bytes} B" if node.behind_bytes else ""

@@ -5,6 +5,10 @@ it through the usual transition of the durability record.
 
 A change raises `Rejected` if the engine does not support it, `Conflict` after a concurrent change,
 and `OutcomeUnknown` if it was saved but did not take effect in time.
+
+The *policy* is what the operator wants, and the *durability record* is the sync set and the number
+of acknowledgements that the primary really uses. The policy is *in force* once the two agree.
+`context.roster` has the nodes and the policy of the configuration file.
 """
 
 import asyncio
@@ -95,6 +99,7 @@ async def set_policy(
     effective = await read_effective_policy(context.store)
     configured = _configured(context)
     record = merged(effective.policy or configured, requested, wall_s=context.clock.wall_s())
+    # Only these nodes count towards `acks`. The others are named in the error message.
     counted = context.roster.voting_data_nodes
     uncounted = [node for node in context.roster.data_nodes if node not in counted]
     problems = policy_problems(record, capabilities, counted, uncounted)
@@ -295,6 +300,7 @@ def _differences(record: DurabilityPolicy | None, configured: DurabilityPolicy) 
     return [
         f"{name}: {getattr(record, name)}, the file says {getattr(configured, name)}"
         for name in SETTINGS
+        # An empty `ack_on` stands for the configured value.
         if getattr(record, name) not in (getattr(configured, name), "")
     ]
 
@@ -320,6 +326,7 @@ async def read_effective_policy(store: Store) -> EffectivePolicy:
 
 
 async def _write(store: Store, effective: EffectivePolicy, op: Put | Delete) -> None:
+    """Change the stored policy, or raise `Conflict` if it has changed since it was read."""
     written = await store.txn(
         Txn(compares=(unchanged(POLICY_KEY, effective.policy_mod),), then=(op,))
     )

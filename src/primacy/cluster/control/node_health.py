@@ -8,6 +8,10 @@ The snapshot has three kinds of facts about a node: `stores` has the answer of i
 store, if it gave one; `nodes` has the status that its agent last published; and `suspects` has the
 *mark* that says its data is wrong or disputed. `snapshot.held` is the replica that stays stopped
 with the old version after a major upgrade, which is not a problem.
+
+Whether a node's agent "answers" is judged by its entry in `stores`. `untrusted` has the TLS error
+of each node that could not be asked for that reason. `policy` is the durability policy that was set
+at run time, which overrides the `configured` one.
 """
 
 from typing import NamedTuple
@@ -125,6 +129,7 @@ def _of_data_node(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
         return _of_primary(snapshot, status)
     problem = _of_replica(snapshot, status)
     is_broken = status.is_diverged or (status.error is not None and not status.is_disk_full)
+    # Without a primary, the usual advice to copy the node again could lose writes.
     if problem and is_broken and snapshot.primary is None:
         return NodeProblem(problem.code, problem.description, _KEEP_DATA)
     return problem
@@ -135,6 +140,7 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
     node = status.node
     silence = f"has not reported for {age_s:.0f} s (last state: {status.state})"
     member = snapshot.stores[node]
+    # The number of revisions by which its member is behind the most advanced one.
     missing = max(each.revision for each in snapshot.stores.values()) - member.revision
     if not snapshot.external_store and (member.leader is None or missing > REVISIONS_BEHIND_MAX):
         return NodeProblem(
@@ -189,6 +195,7 @@ def _is_needed(snapshot: ClusterStatus) -> bool:
     """Whether there are replicas and the policy needs an acknowledgement from every one of them."""
     policy = snapshot.policy or snapshot.configured
     return (
+        # The number of replicas is that of the data nodes, less the primary.
         policy is not None and policy.acks >= len({*snapshot.members} - snapshot.witnesses) - 1 > 0
     )
 
@@ -220,6 +227,7 @@ def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
     status = snapshot.nodes.get(node)
     if last_report := finding_of(status, FindingCode.AGENT_STOPPED, FindingCode.DISK_FAILED):
         return NodeProblem(code_of(last_report), last_report.message, last_report.remedy)
+    # An agent can report without its member of the store only if its disk is full.
     if is_reporting(snapshot, node):
         return NodeProblem(FindingCode.DISK_FULL, "its disk is full", _FREE_SPACE)
     start = f"Start or restart {node} on its host, or restore its network connection."
@@ -260,6 +268,7 @@ def is_seen_alive(snapshot: ClusterStatus, node: NodeId) -> bool:
 
 
 def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | None:
+    """Check for waiting commits, a full disk, disabled writes and a missing heartbeat, in turn."""
     if status.waiting_commits:
         return _of_blocked(snapshot, status)
     if status.is_disk_full:
@@ -342,6 +351,7 @@ def _is_connected(snapshot: ClusterStatus, node: NodeId) -> bool:
 
 
 def _keeps_up(snapshot: ClusterStatus, node: NodeId, primary: NodeStatus) -> bool:
+    """Whether a replica is healthy, sends acknowledgements, and is level with the primary."""
     if not is_reporting(snapshot, node):
         return False
     status = snapshot.nodes[node]

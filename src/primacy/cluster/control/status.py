@@ -2,6 +2,9 @@
 
 Tables and JSON use the same response. Without a majority, it shows one member's local copy and
 marks it as possibly stale.
+
+A finding is shown in one of three ways: as a *problem*, as a *note* in full text, or only by the
+name of its check, with a pointer to `primacy doctor`.
 """
 
 from collections.abc import Sequence
@@ -46,7 +49,10 @@ def is_in_sync_set(snapshot: ClusterStatus, node: NodeId) -> bool:
 
 
 def behind(snapshot: ClusterStatus, node: NodeId) -> int | None:
-    """How much of the primary's log is not applied, in position units. None if unknown."""
+    """How much of the primary's log the node has not applied, or None if that is unknown.
+
+    The unit is bytes or transactions, as `snapshot.position_unit` says.
+    """
     if snapshot.primary is None or role(snapshot, node) is not Role.REPLICA:
         return None
     own = snapshot.nodes.get(node)
@@ -80,6 +86,7 @@ UNFINISHED = ("configuration", "jobs", "processes")
 
 
 _SPELLED_OUT = ("database", "writers", "host-names")
+"""The checks whose findings are notes whatever their severity."""
 
 
 def is_note(finding: Finding) -> bool:
@@ -94,6 +101,7 @@ def notes(snapshot: ClusterStatus) -> list[str]:
     policy = snapshot.policy or snapshot.configured
     if policy is None:
         return []
+    # Replicas with a purpose, and those kept for disaster recovery, do not count.
     reserved = sum(bool(each.purpose or each.is_dr) for each in snapshot.placements.values())
     data_nodes = len(snapshot.members) - len(snapshot.witnesses) - reserved
     note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)

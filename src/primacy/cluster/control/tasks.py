@@ -1,7 +1,8 @@
 """Ask one node to restart or to replace its data, and wait for the result.
 
-Errors are those of `requests`. A task that times out is withdrawn, but a copy or start that is
-already running continues.
+A *task* is a record in the store, which the node's agent carries out and answers. Errors are those
+of `requests.ask`. A task that times out is withdrawn, but a copy or start that is already running
+continues.
 """
 
 import secrets
@@ -47,6 +48,8 @@ async def reinit(
     The node leaves the sync set first, and keeps its old data until it is healthy again. If the
     copies differ and it is not known which is right, the request declares this node's to be wrong.
     The primary may be named only if its data is suspected, and it then hands over its role first.
+
+    `is_data_given_up` is the operator's confirmation, without which it raises `Rejected`.
     """
     name = data_node(context, node)
     warnings = await last_copy_warnings(context.store, [name])

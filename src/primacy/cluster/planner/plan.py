@@ -11,6 +11,10 @@ docs/contributors/protocols/failover.md.
     damage, in any role        plan_damage    report it, settle a mismatch, keep replaced data
     a restore in place         plan_restore   stop writes, replace the data, start from it
     a major upgrade            plan_upgrade   stop all servers, convert the data, reuse the files
+
+A `Plan` has either an `action`, or none and the reason for waiting. A lease's `epoch` is 0 until
+this node has claimed one. `view.page` is the deadline page, which is closed unless this node is a
+primary.
 """
 
 from primacy.cluster.actions import (
@@ -58,6 +62,7 @@ def _next_step(view: View, policy: Policy) -> Plan:
         return wait(
             "the store has not responded for a full lease: it has no majority or is unreachable"
         )
+    # A restore in place or a major upgrade replaces the data, whatever this node's role is.
     if (replacing := plan_after_switch(view, policy) or plan_conversion(view, policy)) is not None:
         return replacing
     return _with_damage(view, policy, _by_role(view, policy))
@@ -76,6 +81,8 @@ def _with_damage(view: View, policy: Policy, step: Plan) -> Plan:
     if first is None:
         return step if step.action else plan_discard(view) or step
     is_failing = type(first.action).__name__ in view.failures
+    # If the action for damage keeps failing, a harmless step may go ahead. So may a clone, unless
+    # that action is the one that sets the old data aside.
     may_go_on = step.action is not None and not isinstance(step.action, Clone | ForgetOldData)
     is_requested = isinstance(step.action, Clone) and not isinstance(first.action, KeepOldData)
     return step if is_failing and (may_go_on or is_requested) else first

@@ -17,7 +17,13 @@ A seal `is_broken` if its node cannot apply all that it has received, and `is_cu
 truncated its log. The `heirs` of the durability record are the nodes that have been elected under
 it and have not completed their promotion.
 
-The rules are numbered as in docs/contributors/protocols/failover.md.
+The rules are numbered as in docs/contributors/protocols/failover.md. Rule 5(a) lets the *former
+primary*, the one named in the durability record, return if it has not truncated its log and no node
+that is up has more. Rule 5(d) promotes a node that has the former primary's whole sealed log.
+
+A seal `is_restarted` if the server has not replicated since it started. `tracks_damage` says that
+all nodes understand the records about older copies, and `vacant_for_s` is the time without a
+primary.
 """
 
 from primacy.cluster.actions import Plan, wait
@@ -84,7 +90,10 @@ def rivals(view: View, policy: Policy) -> list[NodeId]:
 
 
 def _goes_before(view: View, seal: SealNote, former: SealNote) -> bool:
-    """Whether a sealed node is promoted in place of the former primary, whose log it contains."""
+    """Whether a sealed node is promoted in place of the former primary, whose log it contains.
+
+    It is if it has more, or if it has as much and the former primary is broken or has wrong data.
+    """
     if seal.is_broken:
         return False
     is_unfit = former.is_broken or view.store.is_wrong(former.node)
@@ -134,7 +143,10 @@ def judge_successor(view: View, policy: Policy, own: SealNote) -> Verdict | None
 
 
 def _sound_former(view: View, record: DurabilityRecord) -> SealNote | None:
-    """The seal of the former primary, if rule 5(a) says that it has every acknowledged write."""
+    """The seal of the former primary, if rule 5(a) says that it has every acknowledged write.
+
+    The result is also None if a restart has left that node with less than it is known to have had.
+    """
     seal = view.store.seals.get(record.primary.node)
     if not view.store.tracks_damage or seal is None or seal.epoch != view.store.epoch + 1:
         return None

@@ -10,6 +10,11 @@ the donor only if no other can be.
 
 *Errant* transactions were written directly on a replica. Data is *torn* if a rewind began and did
 not finish. In this module, `record` is the record of the present primary.
+
+`store.branches` records where each epoch begins in the log. `view.diverged` has what `SaveDiverged`
+has found, by the epoch with which the log was compared, and `view.failures` counts consecutive
+failures by the name of the action. The `sealed_epoch` is 0 until the node first takes part in an
+epoch. A *donor* is the node whose data a clone copies.
 """
 
 from primacy.cluster.actions import (
@@ -39,8 +44,9 @@ CUT_NAMED_AFTER_TTLS = 2.0
 """How many leases a node in the old durability record waits for others to receive the new epoch
 row, before it truncates its own log to do so.
 
-The elected node has every acknowledged write. Truncating only forfeits this node's return under
-rule 5(a), which matters if the elected node loses its disk before it completes its promotion.
+The elected node has every acknowledged write. Truncating only forfeits a former primary's right to
+return with its intact log (rule 5(a) of the failover protocol), which matters if the elected node
+loses its disk before it completes its promotion.
 """
 
 HOPELESS_STARTS = 10
@@ -187,6 +193,7 @@ def _is_needed(view: View, policy: Policy, record: PrimaryRecord) -> bool:
         and node not in (view.node, record.node)
         and not is_silent(view, policy, node)
     ]
+    # A node that names a donor is being copied. Let it finish, unless this one has failed for long.
     is_patient = max(view.failures.values(), default=0) < DEFERRING_FAILURES_MAX
     if is_patient and any(status.donor is not None for status in others):
         return False
@@ -279,6 +286,8 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
     """Plan to replace data that is known to be wrong by an intact copy.
 
     A replica that still works goes on until the sync set can do without it.
+
+    Returns None if the data is not marked as wrong, or if it may not be replaced yet.
     """
     store, engine = view.store, view.engine
     mark = store.suspects.get(view.node)
@@ -294,6 +303,7 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
         is_useless = Start.__name__ in view.failures or record.epoch not in view.diverged
     else:
         is_useless = engine.replication.error is not None
+    # `is_useless` means that the node cannot work as a replica with this data.
     if not (is_useless or is_spare(view, record)) or engine.state is ServerState.HUNG:
         return None
     if _is_doubted(view, record.node) and _intact_replica(view, policy, record) is None:
@@ -348,7 +358,14 @@ def _clone(donor: NodeId, reason: Reason, choice: str) -> Plan:
 
 
 def plan_clone(view: View, policy: Policy, record: PrimaryRecord, reason: Reason) -> Plan:
-    """Choose a donor and plan the copy, or wait until a donor is ready."""
+    """Choose a donor and plan the copy, or wait until a donor is ready.
+
+    1. Wait until the primary runs and has begun its epoch.
+    2. If its data is doubted, take an intact replica, or wait for a limited time for one.
+    3. Take a replica that the sync set can spare, once it has left the set.
+    4. Take the primary if there is no such replica, if copies from it keep failing, or if the sync
+       set is not recorded yet.
+    """
     why = reason.text
     donor = view.store.nodes.get(record.node)
     is_ready = donor is not None and donor.state == "running"

@@ -9,6 +9,10 @@ The upgrade record passes through the phases `requested`, `draining`, `stopped`,
 
 The record's `awaited` lists the replicas, and the archiver, that have not reached the end of the
 log yet. The *held* replica stays stopped with the old version, so that a rollback is possible.
+
+`live_attempt` returns the record while the upgrade may still reach its switch. In it, `node` is the
+converting primary, `stopped_at` the end of its log, and `first_epoch` the epoch with which the new
+history begins. To *relink* is to reuse a replica's files after the switch, instead of cloning it.
 """
 
 from primacy.cluster.actions import (
@@ -43,7 +47,11 @@ LINKS_MAX = 3
 
 
 def plan_pause(view: View, policy: Policy) -> Plan | None:
-    """Plan for a writable primary that is asked to upgrade."""
+    """Plan for a writable primary that is asked to upgrade, or return None if it is not.
+
+    Any switchover is refused first. The primary then begins the upgrade, waits for the routers to
+    move their sessions away, and shuts down.
+    """
     store = view.store
     if (record := live_attempt(store)) is None:
         return None
@@ -78,6 +86,7 @@ def plan_conversion(view: View, policy: Policy) -> Plan | None:
 
 
 def _as_primary(view: View, policy: Policy, record: UpgradeRecord) -> Plan:
+    """Record the end of the log, convert, and switch once nothing is awaited, or give up."""
     if record.stopped_at is None:
         return act(StopForUpgrade(reason="recording where its log ends"))
     if record.phase == "stopped":
@@ -107,6 +116,7 @@ def _why_not_ready(view: View, policy: Policy, name: str, end: Position) -> str:
 
 
 def _as_replica(view: View, record: UpgradeRecord, end: Position) -> Plan:
+    """Stop once this replica has the log up to `end`, and those that follow it have stopped."""
     if view.node not in record.awaited:
         return wait(f"stopped while {record.node} converts the data")
     if view.engine.state is ServerState.RUNNING:
@@ -126,6 +136,8 @@ def _task_of_held(view: View) -> Plan | None:
     task = view.store.tasks.get(view.node)
     if task is None:
         return None
+    # `why` is the reason for refusing the task, or empty if it is done. `task.of` is the agent
+    # process to be replaced, so a different one has already restarted.
     if task.kind != "restart-agent":
         why = f"{view.node} is not changed: {HELD}"
     elif task.of != view.agent:

@@ -21,6 +21,11 @@ of an election timeout.
 A member records its admission by storing its own incarnation. Once a configuration is stored in the
 log, it names each member's disk, and only a leader can admit a new one.
 `core.is_reconfigured` says that this is the case.
+
+`core` is the member's Raft state. Its `excluded_by` is the peer that has refused this disk, if any,
+and `logs_owed` has the ends of the logs from rule 4. `is_joined` means that the disk entered a
+running group instead of founding it. `founding_s`, if set, is the short interval for the first
+start.
 """
 
 import math
@@ -154,12 +159,14 @@ class Admission:
         core.reply_soon(sender, Refusal(core.term, core.incarnation, message.incarnation, reason))
 
     def on_hello(self, sender: NodeId, message: Hello) -> None:
+        """Answer with the end of this log. `knows` has already recorded the sender's disk."""
         core = self._core
         log, own = core.log, core.incarnation
         reply = HelloReply(core.term, own, message.incarnation, log.last_index, log.last_term)
         core.reply_soon(sender, reply)
 
     def on_hello_reply(self, sender: NodeId, message: HelloReply) -> None:
+        """Count a voter's acceptance, and complete the admission if it was the last."""
         if message.to_incarnation != self._core.incarnation or self._core.is_admitted:
             return
         core = self._core

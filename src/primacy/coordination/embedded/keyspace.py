@@ -1,6 +1,10 @@
 """The store's sorted, revisioned keys and the bounded history of their changes.
 
 The same writes always produce the same state.
+
+The store's *revision* rises with each write. A `KeyValue` has the revisions of its key's creation
+(`create`) and last change (`mod`), and a `version` that counts its writes. A `WatchBatch` has the
+changes of one revision.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -64,7 +68,10 @@ class KeySpace:
         return self._items.get(key)
 
     def holds(self, compare: Compare) -> bool:
-        """Whether the comparison is true of the current keys."""
+        """Whether the comparison is true of the current keys.
+
+        For an absent key, the numeric fields are 0, and the value is unequal to everything.
+        """
         item = self._items.get(compare.key)
         if compare.field is Field.VALUE and item is None:
             return compare.test is Test.NOT_EQUAL

@@ -5,6 +5,9 @@ writes survive a crash. Its directory must belong to this node alone.
 
 It connects three parts: `StoreMember` is the pure state machine, `MachineHost` gives it a disk,
 timers and peers, and `StoreListener` serves the clients.
+
+`Kv` is the store's replicated state, its keys and leases. `Restored` is what was read from the disk
+at the start. A snapshot's index of 0 means that there is none.
 """
 
 import asyncio
@@ -303,6 +306,7 @@ class StoreServer:
                 raise TypeError(f"the host carries out {type(effect).__name__} itself")
 
     def _save(self) -> None:
+        """Write a snapshot of the member's current state."""
         if self._member is not None and self._host is not None:
             meta, pieces = self._member.freeze()
             self._host.save_snapshot(meta, pieces)

@@ -70,9 +70,11 @@ def plan_install(paths: UnitPaths, unit_dir: Path, *, server_units: Sequence[str
     for name in server_units:
         mask = unit_dir / name
         target = mask.readlink() if mask.is_symlink() else mask
+        # A link to another of the server's units is covered by that unit's mask.
         is_alias = target.name != name and target.name in server_units
         if not (mask.is_symlink() or mask.exists()):
             masks[name] = mask
+        # A custom unit is refused only at the first installation, when there is no agent unit yet.
         elif target != DEV_NULL and not is_alias and before[0] is None:
             raise Conflict(
                 f"{mask} is a custom unit that would start a second server",

@@ -26,6 +26,7 @@ NEEDS: Mapping[str, Callable[[str], str]] = {
 class Fault:
     name: str
     run: Run
+    """The function that injects the fault."""
     need: str = ""
     """`NETWORK` or `DISK` if the fault needs to cut links or fill a disk, and otherwise empty."""
     is_pairable: bool = True

@@ -83,6 +83,7 @@ def _about(tables: list[Table], problem: str, remedy: str) -> list[Obstacle]:
 
 def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
     """Check a data directory of either engine. `variables` are the configured ones."""
+    # Plugin engines are accepted if the configuration enforces an engine other than InnoDB.
     allows_plugins = variables.get("enforce_storage_engine", "InnoDB").lower() not in ("innodb", "")
     other_engines: list[Table] = []
     linked: list[Table] = []
@@ -117,6 +118,7 @@ def has_reserved_name(data: Path) -> bool:
 
 
 def refuse(found: list[Obstacle], action: str) -> None:
+    """Raise `Rejected` if there are obstacles. The message begins with `action`."""
     if found:
         raise Rejected(
             f"{action}: {'; '.join(each.problem for each in found)}",

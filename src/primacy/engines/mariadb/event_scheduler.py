@@ -68,6 +68,7 @@ class Scheduler:
             await self.go_on()
 
     async def _restore_states(self) -> None:
+        """Enable or disable each replicated event, as it was on the previous primary."""
         current, record = await self._run(read_events)
         # A replicated event is SLAVESIDE_DISABLED, or on MySQL REPLICA_SIDE_DISABLED. `record` has
         # the states that the previous primary stored.
@@ -155,6 +156,7 @@ def _set_state(connection: Connection, event: ScheduledEvent, context: Row, stat
     back directly in `mysql.event`.
     """
     user, _, host = event.definer.rpartition("@")
+    # A role has no host.
     is_role = not host
     definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
     statement = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"

@@ -10,6 +10,10 @@ attempt: a refused truncation, prepared transactions in a new copy, and missing 
 
 `notes` is the node's durable state. Its `led_epoch` is nonzero if the node was a primary and has
 not followed another one since. Only a linked site has an identity for `read_identity` to return.
+
+`notes.is_cut` says that the log has been truncated since the node was primary. A *false* entry is
+one that a crash or a rollback has left in the log, although it does not match the data. The
+*upgrade step* upgrades the system tables after a change of the server's version.
 """
 
 import asyncio
@@ -118,7 +122,12 @@ class Lifecycle:
             self._is_private = _NO_NETWORK in read_spec(settings.layout.guard / SPEC_NAME).argv
 
     async def start(self, *, as_primary: bool) -> None:
-        """Start the server. If it is already running, only complete an earlier call."""
+        """Start the server. If it is already running, only complete an earlier call.
+
+        `as_primary` means only that the log is not truncated. Once the server answers, it is
+        restarted if its log needs a correction. Any upgrade step then runs, and a new copy is told
+        its position.
+        """
         state, reason = self._directory.state()
         if state is not ServerState.STOPPED:
             raise Conflict(
@@ -225,6 +234,7 @@ class Lifecycle:
             await to_its_end(replace_durably, self._working_file, msgspec.json.encode(wanted))
 
     def _working_tuning(self) -> Tuning | None:
+        """Return the settings with which the server last started, or None if they are unknown."""
         try:
             return msgspec.json.decode(self._working_file.read_bytes(), type=Tuning)
         except (FileNotFoundError, msgspec.DecodeError):
@@ -239,6 +249,9 @@ class Lifecycle:
             log=self._settings.layout.server_log,
         )
 
+    # Prepares the files, starts the server, and waits until it answers. The log is cut only if
+    # that is wanted, `before_launch` allows it, and the log has no interrupted creation of a table.
+    # After one of the three failures that the introduction names, the start is tried once more.
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
         site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
@@ -374,6 +387,7 @@ class Lifecycle:
 
     async def _take_clone_position(self) -> None:
         """Tell a cloned server which transactions it has, because a clone includes no log."""
+        # The mark is primacy's file in the data directory, which has the position of a new clone.
         mark = self._directory.mark()
         if mark is None or not mark.pending_gtid:
             return

@@ -63,7 +63,9 @@ class LocalServer:
 
     def __init__(self, settings: MariaDbSettings, clock: Clock, history: EpochHistory) -> None:
         self.history = history
+        """The epoch rows that the agent remembers."""
         self.headroom = Headroom(settings)
+        """Keeps a connection free when clients use up `max_connections`."""
         self.relay_logs = RelayLogSyncer(settings.layout.data)
         self._timing = settings.timing
         self._node = settings.node
@@ -131,7 +133,11 @@ class LocalServer:
         return self._completed(status)
 
     async def exact_status(self) -> Status:
-        """Like `status`, but wait for locked tables. Call it before the log takes a new course."""
+        """Like `status`, but wait for locked tables instead of using what is remembered of them.
+
+        Only this reading can make the agent forget epoch rows that a truncation has removed, so
+        call it before the log continues from there.
+        """
         status = await self.run(lambda connection: self._read(connection, waits=True))
         return self._completed(status, may_shrink=True)
 
@@ -147,7 +153,11 @@ class LocalServer:
             return
 
     def _completed(self, status: Status, *, may_shrink: bool = False) -> Status:
-        """Replace what the tables say, or failed to say, with what the agent knows."""
+        """Replace what the tables say, or failed to say, with what the agent knows.
+
+        That concerns the epoch rows, the last heartbeat and the excluded nodes. `may_shrink` says
+        that the log's end is reliable, so that remembered epoch rows beyond it have been truncated.
+        """
         self._heartbeat = status.heartbeat or self._heartbeat
         if status.has_read_accounts:
             self.excluded = status.excluded

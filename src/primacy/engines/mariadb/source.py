@@ -16,6 +16,10 @@ rules:
 
 The server accepts an acknowledgement from any replica. A node whose acknowledgements must not count
 is therefore *excluded*, by locking its account on this server only.
+
+The *epoch row* is a primary's first write. A *marker* is a write whose position the members of a
+new sync set must reach. `wait_switch` is the variable that makes commits wait, which shows as
+`status.sends_semi_sync`, and `ack_switch` the one that makes a replica acknowledge.
 """
 
 from collections.abc import Collection
@@ -150,6 +154,10 @@ class Source:
             )
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
+        """Set the number of acknowledgements that a commit needs.
+
+        Raises `Conflict` if that would end the wait of any commit, unless `may_release` is set.
+        """
         self._check_acks(acks)
         if not may_release:
             status = await self._server.status()
@@ -187,6 +195,7 @@ class Source:
         await self._server.execute(strict, "SET GLOBAL read_only = 0")
 
     async def _has_acknowledger(self) -> None:
+        """Wait briefly for an acknowledging replica if one is needed, or raise `Unavailable`."""
         probe = partial(self._server.run, _is_acknowledged)
         clock = self._server.clock
         found: bool = await wait_until(probe, clock, within_s=ACKNOWLEDGER_WAIT_S, every_s=POLL_S)
@@ -197,7 +206,10 @@ class Source:
             )
 
     async def disable_writes(self) -> int:
-        """Disable writes, within `disable_writes_s` plus the lock timeout of the last attempt."""
+        """Disable writes, and return the sequence at which the log ends.
+
+        This takes at most `disable_writes_s` plus the lock timeout of the last attempt.
+        """
         self._is_disabling_writes = True
         try:
             end = await self._disable_writes()
@@ -208,6 +220,11 @@ class Source:
         return end
 
     async def _disable_writes(self) -> int:
+        """Stop scheduled events and set `read_only`, killing client sessions between attempts.
+
+        If time runs out or commits are waiting, writes and events are enabled again, and
+        `Unavailable` is raised.
+        """
         await self._own_writes_end()
         clock = self._server.clock
         deadline_s = clock.now_s() + self._settings.timing.disable_writes_s
@@ -301,7 +318,7 @@ class Source:
         await self._server.execute(f"SET GLOBAL {self._settings.dialect.wait_switch} = 0")
 
     async def write_marker(self) -> int:
-        """See `Engine.write_marker`. The row may still be waiting for its acknowledgement."""
+        """Write a marker and return the end of the log. The row may not be acknowledged yet."""
         before = await self._log_end()
         try:
             await self._server.marker_session.run(_mark, within_s=MARKER_WAIT_S)
@@ -329,6 +346,7 @@ class Source:
         await run_as_maintenance(self._settings, query)
 
     async def exclude(self, node: NodeId) -> None:
+        """Lock a node's account and end its connections, so that it cannot acknowledge."""
         await self._check_account(node)
         account = replication_account(node)
         await self._set_lock(account, "LOCK")
@@ -342,6 +360,7 @@ class Source:
         if not is_peer and node not in await run_as_maintenance(
             self._settings, nodes_with_accounts
         ):
+            # This raises the error.
             self._settings.peer(node)
 
     async def _end_sessions(self, account: str) -> None:
@@ -357,6 +376,7 @@ class Source:
             await clock.sleep(POLL_S)
 
     async def admit(self, node: NodeId) -> None:
+        """Undo `exclude`."""
         await self._check_account(node)
         self._server.locked_nodes -= {node}
         await self._set_lock(replication_account(node), "UNLOCK")

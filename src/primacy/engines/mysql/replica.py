@@ -7,6 +7,12 @@ accepts a diverged replica without an error, so the GTID sets are compared befor
 The two classes override the steps of `mariadb/replica.py` and `mariadb/follower.py`, which explain
 the procedure. `GtidNotes.relayed` is what the relay log had before the server's starts
 (`relay_log.py`), against which a seal checks that nothing was lost.
+
+The *receiver* is the IO thread, and the *applier* the SQL thread. To *seal* is to stop receiving
+and report the final position for an election. To *salvage* is to apply the relay log of a server
+whose threads are both stopped. To *settle* is to stop receiving and apply the rest, and to *detach*
+is to settle and forget the upstream. In a `Status`, `logged_text` is the GTID set of the binary
+log.
 """
 
 import asyncio
@@ -58,6 +64,7 @@ class MySqlReceiver(Receiver):
         return True
 
     async def stop_receiving(self) -> None:
+        """Stop the IO thread, and cut its connection if that takes too long."""
         upstream = await self._server.run(read_upstream)
         if upstream is None or upstream.is_io_stopped:
             return
@@ -67,6 +74,7 @@ class MySqlReceiver(Receiver):
         await self._server.end(stopping)
 
     async def has_unapplied_relay_log(self) -> bool:
+        """Whether both threads are stopped, and received transactions are due to be applied."""
         status = await self._server.status()
         is_behind = status.received_sequence > status.applied_sequence
         return is_behind and are_threads_down(status.upstream) and not self._settings.delay_s
@@ -96,6 +104,11 @@ class MySqlReceiver(Receiver):
         return tuple(epochs)
 
     async def salvage(self) -> None:
+        """Start the applier on the relay log, and wait for a limited time.
+
+        Raises `Conflict` if the receiver runs, and `Unavailable` if the server has errant
+        transactions or the applier fails.
+        """
         upstream = await self._server.run(read_upstream)
         if upstream is not None and not upstream.is_io_stopped:
             raise Conflict("the receiver is running", hint="Wait for the applier instead.")
@@ -141,6 +154,11 @@ class MySqlReceiver(Receiver):
         await self._server.execute("RESET REPLICA ALL")
 
     async def _revive_applier(self, upstream: Upstream) -> None:
+        """Start a stopped applier again, or raise `Unavailable` if it has failed with an error.
+
+        A failure at a partly received XA transaction (`partial_xa`) does not count as such an
+        error.
+        """
         if upstream.partial_xa == "reached":
             await self._skip_partial_xa(upstream)
         elif upstream.sql_error_code and not upstream.partial_xa:
@@ -194,6 +212,7 @@ class MySqlFollower(Follower):
         return theirs
 
     def _divergence(self, status: Status, theirs: History) -> str | None:
+        """Return why this log is not a prefix of the upstream's history, or None if it is."""
         extra = written_by(parse_set(status.logged_text)) - theirs.gtids
         return f"only this node has {extra}" if extra else None
 
@@ -220,6 +239,10 @@ class MySqlFollower(Follower):
     async def _point(
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
+        """Point the server to its upstream, and start both threads.
+
+        This node's own transactions are first noted as `shared` with a primary.
+        """
         del until  # Only a rewind stops at a position.
         settings = self._settings
         own = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)

@@ -26,6 +26,10 @@ retains the WAL and the rows, so the copy is ready even if the consumer is pause
 A cascading replica gets copies only while it is in the sync set. PostgreSQL cannot drop them
 afterwards, and they would hold back vacuum, so a minute after it has left, its server is restarted
 without them.
+
+`server.role` is the server's stored configuration, in which `slots` is the list that was last
+chosen. A `Sample` is one reading of the server, and its `senders` are the WAL senders. A slot
+`is_synced` if it is a copy, and `confirmed` is the LSN that its consumer has confirmed.
 """
 
 import math
@@ -91,6 +95,7 @@ def awaited_slots(
     acknowledging = frozenset(
         name
         for name, sender in in_use.items()
+        # A standby uses this application name only while it acknowledges in this epoch.
         if sender.name.lower() == standby_name(nodes[name], role.epoch)
         and nodes[name] not in role.excluded
     )
@@ -130,6 +135,8 @@ class FailoverSlots:
 
         That needs the slot for a moment, so a consumer that streams from it is disconnected. A slot
         that is being created or read with SQL is left for a later round.
+
+        Like every step of `maintenance.py`, it returns a list of findings, which is always empty.
         """
         if not self.marks_all or not self._server.role.is_open:
             return []

@@ -4,6 +4,10 @@ The engine calls `run_once` every second, and `_steps` lists what it does. Each 
 can and returns findings for the rest, which stand as the node's *conditions* until its next run.
 The steps also collect the *local objects*, which a change of primary may leave behind: users'
 slots, the contents of unlogged tables, and ALTER SYSTEM's settings.
+
+A `Sample` is one reading of the server. `server.role` is its stored configuration, which
+`server.configure` changes before it rewrites and reloads the files. The agent connects to the first
+of `DATABASES`, and to the other one while a user needs the first.
 """
 
 import asyncio
@@ -62,6 +66,7 @@ class Maintenance:
         self._peers = {n: (each, {each.host}) for n, each in server.settings.peers.items()}
         """Each with the IP addresses of its host, which the server's files contain."""
         self.nodes_seen = set(self._peers)
+        """Every node that has been a peer since this object was created."""
         self._repairs = Repairs(server)
         self.failover_slots = FailoverSlots(server)
         self._archive = ArchiveQueue(server, server.notices)
@@ -253,6 +258,7 @@ class Maintenance:
         # the primary (""), which this node may become unless it is delayed.
         wanted = settings.slots_for(settings.node)
         wanted |= frozenset() if settings.delay_s else settings.slots_for("")
+        # The slots that may be stuck or unused, each with the LSN by which its progress is judged.
         positions = [
             (name, slot.confirmed or slot.restart)
             for name, slot in present.items()

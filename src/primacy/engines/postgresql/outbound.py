@@ -2,6 +2,10 @@
 
 The work is done in single-user mode, which starts no worker and no archiver. The changes are made
 in the data directory, so every clone and backup of it has them too. All functions block.
+
+An imported or restored copy could otherwise consume the original's subscriptions, run its scheduled
+jobs, or write to its WAL archive. `Outbound` lists what is `active`, which acts by itself, and what
+acts only `on_request` of a statement. The *overrides* are the settings of ALTER SYSTEM.
 """
 
 import os

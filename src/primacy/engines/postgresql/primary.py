@@ -7,6 +7,10 @@ Backends learn from the checkpointer whether commits must wait, and it may proce
 Standbys therefore always have a non-empty `synchronous_standby_names`. When an open primary goes
 from `acks = 0` to more, the agent holds all commits until it has seen one wait, and only then names
 the real standbys.
+
+`server.role` is the server's stored configuration, which `server.configure` changes. A `Sample` is
+one reading of the server, in which `waiting` lists the commits that wait for standbys. A *marker*
+is a small commit of the agent's own, whose LSN standbys can then be asked to reach.
 """
 
 import asyncio
@@ -173,6 +177,10 @@ class Primary:
         return False
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
+        """Set the number of standbys that a commit waits for.
+
+        Raises `Conflict` if lowering it would release waiting commits, unless `may_release` is set.
+        """
         server = self._server
         most = len(self._settings.others)
         if not 0 <= acks <= most:
@@ -255,6 +263,7 @@ class Primary:
             self._is_closing = False
 
     async def write_marker(self) -> int:
+        """Commit a marker, and return its LSN."""
         self._server.require_running()
         return int(await self._sql.value(catalog.MARKER))
 

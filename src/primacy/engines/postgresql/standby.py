@@ -21,6 +21,11 @@ timeline.
 
 In a failover, a standby ends the transactions that hold up replay, and resumes a paused replay. A
 replica with a purpose leaves its queries alone.
+
+`server.role` is the standby's stored configuration, which `server.configure` changes. In it,
+`is_repairing` means that the server streams only to become consistent after pg_rewind, and
+`is_attaching` that it does not zero-fill segments yet. A sample's `flushed` and `replayed` are the
+LSNs up to which WAL has been received and applied.
 """
 
 import asyncio
@@ -62,6 +67,7 @@ class Target:
     error: str | None = None
     is_diverged: bool = False
     is_purged: bool = False
+    """Whether the upstream has removed WAL that this node needs."""
     obstacle: str = ""
     """Why the last attempt to attach failed, if the cause is not in the data."""
     failures: int = 0
@@ -121,6 +127,7 @@ class Standby:
         quiet_since_s = server.clock.now_s()
 
         def has_stopped(sample: Sample) -> bool:
+            """End any receiver, and return whether recovery has stopped asking for one."""
             nonlocal quiet_since_s
             if sample.receiver is not None:
                 server.signal(signal.SIGTERM, child=sample.receiver.pid)
@@ -132,6 +139,7 @@ class Standby:
 
         await server.until(has_stopped, "stop its WAL receiver")
         sample = await server.sample()  # A sample reads the positions before the receiver's state.
+        # Unless all received WAL has been replayed, the end has to be read from the files.
         is_replayed = 0 < sample.flushed <= sample.replayed
         end = sample.replayed if is_replayed else await server.wal.end(known=sample.replayed)
         server.wal_end = end
@@ -242,6 +250,7 @@ class Standby:
         server = self._server
         is_waiting = sample.startup.is_out_of_wal or server.lacks_sql
         error = server.log.receiver_error() if server.role.upstream is not None else ""
+        # Recovery itself ended the receiver. That counts only if replay is stuck in received WAL.
         if error.startswith(_ENDED_BY_RECOVERY):
             if not is_waiting:
                 return
@@ -310,6 +319,7 @@ class Standby:
             return
         version = server.settings.password_version(target.upstream)
         written = (server.role.has_slot, server.role.password_version)
+        # Write the configuration if it names no upstream, or if the slot or password has changed.
         is_due = server.role.upstream is None or written != (has_slot, version)
         if self.target is target and is_due:
             server.is_detached = False

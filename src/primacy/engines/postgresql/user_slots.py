@@ -1,4 +1,9 @@
-"""Describes the replication slots that users have created on one server. No I/O."""
+"""Describes the replication slots that users have created on one server. No I/O.
+
+A *local object* is something that a change of primary may leave behind. A slot `is_synced` if it is
+a standby's copy of one on the primary, and `is_lost` if the server has invalidated it. A *node's*
+slot is one that primacy keeps for a standby.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -116,19 +116,24 @@ class ControlClient:
         return reply
 
     async def do(self, request: Request, *, within_s: float) -> int:
-        """Run a request and return `Done.index`, or raise the server's error."""
+        """Run a request, and return the log index that its type defines, or else 0.
+
+        Raises the server's error if it has failed.
+        """
         reply = await self._answer(request, within_s)
         if not isinstance(reply, Done):
             raise _unexpected(reply)
         return reply.index
 
     async def copied(self, request: Snapshot, *, within_s: float) -> Copied:
+        """Have the server copy its database, and return its description of the copy."""
         reply = await self._answer(request, within_s)
         if not isinstance(reply, Copied):
             raise _unexpected(reply)
         return reply
 
     async def sums(self, request: TableSums, *, within_s: float) -> Sums:
+        """Return the checksums of the server's tables."""
         reply = await self._answer(request, within_s)
         if not isinstance(reply, Sums):
             raise _unexpected(reply)

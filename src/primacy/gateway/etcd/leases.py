@@ -5,6 +5,9 @@ the primary's, cannot be reached through this API.
 
 The records are read from the *mirror*, this process's copy of the store, and `sync` waits until
 that is current.
+
+A `Caller` is the client with its user and its `grants`, the key prefixes that it may read and
+write. In a record, `id` is the etcd lease and `lease` is the store's.
 """
 
 import secrets
@@ -71,6 +74,7 @@ async def time_to_live(caller: Caller, request: Message) -> Message:
     if (record := caller.find_lease(request.ID)) is None:
         return pb.LeaseResponse(ID=request.ID, TTL=-1)
     status = await caller.mirror.store.status()
+    # Only the leader knows how long a lease has left.
     if status.node != status.leader:
         raise Failure.NO_LEADER.error()
     left_s = int(max(0, status.lease_left_s.get(record.lease, 0)))
@@ -83,6 +87,7 @@ async def time_to_live(caller: Caller, request: Message) -> Message:
 
 
 async def list_all(caller: Caller, _request: Message) -> Message:
+    """List the caller's own leases, or all of them if the caller has no user name."""
     await caller.mirror.sync()
     own = [each for each in caller.mirror.leases.values() if caller.user in (None, each.user)]
     return pb.LeasesResponse(leases=[{"ID": each.id} for each in own])

@@ -48,6 +48,7 @@ class Stream:
         results: list[Json] = []
         for index, request in enumerate(requests):
             try:
+                # Look at this request and the next. See `_is_closing`.
                 if self.connection.is_aborted and _is_closing(requests[index : index + 2]):
                     await self.connection.rollback()
                 response = {"type": request.__struct_config__.tag, **await self._respond(request)}

@@ -7,6 +7,10 @@ transactions. This subclass adapts it to the gateway:
 - It borrows a router, with its cached plans, from the *scope*: what all sessions with the same
   user, role and search path share (`planning.py`).
 - It keeps a SERIALIZABLE transaction on one shard (`serializable.py`).
+
+Here a *router* is the query planner's entry point, not the proxy. A transaction's `participants`
+are the shards that it has used, and its `modes` are the options of its BEGIN. A *move* transfers
+rows between shards, and the map's `job` names the one in progress.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -117,7 +121,10 @@ class GatewayExecutor(ConsistentExecutor):
         self.planner.is_scope_known &= name not in _SCOPE_SETTINGS
 
     def is_current(self, epoch: object) -> bool:
-        """Whether `epoch`, the schema for which a statement was described, is still in use."""
+        """Whether the schema for which a statement was described is still in use.
+
+        `epoch` is an earlier result of `planner.schema()`, and unrelated to a primary's epoch.
+        """
         is_latest = self.planner.is_scope_known and self._maps.current is self.sessions.map
         return is_latest and epoch is self.planner.schema()
 
@@ -158,12 +165,14 @@ class GatewayExecutor(ConsistentExecutor):
             self.one_shard.reset()
 
     def end_statement(self) -> None:
+        """Give back any borrowed router, and clear what was kept for the statement."""
         if self.planner.loan is not Loan.NONE or self.planner.has_own_search_path:
             self.release()
         self.reports.end_statement()
         self.translator.end_statement()
 
     def has_effects(self, plan: Statement) -> bool:
+        """Whether the statement does more than read and write rows, such as changing a setting."""
         return self._effects_of(plan) is not None
 
     # Requests.
@@ -206,6 +215,7 @@ class GatewayExecutor(ConsistentExecutor):
 
     @contextmanager
     def bookkeeping(self) -> Iterator[None]:
+        """Enclose primacy's own requests, which the rule of one shard does not count."""
         was_bookkeeping, self._is_bookkeeping = self._is_bookkeeping, True
         try:
             yield
@@ -221,6 +231,7 @@ class GatewayExecutor(ConsistentExecutor):
         return self.transaction.is_open and self.level == "SERIALIZABLE"
 
     def _sees_latest_rows(self) -> bool:
+        """Whether the next statement gets a new snapshot."""
         return self.level not in _REPEATABLE
 
     @property
@@ -230,15 +241,17 @@ class GatewayExecutor(ConsistentExecutor):
         return rest.partition(",")[0] if found else self._default_level
 
     def _note_level(self, shard: str) -> None:
-        """A SERIALIZABLE transaction needs no tickets, because it is kept to one shard."""
+        """Do nothing. The driver's tickets are not needed, as SERIALIZABLE stays on one shard."""
 
     def _before_first_request(self, shard: str) -> None:
+        """At REPEATABLE READ, take snapshots on all shards. SERIALIZABLE uses only one shard."""
         if self.level == "REPEATABLE READ":
             super()._before_first_request(shard)
 
     def on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
     ) -> Result:
+        """Run SQL on a shard, after `_admit` and with the client's parameters adapted to it."""
         write = self._admit(shard, sql, write=write)
         if type(parameters) is dict and shard != self.sessions.map.first_shard:
             parameters = {
@@ -250,7 +263,11 @@ class GatewayExecutor(ConsistentExecutor):
         return super().on_shard(shard, sql, parameters, write=write, stream=stream)
 
     def _admit(self, shard: str, sql: str, *, write: bool) -> bool:
-        """Check a request that may use rows. Returns whether it counts as a write."""
+        """Check a request that may use rows, and return whether it counts as a write.
+
+        It raises an error after a cancellation, or if a SERIALIZABLE transaction would use a second
+        shard.
+        """
         if self.is_cancelled:
             raise cancelled()
         if not (transaction := self.transaction).is_open:

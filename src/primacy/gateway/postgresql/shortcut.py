@@ -6,6 +6,11 @@ The client's request is only looked at. If the shard answers with anything but a
 It applies if the buffer holds exactly one request, whose statement has a *route*: a remembered plan
 for one shard. Messages are sliced rather than decoded: each begins with a byte for its type and
 four for its length.
+
+A route's `key` names the parameter or literal that has the shard key. A statement's `epoch` is the
+schema for which its `signature`, the types of its parameters and columns, is known. It `is_named`
+if it is worth preparing on the shards. `parsed` has the statements by the bodies of earlier Parse
+messages.
 """
 
 from collections.abc import Mapping
@@ -79,6 +84,7 @@ class Shortcut:
         # T is RowDescription.
         if not (answer.startswith(b"T") and _is_result(answer, rows_start := _end(answer, 0))):
             return b""
+        # A Query ends the unnamed prepared statement.
         self._database.statements.remove(b"")
         description = plain_description(answer[5:rows_start])
         return description + answer[rows_start:] if description else b""
@@ -109,6 +115,7 @@ class Shortcut:
         route = schema.routes.get(statement.template)
         if route is None or len(bind.values) != len(signature.types):
             return b""
+        # This raises an error if the number of formats is invalid.
         queries.each_format(bind.formats, len(bind.values))
         description = signature.description(bind.result_formats)
         head = (queries.PARSE_COMPLETE if parse_length else b"") + queries.BIND_COMPLETE

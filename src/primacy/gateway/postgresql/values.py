@@ -103,6 +103,8 @@ class Moment(str):
 
 
 def _keeping_text(kind: type[Any], parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """Return a loader whose values remember their text. What it cannot parse stays a string."""
+
     def load(text: bytes) -> Any:
         try:
             value = kind(parse(text))
@@ -278,6 +280,8 @@ class _Time:
 
 
 def _time_reader(pattern: str) -> Callable[[bytes], _Time]:
+    """Return a reader that accepts a time only if its text matches `pattern`."""
+
     def read(text: bytes) -> _Time:
         if not re.fullmatch(pattern, found := text.decode(), re.ASCII):
             raise ValueError
@@ -312,6 +316,7 @@ _TEXT_READERS: dict[int, Callable[[bytes], Any]] = {
 _BINARY_READERS: dict[int, Callable[[bytes], Any]] = {
     **_STRING_READERS,
     **dict.fromkeys((INT2, INT4, INT8), _signed),
+    # A binary boolean is one byte, which is true unless it is 0.
     BOOL: any,
     NUMERIC: _binary_numeric,
     BYTEA: bytes,

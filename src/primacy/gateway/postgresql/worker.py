@@ -1,4 +1,10 @@
-"""One worker process of the gateway, with a thread for each connection."""
+"""One worker process of the gateway, with a thread for each connection.
+
+The gateway speaks PostgreSQL's protocol in front of the shards. A `Place` is what a worker
+inherits: the listening socket, its `index`, the shared `counts` of every worker's sessions, and
+their `inboxes`, each a pair of a receiving and a sending socket for cancel requests. `Scopes` has
+the plans that sessions share. A `Conversation` runs one client's protocol after its login.
+"""
 
 import hmac
 import secrets
@@ -83,7 +89,10 @@ class Worker:
                 client.flush(response(error, is_fatal=True))
 
     def _greet(self, client: Client) -> tuple[Startup, str] | None:
-        """Returns the client's request for a session, with its password."""
+        """Return the client's request for a session, with its password.
+
+        A cancel request is passed on instead, and the result is then None.
+        """
         connected = client.link.socket
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         set_keepalive(connected, Keepalive(KEEPALIVE_S, 10, 6))

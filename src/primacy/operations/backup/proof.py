@@ -57,6 +57,7 @@ class AccessProof:
         self._store = store
         self._published: NodeAccess | None = None
         self._has_failed = self._was_stalled = False
+        """The outcome of the last check, and whether archiving was stalled at that time."""
         self._checked_s = self._written_s = -math.inf
         self._checked_files: list[tuple[int, int]] = []
         self._check: asyncio.Task[None] | None = None
@@ -71,6 +72,8 @@ class AccessProof:
         # `newer` is set while the archive is known to be newer than the nodes.
         is_calm = not is_stalled and not (self._published and self._published.newer)
         files = self._file_versions()
+        # A bucket is asked rarely, unless something is wrong or the key or credentials have
+        # changed.
         is_rare = is_calm and files == self._checked_files and parse_location(url).bucket
         every_s = BUCKET_EVERY_S if is_rare else EVERY_S
         is_due = now_s - self._checked_s >= every_s or is_stalled != self._was_stalled
@@ -89,6 +92,7 @@ class AccessProof:
             self._published = access
 
     async def _newer_end(self) -> ArchiveEnd | None:
+        """Return the archive's end if it is beyond the cluster's data, or else None."""
         config = self._parts.config
         if await cluster_level(self._store) >= Level.V6:
             with suppress(PrimacyError, OSError):

@@ -8,6 +8,10 @@ backup was taken. A mismatch does not show whether the backup or the replica is 
 base backup avoids both nodes if it can. An attempt that fails for lack of space or access says
 nothing about the backup, and is repeated after `RETRY_S`. No pause is longer than
 `backup.prove_every_s`.
+
+To *prove* a backup is to restore it and compare the result with a replica. `Proofs` is the store's
+record of that: the last `attempt`, the last `success`, and the number of `failures` in a row. An
+unsuccessful attempt has a `failure` if the backup is at fault, and otherwise an `obstacle`.
 """
 
 import asyncio
@@ -63,10 +67,14 @@ WATCH_EVERY_S = 2.0
 def wait_s(state: BackupState, proofs: Proofs, every_s: float) -> tuple[float, float] | None:
     """Return the time from which the next proof is counted, and how long it has to wait.
 
-    After a failure, there is nothing to prove until a new base backup exists.
+    - Without a backup, the result is None.
+    - The first proof comes `FIRST_AFTER_S` after backups were enabled.
+    - After a success the wait is `every_s`, or `RETRY_S` while a failed verification is on record.
+    - After an obstacle it is `RETRY_S`.
+    - After a failure, the result is None until a new base backup exists. The wait then grows with
+      the number of failures.
 
-    The result is then None, as it is without any backup. An attempt has a `failure` only if the
-    backup is at fault.
+    No wait is longer than `every_s`.
     """
     if not state.newest_backup:
         return None
@@ -144,6 +152,7 @@ class BackupProver:
         return [each for each in usable if statuses[each].is_read_only and each not in suspects]
 
     async def _prove(self, state: BackupState, proofs: Proofs) -> None:
+        """Take the leased key, run one proof and record it, unless another replica was faster."""
         store = self._store
         lease = (await store.grant(LEASE_S)).lease
         try:
@@ -169,6 +178,7 @@ class BackupProver:
             self._parts.events(Event("backup-failed", {"task": "proof", "reason": reason}))
 
     async def _run(self, backup: str, lease: LeaseId) -> Proof:
+        """Run the proof's process, and return its result. One without an answer is an obstacle."""
         began_s = self._clock.now_s()
         with tempfile.TemporaryFile() as order, tempfile.TemporaryFile() as answer:
             pickle.dump((self._config, self._parts.node, backup), order)

@@ -9,6 +9,11 @@ The archive is listed at intervals, and whenever a process announces a change un
 backup's *donor* is the node from which it was taken. A backup is *whole* if nothing of it is
 missing, and *sound* if, besides, neither its donor nor a failed verification puts it in doubt. A
 *range* is a stretch of time without a gap, to any point of which the cluster can be restored.
+
+`log` is the archiver of this primary's log, and its `head` is its record of the archive's end. The
+`Publisher` keeps the backups' `state` in the store: `update` changes its fields, and `report` sets
+the problem under a topic, or clears it with an empty string. To *mark* something is to write an
+empty object that records a doubt about it. A *proof* is a trial restore of a backup.
 """
 
 import asyncio
@@ -100,6 +105,8 @@ class Upkeep:
             changes = await self._store.range(CHANGED_KEY)
             # Either an announced change or a new gap in the log calls for a new listing.
             version = (changes.items, self._log.head.restarts)
+            # `write_within_s` is set if log without writes is uploaded less often, and `busy_count`
+            # counts the uploads that may have had a write.
             is_idle = self._log.head.write_within_s and self._log.busy_count == busy_count
             every_s = IDLE_EVERY_S if is_idle else EVERY_S
             if version != listed_version or self._clock.now_s() - listed_s >= every_s:
@@ -214,6 +221,7 @@ class Upkeep:
         self._suspect_nodes = ()
         if catalog.whole_bases and (newest := catalog.whole_bases[-1]).id in catalog.doubts:
             attempt = self._publisher.state.proofs.attempt
+            # The proof compared the backup with this node, so either may be the faulty side.
             compared = (attempt.node,) if attempt and attempt.backup == newest.id else ()
             self._suspect_nodes = (newest.node, *compared)
         failures = catalog.failed_verifications
@@ -261,6 +269,7 @@ class Upkeep:
                 await announce_change(self._store)
 
     async def _remove_unfinished(self, catalog: Catalog) -> bool:
+        """Delete the parts of backups that have no manifest, and whose upload was abandoned."""
         unfinished = catalog.uploads - {each.id for each in catalog.all_manifests}
         if unfinished:
             for each in unfinished & await base_job.abandoned_uploads(self._jobs):

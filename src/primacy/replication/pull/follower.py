@@ -7,6 +7,10 @@ receiver does not apply records. If the logs have diverged, it reports where and
 `Receiver` is the outermost of three layers, and keeps the status that operators see. For each
 attempt it creates a `ReceiverSession`, which has the protocol's rules, and an `UpstreamConnection`,
 which does the I/O. The way in which that session ends decides whether there is another attempt.
+
+The upstream is also called the *source*. A `Point` is a record's epoch, index and chain hash, which
+identify a place in one history. The source sends a `Welcome` first and `Beat`s later, each with the
+end of its log. `LEVEL` is the lag of a log that has everything.
 """
 
 import asyncio

@@ -7,6 +7,10 @@ saves the switch between threads.
 
 Records pass through `_take`, which queues them, `_store`, which starts a write of the whole queue,
 and `_stored`, which lets the session report them. The socket is not read while the queue is full.
+
+The *session* has the protocol's rules and does no I/O: `step` gives it an event, and performs the
+effects that it returns. A `Link` is the socket. A `Point` is a record's epoch, index and chain
+hash. In a *cascade*, this node passes the records on to replicas of its own.
 """
 
 import asyncio
@@ -222,6 +226,7 @@ class UpstreamConnection:
 
     def timer_expired(self, link: Link) -> None:
         self._wakes_at_s = float("inf")
+        # Part of a large frame counts as a sign of life.
         if link.received_bytes > self._known_bytes:
             self._known_bytes = link.received_bytes
             self.step(Arriving())
@@ -251,6 +256,7 @@ class UpstreamConnection:
                     link.send(message_frame(effect.message))
                 case LookUp():
                     self._group().create_task(self._compare(effect.indexes))
+                # The upstream has authenticated, so large frames are allowed.
                 case Trusted():
                     link.allow(self._limits.payload_bytes_max)
                 case Noticed():
@@ -273,6 +279,7 @@ class UpstreamConnection:
     # The local log
 
     async def _compare(self, indexes: tuple[int, ...]) -> None:
+        """Read the local points at these indexes, with which the session looks for a divergence."""
         log = self._log
 
         def read_points() -> Compared:

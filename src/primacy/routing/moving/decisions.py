@@ -7,6 +7,10 @@ such as reading its state.
 
 A server is *drained* before a planned stop: transactions may finish, and idle sessions leave. An
 `Alarm` is something that the session has noticed in its traffic and must not pass on.
+
+A session is *movable* if the router can connect it to another server and restore its state there.
+`Unmovable` is the reason for which one has to end instead. A `Destination` is a server, and has an
+epoch only if it is the primary.
 """
 
 from dataclasses import dataclass
@@ -101,6 +105,10 @@ class Loss:
 
 
 def fate_after(loss: Loss) -> tuple[Fate, str]:
+    """Decide what follows the loss of a server connection, and give the reason.
+
+    If the server may have ended the session on purpose, it has to be asked first.
+    """
     is_unexplained = loss.is_silent and loss.alarm is None
     if (loss.alarm is Alarm.SHUTDOWN or is_unexplained) and not loss.is_expected:
         return Fate.ASK_SERVER, "an administrator or a timeout may have ended it"

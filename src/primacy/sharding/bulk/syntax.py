@@ -94,6 +94,7 @@ def unescaped(text: bytes) -> bytes:
 
 
 def parse_copy(sql: str) -> Copy:
+    """Parse the statement. Raises an error if it is invalid or cannot run on shards."""
     tokens = top_level(sql, ENGINE)
     while tokens and tokens[-1].text == ";":
         tokens.pop()
@@ -181,7 +182,7 @@ def _text(argument: list[Token], name: str) -> bytes:
 
 
 def _format(given: dict[str, list[Token]]) -> Format:
-    # The options that take a single word. One without an argument is true.
+    # The values of all options but the lists (`force_...`) and WHERE. No argument means true.
     words = {
         n: _text(a, n).lower() if a else b"true"
         for n, a in given.items()
@@ -224,6 +225,7 @@ def _format(given: dict[str, list[Token]]) -> Format:
 
 
 def _checked(found: Format) -> Format:
+    """Refuse a format whose special characters would make the rows ambiguous."""
     marks = (found.delimiter, found.quote, found.escape)
     if any(len(each) != 1 or each in b"\0\r\n" or not each.isascii() for each in marks):
         raise refused(

@@ -7,6 +7,10 @@ statement is "unchecked" if it fails for another reason than sharding, such as a
 
 The *effects* of a statement are what it does besides reading and writing rows, such as changing a
 setting. A plan is explained as a list of steps, each with its action and its shards.
+
+`ImaginedShards` pretends that the database is spread over the shards named in `SHARDS`, and sends
+them nothing. A `Placeholder` is a parameter whose value is unknown. A *reference table* has a full
+copy on every shard, and to *gather* rows is to fetch them from the shards to finish a query.
 """
 
 import re
@@ -85,6 +89,7 @@ class Judge:
         return verdict
 
     def _judge(self, sql: str) -> Verdict:
+        # The connection handles statements such as BEGIN and SAVEPOINT without the planner.
         if first_word(sql, self.engine) in CONTROL_WORDS:
             try:
                 if self._control.execute(sql, None) is not None:
@@ -100,6 +105,7 @@ class Judge:
         return self._judge_planned(statement, parameters)
 
     def _judge_planned(self, statement: Statement, parameters: Parameters) -> Verdict:
+        """Run the checks that execution would make, and then count the statement's shards."""
         context, text = statement.context, statement.template.text
         run = Run(context, self._shards, statement.template.values(parameters))
         plan = context.plan(text)

@@ -12,6 +12,9 @@ of rows then takes these steps:
    line number in a shard's error into that of the whole input.
 
 Both threads use the same sessions, so the reader waits for `sent` before any query of its own.
+
+A *reference table* has a full copy on every shard. A `Record` is a tuple that begins with a row's
+bytes and its shard key, both as they are written in the input.
 """
 
 import re
@@ -103,6 +106,8 @@ def load(executor: Executor, sql: str, start: Callable[[int], Iterable[bytes]]) 
 
 
 class Loader:
+    """One COPY statement. Call `begin`, and then `load` once. `stack` closes its spool files."""
+
     def __init__(self, executor: Executor, context: Context, copy: Copy, stack: ExitStack) -> None:
         self._executor = executor
         self._context = context
@@ -122,6 +127,7 @@ class Loader:
         return Run(self._context, self._executor, {})
 
     def _statement(self, added: Sequence[Column] = ()) -> str:
+        """Return the COPY statement for the shards, with the `added` columns at the end."""
         names = ", ".join(map(self._context.quote, [*self._names, *(c.name for c in added)]))
         options = self._copy.format.options()
         return f"COPY {self._copy.table_sql} {names and f'({names})'} FROM STDIN ({options})"
@@ -226,6 +232,7 @@ class Loader:
         """Return each shard's part of a block, which starts at `line` of the input."""
         if router is None:
             data = [b"".join([each[0] for each in block])]
+            # The table is not sharded, so all its shards get the block, whose first line is `line`.
             return dict.fromkeys(self._shards, CopyInput(data.__iter__, (line - 1).__add__))
         # A record is a row and its key as it is written. An owner of "" needs the server's cast.
         keys = [each[1] for each in block]
@@ -250,6 +257,7 @@ class Loader:
     def _send(self, parts: dict[str, CopyInput]) -> None:
         sql = self._statement(self._supplied)
         results = self._executor.write([Request(s, sql, (each,)) for s, each in parts.items()])
+        # Unless the table is sharded, each shard has received the same rows.
         counts = [each.rowcount for each in results]
         self._count += sum(counts if self._table.is_sharded else counts[:1])
 
@@ -268,6 +276,7 @@ class Loader:
         return completed
 
     def _defaults(self, column: Column, count: int) -> list[bytes | None]:
+        """Return the next `count` default values of a column, as text."""
         run = self._run()
         if column.is_auto:
             return [b"%d" % each for each in take_ids(run, self._relation, column, count)]

@@ -11,6 +11,14 @@
   of MariaDB and MySQL, that waits until it reads a second shard.
 - At READ COMMITTED, the query holds the commit barrier. If the transaction has done nothing yet,
   the query gets snapshots of its own instead, which holds up no commits while it runs.
+
+The *barrier* holds back all commits that span shards, so snapshots that are taken under it agree.
+Each shard's part of it is a *gate*, and `snapshots.gate` also describes the engine's behaviour.
+`snapshots.interrupted` is set to cancel a wait, and is cleared before each new one.
+
+A transaction's `participants` are the shards that it has used, and its `steps` are its savepoints
+and local settings. While `_is_planning`, requests serve the planner and do not make their shard a
+participant.
 """
 
 import re
@@ -65,6 +73,8 @@ class OpenQuery:
 
 
 class ConsistentExecutor(Executor):
+    """An `Executor` that arranges snapshots before it passes requests on to the shards."""
+
     def __init__(self, options: Options, maps: MapWatcher) -> None:
         super().__init__(options, maps)
         self.snapshots = Snapshots(self.sessions, options.deadlock_timeout_s)
@@ -102,6 +112,7 @@ class ConsistentExecutor(Executor):
         self.snapshots.pool = None
 
     def _sees_latest_rows(self) -> bool:
+        """Whether the next statement is not bound to an older snapshot. False if unsure."""
         transaction = self.transaction
         if self._locks_shards or not transaction.participants:
             return True
@@ -171,6 +182,7 @@ class ConsistentExecutor(Executor):
             self.snapshots.before_early_snapshot(transaction, shard)
 
     def run_plan(self, plan: Statement, parameters: Parameters) -> Result:
+        """Run a planned statement, on snapshots that agree if it is a query of several shards."""
         query = partial(super().run_plan, plan, parameters)
         if (
             not self._is_consistent
@@ -197,6 +209,7 @@ class ConsistentExecutor(Executor):
         run.on_coordinator(f"EXPLAIN {statement.template.text}")
 
     def on_one_snapshot(self, query: Callable[[], api.Result]) -> api.Result:
+        """Run the reads of a writing statement as a consistent query. They may be repeated."""
         if not self._is_consistent or self.transaction.is_aligned or self.transaction.holds_barrier:
             return query()
         self.snapshots.interrupted.clear()
@@ -237,7 +250,14 @@ class ConsistentExecutor(Executor):
             self._is_on_one_version = False
 
     def _consistently(self, query: Callable[[], Result]) -> Result:
-        """Run a query on snapshots that agree, and leave the sessions free for writing."""
+        """Run a query on snapshots that agree, and leave the sessions free for writing.
+
+        - A transaction that locks whole shards needs nothing more.
+        - A repeatable transaction is aligned.
+        - Any other transaction that has done something holds the barrier during the query. If it
+          has only table locks to lose and the query is too slow for that, it is restarted instead.
+        - After such a restart, or if nothing has been done yet, the query gets its own snapshots.
+        """
         transaction = self.transaction
         if was_open := transaction.is_open:
             if self._locks_shards:
@@ -302,6 +322,7 @@ class ConsistentExecutor(Executor):
         return 0 < len(self._requested) == len(set(self._requested))
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
+        """Take or record the snapshots that the requests need, and then send them."""
         if requests and self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(requests[0].shard)
         if self._tracks_early_snapshots:
@@ -383,6 +404,7 @@ class ConsistentExecutor(Executor):
                 query.error = query.error or error
 
     def _is_disconnected(self) -> bool:
+        """Whether a shard has lost the transaction that held its snapshot."""
         return any(not session.has_begun for session in self.sessions.values())
 
     def _check_map(self, error: Error) -> None:
@@ -394,6 +416,7 @@ class ConsistentExecutor(Executor):
         current = self.sessions.map
         for name in current.hidden:
             with suppress(Unavailable):
+                # A fence above this map's version shows that the shard has a newer map.
                 if self.sessions[name].fence() <= current.version:
                     continue
             stale = StaleMap()
@@ -438,6 +461,10 @@ class ConsistentExecutor(Executor):
     def on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
     ) -> Result:
+        """Run SQL on one shard, after preparing the transaction's snapshots for it.
+
+        In a snapshot block, a new query is also checked for rewritten tables.
+        """
         if self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(shard)
         if self.transaction.needs_tickets and self.transaction.is_open and not self._is_planning:

@@ -80,6 +80,7 @@ def _user(account: str, sql: str) -> tuple[Entry, str]:
     rest = _SECRET.sub(PASSWORD, rest, count=1).replace(roles, "", 1)
     options = match[1] if (match := _OPTIONS.search(rest)) else ""
     label = f"account {account}"
+    # After the phase come `part_of`, `role`, `kind` and `secret`.
     return Entry(label, options, [head + rest], Phase.ROLE, "", account, "ACCOUNT", secret), roles
 
 
@@ -95,6 +96,7 @@ def _right(account: str, line: str, database: str) -> Entry | None:
         label += f" {account}"
     else:
         return None
+    # After the phase come `part_of`, `role` and `kind`.
     return Entry(label, sql, [sql], Phase.PRIVILEGE, f"account {account}", account, "GRANT")
 
 
@@ -117,6 +119,7 @@ def _concerns(privileges: str, database: str) -> bool:
 
 def removal(entry: Entry) -> list[str]:
     """The statements that undo a grant, a partial revocation or a default role."""
+    # The groups are the privileges with their object, the account, and any WITH ... OPTION.
     if grant := _GRANT.fullmatch(entry.text):
         revoke = [f"REVOKE {grant[1]} FROM {grant[2]}"]
         if grant[3] and " ON " in grant[1]:

@@ -3,6 +3,10 @@
 `base.py` explains entries and their comparison. They have three sources here: `postgresql_text.py`
 divides the dump, `postgresql_roles.py` reads the roles and the database's properties, and a query
 finds the *key triggers*, the internal triggers of foreign keys, that are not in their usual mode.
+
+An `Entry` is an object, or one aspect of it such as its owner, with the statements that `create`
+it. The first shard's entries are *wanted*, and are compared with the *actual* ones of another
+shard. The *registered user* is the one with which primacy connects to a shard.
 """
 
 import os
@@ -83,6 +87,7 @@ class PostgresDump(Dump):
         return [*postgresql_text.parse(self._text), *self._key_triggers, *roles]
 
     def entries_for(self, other: Self) -> list[Entry]:
+        """Return the entries that `other` must have, under its names for the user and database."""
         user, theirs = self._globals.names.user, other._globals.names
         if other._globals.has_role(user):  # Then that role owns the objects there too.
             theirs = Names(user, theirs.database)
@@ -90,6 +95,7 @@ class PostgresDump(Dump):
         return [*postgresql_text.parse(self._text, user, theirs.user), *self._key_triggers, *roles]
 
     def is_equivalent(self, wanted: Entry, actual: Entry) -> bool:
+        """Whether two different texts can come from the same definition."""
         # Roles, owners and privileges are equal only if their texts are.
         if wanted.is_right:
             return False
@@ -117,11 +123,16 @@ class PostgresDump(Dump):
         return [sql[:start], postgresql_text.canonical(query), option[0] if option else "", *rest]
 
     def removal(self, entry: Entry) -> Sequence[str]:
+        """Return the statements that remove an entry. There are none if that could lose rows."""
         if entry.kind == "KEY TRIGGER":
             return entry.create[:1]
         return postgresql_text.removal(entry)
 
     def replacement(self, wanted: Entry, actual: Entry) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the statements that remove `actual`, and those that create `wanted`.
+
+        The first are empty where the object can be changed in place.
+        """
         if wanted.kind == "ROLE":
             return (), [alter_role(wanted, actual)]
         if wanted.kind == "ACL":

@@ -27,6 +27,8 @@ def check_table(catalog: Catalog, shard_map: ShardMap, name: str) -> None:
 
 
 def check_relation(catalog: Catalog, shard_map: ShardMap, relation: Relation) -> None:
+    """Refuse a unique or foreign key of one declared table that its shards cannot enforce."""
+    # A partition is distributed like its `parent`, which is not the parent of a foreign key.
     table = shard_map.table(relation.parent or relation.name)
     if table is None or table.scheme == "unsharded":
         return

@@ -8,6 +8,10 @@ changes.
 
 A template is *native* if it has the engine's own placeholders, `?` on SQLite and `%s` on the
 others. These are slightly faster than the other styles, which have to be rewritten.
+
+This `Router` is unrelated to the proxy of that name. A `Context` has the catalog and the shard map
+on which plans are based. `Shards` is the connection's interface for sending requests, and a `Run`
+is one execution of a statement with its values.
 """
 
 import re
@@ -125,6 +129,7 @@ class Router:
     def plan(
         self, sql: str, parameters: Parameters, shard_map: ShardMap, shards: Shards
     ) -> Statement:
+        """Return the cached or newly planned statement. `shards` is asked only for the catalog."""
         context = self._context
         if context is None or context.map is not shard_map or context.is_outdated:
             context = self._refresh(shard_map, shards)
@@ -157,6 +162,7 @@ class Router:
     def explain(
         self, sql: str, parameters: Parameters, shard_map: ShardMap, shards: Shards
     ) -> list[Step]:
+        """Return the steps that would run the statement. A query is also checked by a shard."""
         statement = self.plan(sql, parameters, shard_map, shards)
         run = Run(statement.context, shards, statement.template.values(parameters))
         text = statement.template.text

@@ -2,6 +2,11 @@
 
 The first shard's store starts with the map under `restored/`, without addresses, where no agent or
 client uses it. It becomes the map once every shard has been given its new cluster.
+
+A *move* transfers rows between shards, and the map's `job` names one that was running at the
+restore point. A shard may then hold rows that it does not own, whose keys are in *hidden* lists.
+`Notes` has further facts of the restore point. `operate` runs a function in a thread, and gives it
+a `Control` with the map and the shards' sessions.
 """
 
 from functools import partial
@@ -44,6 +49,7 @@ async def attach_shard(store: Store, url: ShardedUrl, shard: Shard, report: Repo
         (await store.range(RESTORED + NOTES_KEY)).items[0].value, type=Notes
     )
     await operate(store, url, partial(_check_identity, shard, notes), restored)
+    # Keep the certificate authority by which clients will verify the new cluster.
     await store_authority(store, shard)
     if missing := [name for name, each in restored.shards.items() if not each.url]:
         put = Put(RESTORED + MAP_KEY, encode_map(restored))

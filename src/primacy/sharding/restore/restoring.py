@@ -6,6 +6,9 @@ manifest. The map and the counters are in the first shard's copy of the store's 
 A *restore point* has a log position for each shard (`points.py`). `choose` picks one, and `run`
 replays each shard's archive up to its position. Transactions that are prepared there were not yet
 decided, and are rolled back. `attaching.py` later joins the restored shards again.
+
+The *companion* of a restored shard is the file beside its data that has its copy of the store's
+keys. The manifest here describes the whole output, and is unrelated to that of a base backup.
 """
 
 import math
@@ -99,7 +102,11 @@ class DatabaseRestore:
         return self._sources[shard]
 
     def choose(self, time_s: float | None) -> RestorePoint:
-        """The latest point, up to `time_s`, that the archives of all of its shards can reach."""
+        """The latest point, up to `time_s`, that the archives of all of its shards can reach.
+
+        After an interrupted attempt, only that attempt's point is tried. Raises `NotFound` if there
+        is no point, and `Rejected` if none can be used.
+        """
         times = list_points(self._points.storage)
         names = [name for name, at_s in times.items() if at_s <= (time_s or math.inf)]
         if not names:
@@ -187,7 +194,10 @@ class DatabaseRestore:
 
 
 def _write_keys(data: Path, point: RestorePoint | None) -> None:
-    """Replace the archived keys of the sharded database, which name the original shards."""
+    """Replace the archived keys of the sharded database, which name the original shards.
+
+    `point` is given only for the first shard, which gets the map and the counters of that point.
+    """
     if (copy := read_companion(data)) is None:
         raise Corrupt(f"{companion(data)} is missing", hint=f"Remove {data} and restore again.")
     keys = [each for each in copy.keys if not each[0].removeprefix("restored/").startswith(PREFIX)]
@@ -214,6 +224,7 @@ class _Settling:
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
         reached = self._engine.replay(info, chunks, target, output, report)
+        # The engine reports prepared transactions only by this warning.
         others = tuple(each for each in reached.warnings if not each.startswith(_PREPARED_WARNING))
         if others == reached.warnings:
             return reached

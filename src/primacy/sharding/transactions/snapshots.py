@@ -94,6 +94,7 @@ class Snapshots:
         """The connection's settings when `_default_level` was read, since they can change it."""
 
     def _under_barrier(self, work: Callable[[Barrier], T]) -> T:
+        """Run `work` with all gates locked, and again if the barrier is lost meanwhile."""
         sessions = self._sessions
         deadline_s = monotonic_s() + sessions.timeout_s
         self.pool = self.pool or pool_for(sessions.url)
@@ -150,6 +151,7 @@ class Snapshots:
         """Begin a transaction on every shard's session, for one statement or a block of them."""
         sessions = self._sessions
         last_shard = max(sessions.map.shards)
+        # `hidden` is set during a move of rows, whose temporary lists of keys queries read.
         pin = is_block and bool(sessions.map.hidden)  # It keeps the move's lists of keys in place.
 
         def attempt(barrier: Barrier) -> None:
@@ -158,6 +160,7 @@ class Snapshots:
                 with suppress(Error):  # After ROLLBACK, psycopg would forget prepared statements.
                     session.commit()
                 # As in a transaction, a wait for a table's lock could be part of a deadlock.
+                # The value 0 means no limit.
                 session.limit_lock_waits(self._deadlock_timeout_s if name < last_shard else 0.0)
                 try:
                     return self.gate.open_snapshot(session, is_block=is_block, pin=pin)
@@ -183,6 +186,7 @@ class Snapshots:
             self.abandon()
 
     def abandon(self) -> None:
+        """End the snapshots without checking whether their rows can be trusted."""
         for session in self._sessions.values():
             session.rollback()
 
@@ -338,6 +342,7 @@ class _Alignment:
             session.execute(self._first_query, version=self._sessions.map.version, write=False)
 
     def undo(self) -> None:
+        """Discard the snapshots of a failed alignment, by a restart or else by an abort."""
         if not self._has_taken_snapshots:
             return
         if self._can_restart:

@@ -6,6 +6,9 @@ of a check is proportional to what the step changed.
 
 The simulated components know this object as their `witness`, and call its `on_...` methods. Since
 it sees every step of the protocols, it also fires the triggers (`moments`) for which faults wait.
+
+`trace.sometimes` counts a situation that some runs are expected to reach. A `WatchBatch` has the
+changes of one revision of the store. Names with `raft` also apply to Paxos.
 """
 
 import math
@@ -95,6 +98,7 @@ class Invariants:
         self._batches: dict[int, WatchBatch] = {}
         self._primaries: dict[Epoch, NodeId] = {}
         self._ended: set[Epoch] = set()
+        """The epochs whose primary record has been deleted or replaced."""
         self._newest_epoch = Epoch(0)
         self._appended: dict[tuple[LogIndex, Term], float] = {}
         """When each entry of the store's log was first appended, by the leader of its term."""
@@ -198,6 +202,7 @@ class Invariants:
                 target = decoded(Handover, change.after.value).target
                 self.moments.has_come(Trigger.OFFERED, target)
             elif change.key.startswith(HISTORY_PREFIX) and change.after is not None:
+                # Version 1 of a key is its creation.
                 if change.after.version == 1:
                     self.world.trace.sometimes(decoded(HistoryRecord, change.after.value).kind)
             elif change.key.startswith(ONCE_PREFIX) and change.after and change.after.version > 1:
@@ -281,7 +286,11 @@ class Invariants:
             )
 
     def _on_durability(self, record: DurabilityRecord) -> None:
-        """Check a new durability record. One with `heirs` was written by a claim."""
+        """Check that the current primary wrote a new durability record, with permitted members.
+
+        A record with `heirs` was written by a claim instead. Heirs are the nodes that were elected
+        under the record, but have not recorded their own.
+        """
         if record.heirs:
             self._on_heir(record)
             return
@@ -291,6 +300,8 @@ class Invariants:
                 f"a durability record for epoch {record.epoch} was written while the primary was"
                 f" {self.primary}",
             )
+        # `ack_sites` gives each node's site if acknowledgements must come from another one.
+        # `passive` nodes are reserved for a purpose, and may neither acknowledge nor be primary.
         sites = self._policy.ack_sites
         for node in (member.node for member in record.members):
             if node in self._policy.passive or (

@@ -3,6 +3,10 @@
 Each implements `Model` of `linearizability.py`. `after` returns the states that can follow a
 request with a given answer, and none if that answer is impossible. `after_open` does the same for
 an *open* request, whose answer never arrived.
+
+`is_read` says that a request never changes the state, so that the checker can ignore it if it is
+open. `is_silent` says that it has changed nothing, given its answer. The checker may always assume
+that an open request had no effect, so `after_open` need not return the unchanged state.
 """
 
 from collections.abc import Hashable, Sequence

@@ -27,6 +27,7 @@ class SeenKv(Kv):
     on_expired: Callable[[LeaseRecord], None] | None = None
     """Called for each lease that expired."""
     _since: list[tuple[LogIndex, Term, bytes, Applied]]
+    """The entries applied since the last snapshot, each with its result."""
     _copy: Kv | None = None
     """The state restored from the last snapshot, or None if it is not to be compared."""
 
@@ -64,7 +65,11 @@ class SeenKv(Kv):
         return batch
 
     def compare(self, meta: SnapshotMeta, pieces: tuple[bytes, ...], *, term: Term | None) -> None:
-        """Verify a new snapshot, or raise `InvariantBroken`. `term` is that of its last entry."""
+        """Verify a new snapshot, or raise `InvariantBroken`. `term` is that of its last entry.
+
+        `pieces` is the encoded snapshot. It must survive a round trip, and must equal the previous
+        snapshot with the entries since then applied to it.
+        """
         if term is not None and term != meta.term:
             raise _broken(f"{meta}: its last entry is of term {term}")
         copy = Kv.from_pieces(iter(pieces), ttl_min_s=self.ttl_min_s)

@@ -6,6 +6,10 @@ requests, and the old ones arrive after them.
 A *swap* replaces the durability record, a *claim* makes a node the primary, and an *offer* hands
 that role over. A function that is passed to `at_once` or `at_next` runs at the next such step, and
 gets the node that took it.
+
+A *flow* is one kind of traffic between two nodes, such as the store's or the log's. A fault that is
+wrapped in `when_settled` runs on the primary, once that accepts writes with a full sync set.
+`context.leader()` is the store's leader, and `no_restart` keeps a node's server down for a while.
 """
 
 import math

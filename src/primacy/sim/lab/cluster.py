@@ -22,6 +22,8 @@ ROUTINE = frozenset({"Heartbeat", "HeartbeatReply", "Hello", "HelloReply"})
 
 @dataclass(order=True, slots=True)
 class Packet:
+    """A message with its times. Packets sort by arrival, and then by `number`, the order sent."""
+
     arrives_s: float
     number: int
     sent_s: float

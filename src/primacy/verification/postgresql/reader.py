@@ -5,8 +5,9 @@ row includes both, and tables need no key. Definitions are the rows of the syste
 
 A superuser reads those catalogs, and every other table is read with the rights of its owner.
 
-`verification/model.py` describes the methods. A range's keys are page numbers here: it begins after
-one page and ends with another.
+`verification/model.py` has the full contracts of the methods. A range's keys are page numbers here:
+it begins `after` one page and goes on `until` another, where None is an open end. Its size is
+counted in *units*, which are pages. A table's `obstacle` says why it cannot be compared.
 """
 
 from collections.abc import Collection
@@ -107,6 +108,10 @@ class PostgresReader:
         return str(int(self._query("SHOW server_version_num")[0][0]) // 10_000)
 
     def tables(self) -> list[Table]:
+        """List the tables of all databases, with each shared catalog only once.
+
+        A database that cannot be read appears as one table without a name, which has an obstacle.
+        """
         tables: list[Table] = []
         has_shared = False
         if not self._session.has_snapshot:
@@ -132,6 +137,7 @@ class PostgresReader:
         return sorted(tables, key=lambda each: each.name)
 
     def boundary(self, within: Range, units: int) -> Key | None:
+        """Return the key that ends the range's first `units` pages, or None if no more follow."""
         first, end = _pages_of(within)
         page_count = self._page_count(within.table)
         if first + units >= (page_count if end is None else min(end, page_count)):
@@ -139,6 +145,7 @@ class PostgresReader:
         return key_of([first + units - 1])
 
     def leaf_units(self, table: TableName) -> int:
+        """A range of one page is small enough for its rows to be listed."""
         del table
         return 1
 
@@ -148,10 +155,12 @@ class PostgresReader:
         return (self._page_count(within.table) if end is None else end) - first
 
     def seek(self, table: TableName, fraction: float) -> Key | None:
+        """Return the key before the page at this fraction of the table, or None at its start."""
         page = int(fraction * self._page_count(table))
         return key_of([page - 1]) if page else None
 
     def digest(self, within: Range) -> Digest:
+        """Return the number and size of the range's rows, and the sum of their hashes."""
         totals = "count(*), coalesce(sum(octet_length(line)), 0), coalesce(sum({hash}), 0)"
         count, size_bytes, total = self._select(totals, within)[0]
         return Digest(int(count), int(size_bytes), f"{int(total) % (1 << 64):016x}")
@@ -203,7 +212,10 @@ class PostgresReader:
         return f"page {first}" if end == first + 1 else f"pages {first} to {end - 1}"
 
     def shape(self, within: Range) -> str:
-        """Hash the table's file number and columns. Dropped ones count, so no shape returns."""
+        """Return a hash that changes whenever the table is rewritten or its columns change.
+
+        Dropped columns count, so adding a column and dropping it does not restore the earlier hash.
+        """
         table = within.table
         described = self._query(_COLUMNS, _relation(table), database=table.database)
         if not described or described[0][0] is None:
@@ -218,6 +230,12 @@ class PostgresReader:
         self._session.has_snapshot = True
 
     def begin_at_position(self, database: str = "") -> str:
+        """On a standby, open a snapshot and return the exact LSN that it shows.
+
+        The LSN is exact if replay stood still while the snapshot was taken. That is so if all
+        received WAL had already been replayed, or if replay was paused. If no such moment comes
+        within `IDLE_WITHIN_S`, replay is paused briefly.
+        """
         if not self._query("SELECT pg_is_in_recovery()", database=database)[0][0]:
             what = "only a standby can tell the position of a snapshot"
             raise Unavailable(what, hint="Use a replica.")
@@ -247,6 +265,11 @@ class PostgresReader:
         self._session.close()
 
     def position(self, *, is_strict: bool) -> str:
+        """On the primary, return an LSN that covers the writes which it has shown.
+
+        Without `is_strict`, it may miss the latest. With it, the call also waits for the commits
+        that are waiting for a standby, since a standby may show those already.
+        """
         if not is_strict:
             return str(self._query("SELECT pg_current_wal_flush_lsn()::text")[0][0])
         inserted = self._query("SELECT pg_current_wal_insert_lsn() - '0/0'")[0][0]
@@ -257,11 +280,13 @@ class PostgresReader:
         raise Unavailable("commits are waiting for a standby", hint="Try again.")
 
     def reach(self, position: str, within_s: float) -> None:
+        """Wait until this standby has replayed `position`, or raise `Unavailable`."""
         has_reached = "SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= %s::pg_lsn"
         if not any(self._query(has_reached, position)[0][0] for _ in attempts(within_s)):
             raise Unavailable(f"it has not replayed position {position}", hint="Try again.")
 
     def pause(self) -> str:
+        """Refuse. This, `pin` and `join` are for engines whose copies need matching snapshots."""
         raise _needs_no_snapshot()
 
     def pin(self, within: Range, paused: Collection[str]) -> AbstractContextManager[str]:

@@ -79,6 +79,7 @@ def add(
     The first shard keeps its data. Later ones receive the schema and the reference tables.
     """
     database = database_url(url, config)
+    # The *map's key* gives access to the shard map. A URL has either that or a database user.
     if database.user:
         raise Rejected("adding a shard needs the map's key", hint="Use --config instead of --url.")
     if cluster is None or "://" not in cluster:

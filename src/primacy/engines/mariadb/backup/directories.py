@@ -9,6 +9,8 @@ option that has no effect, such as `MIN_ROWS 0`, padded so that the statement ke
 There is a second rewrite. If a loaded dump has recreated `mysql.event` or `mysql.proc`, that
 statement is wrapped so that the table is not forced into InnoDB, where a change of an event would
 crash the server. On a node, `Scheduler.repair` converts them back, but a replay has no agent.
+
+A `Frame` is one archived transaction, which is read as a stream. A *definition* is a DDL statement.
 """
 
 import re

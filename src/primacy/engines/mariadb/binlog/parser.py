@@ -14,6 +14,10 @@ The lines that matter look like this, in abridged form:
 
 A *group* is such a transaction with a beginning and an end, as opposed to a standalone statement
 such as DDL. An *image* is the list of a row's columns after `### SET` or `### WHERE`.
+
+To *rewind* is to undo transactions by reversing their row changes. An *epoch row* is a primary's
+first write, with the columns epoch, node and sequence. Only transactions of `DOMAIN`, the cluster's
+own GTID domain, are reported.
 """
 
 import re
@@ -172,6 +176,7 @@ class Scan:
             transaction.obstacle = f"an event of kind {name}"
 
     def _note_statement(self, line: bytes) -> None:
+        """Take the text of a standalone statement, which follows the line that has ended it."""
         self._is_statement_next = False
         if IDLE.match(line):
             self.changes[-1] = replace(self.changes[-1], obstacle="", is_idle=True)

@@ -16,6 +16,12 @@ is *exact*, and neither the margin nor the search is needed. A restore takes bot
 limit on their time.
 
 The changes are not logged. The next reservation is, and any other successor makes them for itself.
+
+A sequence's `reserved` is the first value that the server has not reserved, `stride` is its
+increment, and `cycles` counts its wraparounds. `steps_to` gives the number of values from
+`reserved` to a target. In a `Reservation`, `steps` is the most values that were reserved between
+two records. A column `is_exact` if its default is the sequence's value itself, which is unrelated
+to an exact record.
 """
 
 import math
@@ -84,6 +90,7 @@ def advance_sequences(
         state, recorded = states[name], record[name]
         margin = 0 if name in exact else margin_of(state, recorded, columns[name])
         target = recorded.reserved + margin * state.stride
+        # The record is ahead if it is in a later cycle, or further on in the same one.
         if (recorded.cycles, state.steps_to(target)) > (state.cycles, 0):
             states[name] = state._replace(reserved=target, cycles=recorded.cycles)
             with _unless_refused(connection):

@@ -67,10 +67,12 @@ class Origin(NamedTuple):
 
 
 def local_origin(sql: Connection) -> Origin | None:
+    """Return this site, or None if the server is not a site."""
     return next(iter(_origins(sql, "local")), None)
 
 
 def origins(sql: Connection) -> set[Origin]:
+    """Return all present and former sites that this server knows of."""
     return _origins(sql, "local") | _origins(sql, "origins") | _origins(sql, "seen")
 
 
@@ -156,6 +158,7 @@ def set_local(sql: Connection, name: str, identity: Identity) -> None:
 
 
 def remember(sql: Connection, others: Collection[Origin]) -> None:
+    """Enter other sites in the local table `seen`."""
     for each in others:
         rows(sql, "REPLACE INTO primacy_site.seen VALUES (%s, %s, %s)", *each)
 
@@ -198,6 +201,7 @@ def checksums(sql: Connection) -> dict[str, tuple[int, str]]:
 
 
 def _read(sql: Connection, statement: str, table: str) -> list[Row]:
+    """Run a statement with the table in place of `{}`, while the table cannot be dropped."""
     with held_table(sql, table) as is_table:
         if not is_table:
             raise Unavailable(f"the table {table} was dropped meanwhile", hint="Try again.")

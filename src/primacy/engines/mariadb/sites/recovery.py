@@ -9,6 +9,12 @@ link creates its channel again. The relay logs are set aside until the start has
 show which of the statements that recovery logs belong to another site. All functions block.
 
 A site never truncates its binary log after a crash, because a link may have read the transactions.
+
+A *site* is one of several linked clusters that all accept writes. A *link* applies another site's
+changes through a replication *channel*. Each site writes in its own GTID domain, and `DOMAIN` is
+that of primacy's own rows, which links leave out. `PARTIAL` is the text with which recovery marks a
+statement that it could complete only in part. A `Correction` replaces the end of the binary log
+from a given place.
 """
 
 import re
@@ -62,9 +68,10 @@ def remove_former_logs(data: Path) -> None:
 
 
 def find_site_correction(data: Path) -> Correction | None:
-    """Take out what recovery has logged for other sites, and keep what it has for local clients.
+    """Return the correction for what recovery has logged for other sites, or None if none is.
 
-    A statement that it has completed is logged under its own GTID instead.
+    The entries for local clients are kept and renumbered. Another site's statement that recovery
+    has completed is logged under its own GTID instead, and a partial one is removed.
     """
     if not any(data.glob(f"{_FORMER}*")) or not (entries := ending_from_recovery(data)):
         return None
@@ -112,7 +119,10 @@ def complete_drop(sql: Connection, transaction: Transaction) -> None:
 
 
 def drop_unfinished_table(sql: Connection, site: str) -> bool:
-    """Remove the empty table of a `CREATE TABLE ... SELECT` that a stopped channel had begun."""
+    """Remove the empty table of a `CREATE TABLE ... SELECT` that a stopped channel had begun.
+
+    Returns whether it has dropped one.
+    """
     creation = creation_in(_next_of_channel(sql, site))
     return creation is not None and _drop_if_empty(sql, creation.table)
 
@@ -139,7 +149,10 @@ def _drop_if_empty(sql: Connection, table: TableName) -> bool:
 
 
 def _next_ones(data: Path, prefix: str, last_logged: Callable[[int], int]) -> Iterator[Transaction]:
-    """Yield the first transaction of each channel that the binary log lacks."""
+    """Yield the first transaction of each channel that the binary log lacks.
+
+    `prefix` selects the relay logs, and `last_logged` gives the last sequence of a GTID domain.
+    """
     for stem in sorted({path.stem for path in data.glob(f"{prefix}*")}):
         for each in transactions(relay_logs(data, stem)):
             if each.gtid.domain != DOMAIN and each.gtid.sequence > last_logged(each.gtid.domain):

@@ -6,6 +6,10 @@ replicates like any other transaction. A stopped site catches up when it sees th
 Call these functions while holding `channels.exclusive`.
 
 A *peer* is another site, and a *channel* is the replication connection that reads from it.
+
+A `Server` is one site's database, with a connection (`sql`) and access to its binary log. Each site
+writes in its own GTID *domain*. A *version* of a row is its values after some transaction, and a
+table's *shape* is what is needed to identify its rows.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -126,6 +130,7 @@ def catch_up(own: Server, peer: Peer) -> Gtid | None:
                 _record_all_rows(own, own, gtid)
             peer.start()
     rows(sql, "STOP ALL SLAVES")
+    # Each call records the conflicts of a limited number of transactions. False means more remain.
     while not detection.check(own, peer.server, peer.name):
         pass
     return obstacle
@@ -157,6 +162,7 @@ def _overwrite(own: Server, peer: Server, gtid: Gtid) -> None:
                 writer.apply(event)
                 continue
             old, new = zip(*event.changes(), strict=True)
+            # A *displacing* insert is one that removes the rows that have its unique values.
             if event.is_displacing:  # The old rows were in the way at the peer, not at the origin.
                 old = ()
             elif event.kind != WRITE:

@@ -11,7 +11,8 @@ Beyond that, the archive reports a gap and continues with a new base backup.
 
 The log is read straight from `pg_wal`, so `archive_command` stays free for the user. Each chunk
 ends with a complete record, and stays within one timeline.
-`engines/archiving.py` describes the public methods.
+A position's `sequence` is an LSN here, and a `History` maps LSNs to timelines and epochs.
+`engines/archiving.py` has the full contracts of the public methods.
 """
 
 import asyncio
@@ -158,7 +159,7 @@ class PostgresBackupSource:
             out.write(bytes(-member.size % tarfile.BLOCKSIZE))
 
     def remove_leftovers(self) -> None:
-        """The server drops the slot when the connection ends."""
+        """Do nothing. The server drops a backup's temporary slot when its connection ends."""
 
     def acknowledged(self) -> Position:
         """Return the highest position that as many standbys have flushed as a commit needs."""
@@ -172,6 +173,7 @@ class PostgresBackupSource:
         return history.position(int([own_lsn, *standby_lsns][role.acks]))
 
     def settings(self) -> Settings:
+        """Return the server's current settings that matter to a replay of its WAL."""
         with self._connect() as sql:
             values = dict(sql.execute(_SETTINGS, [[*replayed.RECORDED, replayed.LIBRARIES]]))
         libraries = values.pop(replayed.LIBRARIES).replace(",", " ").split()
@@ -189,17 +191,25 @@ class PostgresBackupSource:
         return sorted(found)
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
+        """Check whether the faults found in a restored backup are also in the live database."""
         return asyncio.run(amcheck.look_up(self._with_credentials(), faults))
 
     def position_of(self, text: str) -> tuple[Position, bool]:
+        """Convert an LSN in PostgreSQL's notation. True says that the result is exact."""
         return self._wal.history().position(parse_lsn(text)), True
 
     def epoch_ends(self) -> dict[Epoch, int]:
+        """Return the LSN at which each finished epoch ends in this server's history."""
         history = self._wal.history()
         ends = (history.position(start) for _, start in history.starts[1:])
         return {each.epoch: each.sequence for each in ends if each.epoch}
 
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        """Write one chunk of the WAL between `after` and `until`, and return where it ends.
+
+        The result is `after` if there is no complete record. Raises `LogPurged` if that WAL is
+        gone.
+        """
         history = self._wal.history()
         start = after.sequence
         for each in (after, until):
@@ -237,6 +247,10 @@ class PostgresBackupSource:
         return files <= {self._heartbeat_file}
 
     def hold_log(self, after: Position | None) -> None:
+        """Make the slot retain the WAL after this position, or drop it if `after` is None.
+
+        A slot that has lost its WAL is created again.
+        """
         with self._connect() as sql:
             sql.execute(_DROP_SLOT, [after is None])
             if after is not None:

@@ -12,6 +12,10 @@
    effect without it, such as DROP DATABASE (`early_effects.py`).
 
 The numbers and `struct` formats are those of PostgreSQL's WAL records and system catalogs.
+
+A record's `manager` is its resource manager, and `decode()` returns its block references and its
+*main* data. A `file` is a relation's file number, and an `item` is the offset number of a row in
+its page. `parts` are the changes of a transaction and of its subtransactions.
 """
 
 import math
@@ -90,10 +94,12 @@ class _Changes:
     """What one transaction or subtransaction has done so far."""
 
     start: int = 0
+    """The LSN of its first record, or 0 before that."""
     statements: list[str] = field(default_factory=list)
     rows: Counter[tuple[str, int, int]] = field(default_factory=Counter)
     """Row counts by verb, database and file."""
     locked: set[tuple[int, int]] = field(default_factory=set)
+    """The relations that it has locked exclusively, by database and OID."""
     described: set[tuple[int, int]] = field(default_factory=set)
     """The relations in `statements`, by database and OID."""
     first_effect: float = math.inf
@@ -103,6 +109,7 @@ class _Changes:
     """By database and file."""
 
     def add(self, verb: str, database: int, relation: Relation | None) -> None:
+        """Add a line such as `DROP TABLE orders`, unless the relation is internal or temporary."""
         if relation is None:
             self.statements.append(f"{verb} TABLE or other relation of unknown name")
         elif relation.kind in _KINDS and not relation.name.startswith(("pg_toast", "pg_temp")):
@@ -128,8 +135,10 @@ class Summariser:
         self._early = EarlyEffects()
         self._open: defaultdict[int, _Changes] = defaultdict(_Changes)
         self._prepared: dict[int, tuple[Position, float]] = {}
+        """By transaction ID, the position and time of each PREPARE that is not decided yet."""
 
     def transactions(self, chunk: WalChunk) -> Iterator[LoggedTransaction]:
+        """Yield the transactions that commit in this chunk and have something to report."""
         history = chunk.history
         endings = (*records.COMMITS, *records.ABORTS)
         for record in chunk.records():
@@ -232,6 +241,7 @@ class Summariser:
             names.write(block, item)
             changes.add("CREATE", block.database, names.row(block, item))
         elif verb == _UPDATE:
+            # `old` and `item` locate the old and the new version. The last block has the old one.
             old, flags, item = struct.unpack_from("=4xHxB4xH", main)
             names.write(block, item, names.row(blocks[-1], old), flags)
         else:
@@ -251,6 +261,7 @@ class Summariser:
             whole.sequences |= part.sequences
         # Put indexes and sequences last, after the table that they belong to.
         whole.statements.sort(key=lambda each: each.split()[1] in ("INDEX", "SEQUENCE"))
+        # Files with numbers below `FIRST_USER_OID` are taken for system catalogs.
         if catalogs := {file for _, _, file in whole.rows if file < FIRST_USER_OID}:
             for key in sorted(whole.locked - whole.described):
                 if (relation := names.by_oid.get(key)) and relation.kind in "rp":

@@ -4,6 +4,9 @@
 views of the catalog. It then creates an empty cluster of the new version (`workspace.py`), and asks
 that in single-user mode whether it has each of them. A *blocker* is a sentence with a remedy, which
 stops the upgrade before it begins.
+
+The *rehearsal* is a trial of the upgrade on the primary, which also measures its duration. The
+*pause* is the time for which the real upgrade will stop writes.
 """
 
 import re
@@ -73,7 +76,9 @@ class _Cluster(msgspec.Struct, frozen=True):
     prepared: list[str] = []
     subscriptions: list[str] = []
     slots: dict[str, str] = {}
+    """The type of each slot that would be lost, by its name."""
     defaults: list[str] = []
+    """The names of the settings that have a default for some role or database."""
 
 
 class _Collation(msgspec.Struct, frozen=True):
@@ -137,7 +142,8 @@ class VersionCheck:
             if not setting_blockers:  # Otherwise the new server would not start.
                 await self.workspace.check()
         except Rejected as error:
-            if "prepared transactions" not in error.what:  # Only old ones count, as above.
+            # `_of_cluster` reports those that are older than 5 s. Newer ones will soon end.
+            if "prepared transactions" not in error.what:
                 blockers.append(error.what)
         began_s = self.server.clock.now_s()
         if self.server.role.is_primary and not blockers:  # Only the primary runs pg_upgrade.
@@ -266,6 +272,7 @@ def _create_view(definition: str) -> str:
 
 
 def _collation_version(collation: _Collation) -> str:
+    """Return one line of SQL that selects the collation's version in the new programs."""
     provider = _PROVIDERS.get(collation.provider, "libc")
     return (
         f"CREATE COLLATION probe (provider = {provider}, locale = {_text(collation.locale)});"

@@ -9,6 +9,11 @@ hash, which tells histories apart. The answer is one of these:
 - a `Page` of row changes, for an application (see `driver/feed.py`);
 - a `Batch` of the messages that it has not seen, for a linked site, or `Blocked`;
 - a `Gap`, if the position was purged or is not in this history.
+
+The *chain hash* of a record also covers all records before it. A large transaction is logged as
+several `PART` records. A *marker* is a record without data, for a change of the sync set. A *linked
+site* is another cluster that merges this one's changes, each of which is a *message* with a
+*stamp*, its logical time. `Blocked` means that the site is listed in `BLOCKED_FILE`.
 """
 
 import asyncio
@@ -133,6 +138,7 @@ def _start(log: LogReader, text: str, until: int) -> int | None:
         return until
     if text == OLDEST:
         first = log.first.index
+        # If the beginning of the oldest transaction has been purged, start after its end.
         oldest = next(transactions(log, after=first, until=until), None)
         return oldest.header.index if oldest and oldest.first_index <= first else first
     position = parse_position(text)

@@ -22,7 +22,9 @@ class Gate:
 
     def __init__(self) -> None:
         self._holders: dict[object, asyncio.TimerHandle] = {}
+        """Each with the timer that takes the gate away from it."""
         self._waiting_holders: dict[object, tuple[Callable[[bool], None], asyncio.TimerHandle]] = {}
+        """Each with its `answer` callback, and the timer that ends its wait."""
         self.stamp = secrets.randbits(62)
         """A number that changes with each commit, and differs from that of any other gate."""
         self._commits = 0
@@ -50,6 +52,7 @@ class Gate:
             waiting[0](False)  # noqa: FBT003 - as above.
         if timer := self._holders.pop(owner, None):
             timer.cancel()
+        # Commits go next, unless holders are already waiting for the running ones to leave.
         is_free = not self._holders and not (self._commits and self._waiting_holders)
         if is_free and not self._admit_commits():
             self._admit_holders()

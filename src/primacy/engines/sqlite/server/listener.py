@@ -91,7 +91,9 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._backlog: Backlog | None = None
+        """Received messages that are being worked through, while reading is paused."""
         self._is_slow = False
+        """Whether too much unsent data has built up. See `WRITE_BUFFER_MAX`."""
         self._head: bytes | None = b""
         """Buffered bytes that may be a PROXY header, or None once past that stage."""
         self._greeting: Greeting | None = None
@@ -106,8 +108,11 @@ class Connection(asyncio.Protocol):
         self._may_expect_tls = False
         """Whether the client may be in its TLS handshake, where it cannot read a plain message."""
         self._is_proxied = False
+        """Whether the check for a PROXY header is over, even if there was none."""
         self._is_routed = False
+        """Whether there was such a header, so that the client came through a router."""
         self._ticket = b""
+        """Empty except on the routed connection that began the session."""
         self._twin: Connection | None = None
         """The session's other connection: one comes through a router, and one directly."""
 
@@ -229,6 +234,9 @@ class Connection(asyncio.Protocol):
 
         `branch` is the class of the error. A `Failure` with the number 0 concerns the whole
         connection.
+
+        After a demotion, the error also names the last request that was received, and the
+        connection stays open for `LINGER_S`.
         """
         session = self._session
         if session is None or branch is not Branch.NOT_PRIMARY:
@@ -348,6 +356,7 @@ class Connection(asyncio.Protocol):
         self._send(self._challenge)
 
     def _on_proof(self, proof: Proof) -> None:
+        """Check the proof against each of the user's valid passwords, and welcome or reject."""
         login = self._login
         challenge = self._challenge
         greeting = self._greeting
@@ -373,6 +382,7 @@ class Connection(asyncio.Protocol):
         self._welcome(signature)
 
     def _welcome(self, signature: bytes) -> None:
+        """Begin the session. `signature` is the server's own proof, or empty without a password."""
         if self._login_timer is not None:
             self._login_timer.cancel()
         is_read_only = self._user is not None and self._user.is_read_only
@@ -386,6 +396,7 @@ class Connection(asyncio.Protocol):
         self._send(Welcome(signature, self._listener.address if self._ticket else "", self._ticket))
 
     def _on_attach(self, attach: Attach) -> None:
+        """Join this direct connection to the session of a ticket, which can be used only once."""
         first = None if self._lacks_tls else self._listener.tickets.pop(attach.ticket, None)
         if first is None:
             raise Rejected("unknown session ticket", hint="Log in instead.")
@@ -522,6 +533,7 @@ class SqlListener:
         self._reload_users()
 
     def note(self, name: str, client: str, reason: str) -> None:
+        """Log an event about a client, and count it if it is a refusal."""
         self.refused_count += name == "sql-client-refused"
         self._events(Event(name, {"client": client, "why": reason[:200]}))
 

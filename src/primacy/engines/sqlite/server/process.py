@@ -1,4 +1,10 @@
-"""Starts and stops the components of a SQLite server, and runs its periodic tasks."""
+"""Starts and stops the components of a SQLite server, and runs its periodic tasks.
+
+The server has up to three listeners: the *pull server* from which replicas read the log, the SQL
+port, and the control socket for the agent, which changes its `Roles`. `Spec` is its configuration.
+The `LocalPublisher` keeps a status file for drivers that read the database file themselves. The
+*pipeline* runs a primary's writes, and its `committer` executes one `job` at a time.
+"""
 
 import asyncio
 import random

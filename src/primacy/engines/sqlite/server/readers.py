@@ -6,6 +6,10 @@ at once, and the rest wait in order. Call everything from the event loop.
 
 A connection that has taken on a client's functions, temporary tables or LIKE never serves another
 client. A query that calls its client has a thread of its own, so that a slow client delays nobody.
+
+Such a connection is *private*, and is *reserved* for its session between queries. `ClientContext`
+is the client's state on a connection, in which `stubs` stand in for the client's functions and
+forward each call through `ClientCalls`. An `Image` is a copy of the client's temporary tables.
 """
 
 import asyncio
@@ -83,6 +87,7 @@ class Reader:
         """Why the work is being interrupted. SQLite misses an interruption that comes before the
         statement starts, so it is repeated."""
         self.owner: object = None
+        """The session that has last taken this connection."""
         self.calls: ClientCalls | None = None
         self.own_thread: ThreadPoolExecutor | None = None
 
@@ -165,6 +170,7 @@ class Reader:
         self.stopped_by = None
 
     def interrupt(self, reason: Exception) -> None:
+        """Cancel the queued work, or interrupt it if it runs. `Readers.call` raises `reason`."""
         if self.work is not None:
             self.stopped_by = reason
             if not self.work.cancel():
@@ -195,6 +201,7 @@ class Reader:
                 self.connection.execute("ROLLBACK")
 
     def _execute(self, sql: str, parameters: Parameters) -> Page:
+        """Start one statement and return its first page. The cursor stays open for `more`."""
         is_pragma, is_explain = "pragma" in sql.lower(), is_explanation(sql)
         if is_pragma and (reply := self.client.run_pragma(sql)) is not None:
             return Page(list(reply.rows), columns=list(reply.columns) or None)
@@ -248,6 +255,8 @@ class Readers:
         self._all = set(self._free)
         self._reserved: dict[object, Reader] = {}
         self.fence = FenceReader(path, settings)
+        """Reads the shard's fence, against which a sharded client's version of the map is
+        checked."""
         self.quick = QuickReader(
             open_reader(path, settings, rules=Authorizer(self._guarded)),
             budget_s=0.001,

@@ -2,6 +2,9 @@
 
 It refuses what would bypass the log, such as ATTACH, and protects primacy's
 own tables. It also records what a statement touches, which `statements.py` uses to classify it.
+
+Names that begin with `OWN` are primacy's. Among them, `SITE` begins the names of the tables of a
+linked site, which clients may read.
 """
 
 import re
@@ -113,6 +116,7 @@ class Authorizer:
         self.caller = Caller.CLIENT
         self.actions: list[Action] | None = None
         self.refusal: Refusal | None = None
+        """The first refusal since the caller last reset this to None. See `explain`."""
 
     def as_caller(self, caller: Caller) -> "_CallerScope":
         """A context manager within which statements are authorized as `caller`."""
@@ -137,6 +141,7 @@ class Authorizer:
         if self.caller is Caller.OWN:
             return apsw.SQLITE_OK
         refusal = refused(action, has_argument=second is not None)
+        # Each SELECT refreshes the guarded tables, before SQLite asks about its columns.
         if code == apsw.SQLITE_SELECT:
             self._guarded = self._read_guarded()
         elif self._guarded and code == apsw.SQLITE_READ and action.first.lower() in self._guarded:
@@ -177,9 +182,11 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
         return None  # Without a name, ANALYZE and REINDEX go over all tables.
     if code == apsw.SQLITE_READ and action.first.startswith(SITE):
         return None
+    # For ALTER TABLE, `first` is the database and `second` is the table.
     named = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
     if code == apsw.SQLITE_READ and (named, action.second) == (shards.PREPARED_TABLE, "id"):
         return None
+    # For a new trigger or index, `second` is its table.
     if is_reserved(named) or (
         code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)
         and is_reserved(action.second)

@@ -5,6 +5,10 @@ The package `merge` is imported only when the database has a site's tables or is
 A *linked site* is one of several clusters that all accept writes and merge each other's changes.
 There, this runner lets `merge/linked_writer.py` adapt each write and publish each schema change. It
 also handles `SITE_CALL`, through which links and commands reach the writer.
+
+To *publish* a change is to log it as a message for the other sites. A `Plan` says how one SQL text
+is run and logged, and its `form` is the kind of statement. `SITE` is the table whose presence shows
+that the database is a site.
 """
 
 from collections.abc import Callable
@@ -42,7 +46,7 @@ class SiteRunner(Runner):
             self._attach()
 
     def is_quick(self, sql: str, params: Params) -> bool:
-        """As in `Runner`, except that `SITE_CALL` is never quick."""
+        """Whether a statement is known to do bounded, deterministic work. `SITE_CALL` never is."""
         known = self._quick.get(sql)
         return sql != SITE_CALL and super().is_quick(sql, params) if known is None else known
 
@@ -70,6 +74,8 @@ class SiteRunner(Runner):
                 result = run(plan, sql, params, rows_max=rows_max)
                 self._check_no_table_hidden()
                 return result
+        # Generated keys must not collide with another site's. The statement itself gets them by
+        # being `rewritten`, and the inserts of its triggers through `in_triggers`.
         if plan.keyed_by_triggers:
             with linked.keys.in_triggers(plan.keyed_by_triggers):
                 result = run(plan, plan.rewritten or sql, params, rows_max=rows_max)

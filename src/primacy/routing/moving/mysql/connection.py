@@ -7,6 +7,12 @@ what the sessions of a router share, and answers the questions of `questions.py`
 The client is greeted with a connection ID that the router has chosen, because a session gets a new
 ID on each server. Before a `KILL` with a literal ID, the router therefore asks the routers of all
 nodes what that ID means now.
+
+A session *moves* when the router connects it to another server and restores its state there.
+`_is_started` means that its first login is complete, and `_is_leaving` that its server is being
+vacated. In `Phase.BOUND`, a login can continue only on the current server. The `Tracker` follows
+the packets, and its `commands` record what the client has done. A *sibling* is another process of
+the same router. An `Inventory` lists a server's stored code.
 """
 
 import asyncio
@@ -112,7 +118,7 @@ class ConnectionMode(SessionMode, ABC):
     async def answer(
         self, question: questions.Question, context: SessionContext
     ) -> questions.Answer:
-        """Raises `ConnectionError`."""
+        """Answer a question about this router's sessions or database. Raises `ConnectionError`."""
         if isinstance(question, FindConnection):
             return await self.find(question, context) or Whereabouts()
         if self._inspector is None:
@@ -122,6 +128,7 @@ class ConnectionMode(SessionMode, ABC):
         return await self._inspector.answer(question, context.clock)
 
     async def _record(self, detail: str) -> questions.Running:
+        """Record in the store a change that will not be replicated. `Running` means success."""
         if self.record_unreplicated is None:
             raise ConnectionRefusedError("this router has no store")
         try:
@@ -163,6 +170,7 @@ class Connection(MovableSession):
         """Return the database with which to log in again."""
 
     def review(self) -> None:
+        """React to a new view. A binary log stream is cut off if its server is being vacated."""
         super().review()
         is_on_primary = self._destination is not None and self._destination.epoch is not None
         self._tracker.is_primary_leaving = self._is_leaving and is_on_primary
@@ -179,6 +187,7 @@ class Connection(MovableSession):
         return packets.packet(self._tracker.answer_sequence, _KILLED + cut.encode())
 
     def _login_error(self, text: str) -> bytes:
+        """Return the error packet that refuses a client's login."""
         # The greeting and the client's response are the packets 0 and 1.
         return packets.packet(2, _BAD_HANDSHAKE + text.encode())
 
@@ -195,7 +204,7 @@ class Connection(MovableSession):
     # ---- questions between routers
 
     async def _ask(self, node: NodeId, question: questions.Question, kind: type[A]) -> A:
-        """Raises `ConnectionError`."""
+        """Ask a node's router, and return its answer of type `kind`. Raises `ConnectionError`."""
         needs_level_5 = isinstance(question, get_args(questions.Level5Question))
         try:
             if node == self._context.here:
@@ -228,6 +237,7 @@ class Connection(MovableSession):
         return await self._try_asking(found.node, about(self._greeting.connection_id), kind)
 
     async def _answer_router(self) -> None:
+        """Read one question from the other router that has connected, and answer it."""
         client, limit = self._client, protocol.REQUEST_BYTES_MAX
         with suppress(OSError, Corrupt):
             async with asyncio.timeout(AUXILIARY_S):
@@ -235,7 +245,10 @@ class Connection(MovableSession):
                 protocol.send(client, await self._mode.answer(question, self._context))
 
     async def _inventory(self, found: Destination, *, age_s: float = 0.0) -> Inventory:
-        """Raises `ConnectionError`."""
+        """Return the server's stored code, from a reading that sessions share.
+
+        Raises `ConnectionError`.
+        """
         read = partial(self._read_inventory, found.node)
         return await self._mode.inventories.get(found, read, self._context.clock, age_s=age_s)
 
@@ -295,6 +308,7 @@ class Connection(MovableSession):
         return places[0] if places else None
 
     def _detach(self) -> None:
+        """Leave the server. If the client has learnt its ID there, remember that as outdated."""
         previous = self._commands.previous
         if self._is_attached and previous.has_asked_id:
             self._outdated_id, previous.has_asked_id = self._greeting.connection_id, False
@@ -310,9 +324,11 @@ class Connection(MovableSession):
         return self._arrival.forwarded is None
 
     async def _call(self, server: Link) -> None:
+        """Take a new connection to a server. Nothing is sent, because the server speaks first."""
         self._channel = Channel(server)
 
     async def _log_in(self, found: Destination) -> None:
+        """Relay a new client's login, or repeat a moving session's and restore its state."""
         client = Channel(self._client)
         try:
             self._greeting = packets.decode_greeting(await self._channel.read_answer())
@@ -422,6 +438,7 @@ class Connection(MovableSession):
             login.learn(known[login.user])
 
     async def _read_response(self, client: Channel, offered: Greeting) -> Response:
+        """Read the client's answer to the greeting, starting TLS first if it asks for that."""
         payload = await client.read()
         if len(payload) == packets.SSL_REQUEST_BYTES and offered.capabilities & Capability.SSL:
             tls = self._context.server_tls
@@ -437,6 +454,7 @@ class Connection(MovableSession):
         if not self._login.response.capabilities & Capability.SSL:
             return
         tls, link = self._context.network.tls, self._channel.link
+        # The fixed first part of the response, sent alone, is the request for TLS.
         self._channel.write(self._login.response.head)
         if tls is None or self._context.network.mode == "allow":  # It may have its own certificate.
             link.start_tls(UnverifiedSession(is_server=False))

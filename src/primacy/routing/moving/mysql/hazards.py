@@ -7,6 +7,10 @@ Schema changes are logged as statements, which each replica runs by itself. `Kin
 can go wrong. The patterns here match the form that `spelled` gives: `alter table t comment 'x'`
 becomes `ALTER TABLE T COMMENT ? `. Each token is one word, so the number of spaces before a match
 is its index among the tokens.
+
+A *request* is the text of one query, which may have several statements, or *pieces*. In the
+functions below, `code` is a statement's tokens without blanks, and `words` is its spelled form.
+*Stored code* means procedures, functions, triggers and events.
 """
 
 import re
@@ -85,10 +89,12 @@ class Use(NamedTuple):
     statement: str
     feature: str = ""
     """If given, the statement or the definition of its table must have this too."""
+    # The default pattern matches nothing.
     also_on_mysql: str = "(?!)"
     """The statements with which MySQL, unlike MariaDB, stores the value in a definition."""
 
     def concerns(self, hazard: Hazard) -> bool:
+        """Whether the hazard's statement is of a kind for which the variable may matter."""
         is_stored = hazard.is_on_mysql and re.search(self.also_on_mysql, hazard.words)
         return bool(is_stored or re.search(self.statement, hazard.words))
 
@@ -239,9 +245,11 @@ class _Walk:
         )
 
     def _names(self, code: Sequence[Token]) -> list[TableName]:
+        """Return the table name at the start of each item of a comma-separated list."""
         return [leading_name(each).within(self.database) for each in split_at_commas(code)]
 
     def hazards_of(self, code: Sequence[Token], words: str) -> Iterator[Hazard]:
+        """Yield the hazards of one statement, and note the tables that it creates."""
         if head := _TEMPORARY.match(words):
             self.temporary.add(self._names(code[head[0].count(" ") :])[0])
         elif head := _ABOUT_TABLE.match(words):
@@ -272,6 +280,7 @@ class _Walk:
         if head.startswith("OPTIMIZE"):
             yield from (self._of_settings(each, words) for each in names)
             return
+        # A change to a table that this request has made temporary is no hazard.
         if table in self.temporary and not is_creation:
             self.temporary -= {table} if " RENAME " in words else set()
             return
@@ -293,6 +302,7 @@ class _Walk:
         return Hazard(Kind.TEMPORARY, table, is_certain=table in self.temporary)
 
     def _of_creation(self, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+        """Yield the hazards of CREATE TABLE, including those of its LIKE clause or its query."""
         rest_words, source = spelled(rest), None
         if like := re.match(r"(IF NOT EXISTS )?\S+ (\. \S+ )?(\( )?LIKE ", rest_words):
             source = self._names(rest[like[0].count(" ") :])[0]
@@ -337,6 +347,7 @@ def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
     """
     if not all(each.text.isascii() for each in code):
         yield Hazard(Kind.CHARACTER_SET)
+    # After these keywords, a literal has the same value on all nodes.
     is_kept = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
     for before, token in pairwise(code):
         text = before.text + token.text if before.keyword == "X" else token.text
@@ -361,6 +372,7 @@ def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
 
 
 def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+    """Yield the hazards of an ALTER TABLE whose result depends on the order of the rows."""
     if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):
         yield Hazard(Kind.DUPLICATES, table)
     for clause in split_at_commas(rest):
@@ -368,6 +380,7 @@ def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterat
         if not (action := _COLUMN_CHANGE.search(clause_words)):
             continue
         column = clause[clause_words.count(" ", 0, action.end()) :]
+        # CHANGE gives the old and the new name before the type.
         type_at = 2 if action[1] == "CHANGE" else 1
         if _NUMBERED.search(clause_words) or spelled(column[type_at : type_at + 1]) == "SERIAL ":
             existing = "" if action[1] == "ADD" else leading_name(column[:1]).name

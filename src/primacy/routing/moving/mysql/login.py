@@ -5,6 +5,9 @@ that logs in again. `caching_sha2_password` needs the password itself on a serve
 it, so the router asks for it. Other methods are relayed, and cannot be repeated.
 
 The *scramble* is the server's random challenge, and the *proof* is the client's answer to it.
+
+A login is repeated when the session *moves* to another server, and `Unmovable` says why it cannot.
+The *response* is the client's first packet, with its user name, method (`plugin`) and proof.
 """
 
 import base64
@@ -73,6 +76,7 @@ class Login:
                 self._secret = key
 
     def check_repeatable(self) -> None:
+        """Raise `Unmovable` unless the router has learnt a secret with which to log in again."""
         if self._secret is None and self._plugin == CACHING_SHA2:
             raise Unmovable(Ended.LOGIN, "it has encrypted its password with the server's own key")
         if self.needs_stored_hash:
@@ -173,6 +177,7 @@ class Login:
         raise Unmovable(Ended.LOGIN, "that server asks for another login method")
 
     async def _ask(self, question: bytes) -> bytes:
+        """Send the client a packet, and return its reply."""
         self._client.write(question)
         async with self._listening():
             return await self._client.read()

@@ -1,4 +1,9 @@
-"""Encodes and decodes the packets of MySQL's protocol. No I/O. Invalid input raises `Corrupt`."""
+"""Encodes and decodes the packets of MySQL's protocol. No I/O. Invalid input raises `Corrupt`.
+
+A packet has three bytes of length, a sequence number and a *payload*. Most functions here take the
+payload alone. The *scramble* is the server's random challenge at a login, and the *proof* is the
+client's answer to it.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -106,6 +111,7 @@ def decode_ok(payload: bytes) -> tuple[int, int]:
 
 
 def with_status(eof: bytes, flags: int) -> bytes:
+    """Return an EOF packet with these status flags added."""
     return eof[:3] + (number(eof, 3, 2) | flags).to_bytes(2, "little") + eof[5:]
 
 
@@ -115,6 +121,7 @@ def insert_id_of(ok: bytes) -> int:
 
 
 def with_certificate_proof(ok: bytes, proof: bytes) -> bytes:
+    """Replace the hash that `has_certificate_proof` has found."""
     return ok[:9] + proof + ok[9 + len(proof) :]
 
 
@@ -129,6 +136,7 @@ def decode_error(payload: bytes) -> tuple[int, str]:
 
 
 def decode_row(payload: bytes) -> list[bytes | None]:
+    """Return the values of a row in the text protocol, with None for NULL."""
     values: list[bytes | None] = []
     offset = 0
     while offset < len(payload):
@@ -222,6 +230,7 @@ class Response:
         return replace(self, head=kept + self.head[4:28] + own, attributes=attributes)
 
     def encrypted(self, *, is_on: bool) -> "Response":
+        """Return the response with the capability SSL set or cleared."""
         flags = self.capabilities & ~int(Capability.SSL) | (Capability.SSL if is_on else 0)
         return replace(self, head=flags.to_bytes(4, "little") + self.head[4:])
 

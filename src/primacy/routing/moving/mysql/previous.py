@@ -6,6 +6,9 @@ session ends if it asks for one that has stayed on its former server.
 Such a value is *lost* from the move until a statement on the new server replaces it. A *follow-up*
 is a request that asks about the previous statement, as `SELECT FOUND_ROWS()` does. *Conditions* are
 the warnings and errors that SHOW WARNINGS lists. To *draw* from a sequence is to call NEXTVAL.
+
+To *move* a session is to connect it to another server. A *drain* is the time before a planned stop,
+in which idle sessions move. An `Inventory` lists a server's stored routines and views.
 """
 
 import re
@@ -66,9 +69,11 @@ class Previous:
 
     @property
     def asks_follow_ups(self) -> bool:
+        """Whether the session has ever asked about a previous statement."""
         return not _BRIEF.isdisjoint(self.asked)
 
     def expected(self, *, has_sequences: bool) -> Expected:
+        """Say how likely a follow-up is. `has_sequences` means that an insert may draw from one."""
         if self.last is None:
             return Expected.NO
         effects, kind = self.last.effects, self.last.steps[-1].kind
@@ -81,6 +86,7 @@ class Previous:
         return Expected.POSSIBLY if is_possible else Expected.NO
 
     def is_follow_up(self, request: Request) -> bool:
+        """Whether a drain should let the request through as a question about the last statement."""
         return self.follow_ups < FOLLOW_UPS_MAX and _is_question(request)
 
     def on_departure(self, lost: Iterable[Value], unused: Set[Name] = frozenset()) -> None:
@@ -94,6 +100,7 @@ class Previous:
         self.last, self.has_new_warnings = None, False
 
     def on_reset(self, engine: str) -> None:
+        """Start afresh, after the session's state has been reset."""
         self._keeps_conditions = engine == "mariadb"
         self.lost.clear()
         self.sequences, self.last, self.has_conditions = None, None, False
@@ -144,6 +151,7 @@ class Previous:
         return step.uses_table or not (self._keeps_conditions or Value.CONDITIONS in step.asks)
 
     def on_conditions(self) -> None:
+        """Note that the current server has new warnings or an error, which replace lost ones."""
         self.has_conditions = True
         self.lost.discard(Value.CONDITIONS)
 

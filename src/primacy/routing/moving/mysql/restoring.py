@@ -11,6 +11,11 @@
 Raises `ServerError` if the server refuses a part, and `Unmovable` if the result differs.
 
 `saved.identity` holds the default database, the role and LAST_INSERT_ID(), in this order.
+
+The state was `saved` on the session's former server. An `Origin` has the facts of its first login,
+`login_names` is the SET clause for that login's character sets, and `AS_AT_LOGIN` stands for that
+clause. A *named* statement was made by PREPARE. A *postponed* one is not prepared on this server
+yet.
 """
 
 from collections.abc import Iterable
@@ -45,6 +50,7 @@ def _set_role(saved: State, engine: str) -> bytes:
 
 
 def _clauses(saved: State, names: Iterable[bytes]) -> list[bytes]:
+    """Return the clauses of SET for LAST_INSERT_ID() and for the named settings."""
     clauses = (b"@@session.%b = %b" % (name, saved.settings[name]) for name in names)
     return [b"@@session.last_insert_id = %d" % int(saved.identity[2] or 0), *clauses]
 
@@ -90,6 +96,10 @@ async def restore_state(server: Channel, saved: State, engine: str, login_names:
 
 
 def _differences(saved: State, variables: Result, checked: Result) -> list[str]:
+    """Name what differs from the saved state.
+
+    `variables` has the user variables, and `checked` has the settings followed by the identity.
+    """
     count, names = len(saved.settings), list(saved.variables)
     settings = state.decode_settings(list(saved.settings), checked.rows[0][:count])
     values = state.decode_variables(names, variables) if names else {}
@@ -124,6 +134,7 @@ async def prepare(server: Channel, statements: Statements, statement: Statement)
     statement.server_id, column_count = await server.prepare(statement.text or b"")
     statement.has_other_columns |= column_count != statement.column_count
     statement.column_count = column_count
+    # The new server has not seen the parameter types, which a client may send only once.
     statement.lacks_types = True
     statements.postponed.discard(statement)
 
@@ -186,6 +197,8 @@ async def prepare_in_present_context(
 
     These are the named statements, which stored code can execute, and those that read a value such
     as ROW_COUNT(), which preparing them later could change.
+
+    With `is_all`, every postponed statement is prepared.
     """
     named = set(statements.by_name.values())
     urgent = [

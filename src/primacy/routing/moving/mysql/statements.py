@@ -3,6 +3,10 @@
 A server fixes a statement's meaning when it prepares it, from the default database and from
 settings such as `sql_mode`. The session may have changed those since. So after a move, each
 statement must be prepared again in its original `Context`.
+
+A *move* connects the session to another server. A context's clause is the text that SET needs to
+restore one variable, and `NAMES` is the key of the clause for all character sets. Variables in
+`READ_AT_EXECUTION` do not affect how a statement is prepared, and are left out.
 """
 
 from collections.abc import Iterator, Mapping
@@ -44,6 +48,8 @@ class Context:
         name, value = assignment.name, assignment.value
         if name in catalog.READ_AT_EXECUTION:
             return self
+        # An assignment such as `sql_mode = concat(@@sql_mode, ...)` reads itself. The earlier value
+        # is then written into it, so that the clause can stand alone.
         former = dict(self.clauses).get(name, b"= @@global." + name)
         if assignment.reads_itself and isinstance(former, bytes):
             value = value.replace(b"@@" + name, former.partition(b"= ")[2])
@@ -139,12 +145,14 @@ class Statements:
         yield from self.by_name.values()
 
     def new(self, text: bytes | None, request: Request | None) -> Statement:
+        """Create a statement in the present context. Its text is dropped if there is no room."""
         if text is not None and self._kept_bytes + len(text) > STATEMENT_BYTES_MAX:
             text = None
         self._kept_bytes += len(text or b"")
         return Statement(text, request, self.context)
 
     def forget(self, statement: Statement | None) -> None:
+        """Release a statement that the caller has removed from `by_id` or `by_name`."""
         if statement is not None:
             self._kept_bytes -= len(statement.text or b"")
             for members in (self.postponed, self.with_cursor, self.with_long_data):

@@ -9,7 +9,13 @@ continued by the next. Data arrives in arbitrary chunks, so each direction keeps
 the start of a packet that cannot be judged yet, and the bytes `left` of a packet that is passing.
 
 `continues` is set while the next packet is such a continuation, and `_is_uploading` while the
-client sends the file of LOAD DATA LOCAL. `../tracker.py` describes the public attributes.
+client sends the file of LOAD DATA LOCAL. `../tracker.py` has the interface.
+
+To *move* a session is to connect it to another server. A *drain* is the time before a planned stop
+of the server, in which new requests are *held* so that the session can move. `_awaited` lists the
+commands whose answers are outstanding, each with the `shape` of its answer and with `ends_left`,
+the number of EOF packets up to the end of the current result. `commands.is_opaque` means that the
+router has stopped following the packets.
 """
 
 from collections import deque
@@ -52,9 +58,13 @@ class Tracker:
         self.obstacle: Unmovable | None = None
         """The cause of `Alarm.LEFT_BEHIND`."""
         self.alarm: Alarm | None = None
+        """Set once nothing more may be passed on."""
         self.farewell = b""
+        """The server's message of shutdown, for the interface. This tracker never sets it."""
         self.held_bytes = 0
+        """How many bytes at the end of the client's last chunk have to be offered again."""
         self.has_quit = self.is_over = False
+        """Whether the client has quit, and whether the session has ended for any reason."""
         self.is_primary_leaving = False
         """The server is a primary that is being drained, and will then refuse writes."""
         self.answer_sequence = 1
@@ -66,11 +76,13 @@ class Tracker:
 
     @property
     def is_waiting(self) -> bool:
+        """Whether the session is between requests, possibly inside a transaction."""
         is_sending = self._client_left or self._client_head or self._client_continues
         return self.has_all_answers and not (is_sending or self.commands.is_opaque or self.is_over)
 
     @property
     def is_idle(self) -> bool:
+        """Whether the session is between requests and outside a transaction."""
         return self.is_waiting and not self.commands.status & packets.IN_TRANSACTION
 
     def on_new_server(self) -> None:
@@ -169,6 +181,7 @@ class Tracker:
         """Take a packet, or the beginning of a long one, and return what to send for it."""
         length, payload = number(data, 0, 3), data[HEADER_BYTES:]
         if self._client_continues or self._is_uploading:
+            # An empty packet ends the file, unless it only completes a packet of greatest length.
             self._is_uploading &= bool(length) or self._client_continues
             self._client_left, self._client_continues = length, length == PAYLOAD_BYTES_MAX
             return data[:HEADER_BYTES] + self._stream(payload)
@@ -211,6 +224,7 @@ class Tracker:
                 self.is_over = True
             elif length and not self._server_continues:
                 awaited, first = self._awaited[0], data[start]
+                # Within a result, only an EOF or an error matters. Rows pass without a look.
                 if not awaited.ends_left or first >= EOF:
                     if self.is_primary_leaving and self._is_too_late(data, offset):
                         return data[:offset]
@@ -254,6 +268,7 @@ class Tracker:
                 if awaited.has_other_columns:  # A server says so when it prepares again by itself.
                     return packets.with_status(head, packets.METADATA_CHANGED)
         elif awaited.shape is Shape.PREPARED:
+            # These are the numbers of columns and of parameters.
             awaited.ends_left = bool(number(head, 5, 2)) + bool(number(head, 7, 2))
             if not awaited.ends_left:
                 self._awaited.popleft()
@@ -268,6 +283,10 @@ class Tracker:
         return head
 
     def _on_end_of_part(self, awaited: Awaited, head: bytes) -> None:
+        """Take the EOF after column or parameter definitions, or after the rows.
+
+        A cursor's result ends after its columns, because its rows are fetched separately.
+        """
         awaited.ends_left -= 1
         if awaited.shape is Shape.PREPARED:
             if not awaited.ends_left:
@@ -282,5 +301,6 @@ class Tracker:
 
 
 def _is_readable(data: bytes | bytearray, offset: int) -> bool:
+    """Whether the packet at `offset` is complete, or has at least `KEPT_BYTES_MAX`."""
     length = int.from_bytes(data[offset : offset + 3], "little")
     return len(data) - offset >= HEADER_BYTES + min(length, KEPT_BYTES_MAX)

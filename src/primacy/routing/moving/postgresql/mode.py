@@ -7,6 +7,10 @@ again after an insert.
 
 A catalog's graph gives the *traits*, or effects on a session, to which each *node* leads. A node is
 a letter for a use of an object, such as a call or an insert, followed by the object's name.
+
+A `Snapshot` is one reading of a catalog. A trait's `origin` is the stored code that has it. Traits
+of `ENDING_KINDS` cannot be restored on another server, so they end a session that has to move. A
+*sibling* is another process of the same router.
 """
 
 import asyncio
@@ -80,6 +84,7 @@ class SharedKnowledge(SessionMode):
         self._catalogs: dict[tuple[NodeId, bytes], Catalog] = {}
 
     def prepare_fork(self) -> None:
+        """Make the limits on connections apply to all processes of the router together."""
         self.inspections = SharedSemaphore(INSPECTIONS_AT_ONCE)
         self.verifiers.turn = SharedSemaphore(1)
 
@@ -90,13 +95,16 @@ class SharedKnowledge(SessionMode):
         return session is not None
 
     async def answer_sibling(self, question: bytes) -> bytes:
+        """Try a cancel key that another process has received. No bytes mean that it is not here."""
         return b"found" if await self.cancel(question) else b""
 
     async def read_verifier(self, role: bytes, context: SessionContext) -> bytes:
+        """Read a role's stored password from this node's database."""
         async with self.verifiers.turn:
             return await self.verifiers.read(role, context.here, partial(local_link, context))
 
     def catalog(self, node: NodeId, database: bytes) -> Catalog:
+        """Return the catalog of a node's database. A new one starts from that of another node."""
         if (catalog := self._catalogs.get((node, database))) is None:
             if len(self._catalogs) >= DATABASES_KEPT:
                 del self._catalogs[next(iter(self._catalogs))]
@@ -122,6 +130,7 @@ class SharedKnowledge(SessionMode):
         return found
 
     async def emptied_tables(self, context: SessionContext) -> list[str]:
+        """List the unlogged tables, which a change of primary would empty."""
         return [
             f"{database}.{text(name)}"
             async for database, snapshot in self._snapshots(context, set())
@@ -143,6 +152,7 @@ class SharedKnowledge(SessionMode):
                 yield text(name), await catalog.get(connect, nodes, context.clock, since_s=since_s)
 
     async def _databases(self, context: SessionContext) -> tuple[list[bytes], int]:
+        """Return the names of this node's databases, and the server's major version."""
         for database in DATABASES:
             with suppress(ServerError):
                 async with self._local(context, database.encode(), 0) as server:
@@ -155,6 +165,7 @@ class SharedKnowledge(SessionMode):
     async def _local(
         self, context: SessionContext, database: bytes, version: int
     ) -> AsyncIterator[Probe]:
+        """Open an inspection of one database. `version` is 0 while it is not known."""
         if self.agent is None:
             raise ConnectionRefusedError("this router has no database")
         try:

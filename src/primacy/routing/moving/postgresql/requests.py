@@ -10,6 +10,14 @@ settings that decide how `literals` are read. A `Usage` says what one statement 
 After a move, a prepared statement is *missing* until the router has prepared it on the new server.
 A message that needs one waits, and `wanted` tells the session what to prepare. `is_alone` means
 that no earlier message is still in progress.
+
+The *router's own* messages are those that it adds to the client's. `book.confirmed` has the
+statements that the server has accepted. `book.sent` has what unanswered requests will make of a
+name, where None means that they remove it. A statement's `types` is None if PREPARE made it.
+
+In a `Usage`, the `traits` are the kinds of session state that the text may leave, and the `nodes`
+are the names through which it may reach stored code. `bound` lists its calls of `set_config` with
+parameters. Only a statement that `is_special` needs more than its traits and nodes recorded.
 """
 
 from collections import deque
@@ -62,6 +70,8 @@ class Way(Enum):
 
 
 class Wanted(NamedTuple):
+    """The missing statements for which a message waits, and how to prepare them."""
+
     way: Way
     needs: list[Need]
 
@@ -96,6 +106,7 @@ class Requests:
         """The server has listed a cursor WITH HOLD, and none has been closed since."""
 
     def on_parameters(self, parameters: dict[bytes, bytes]) -> None:
+        """Take the settings that the server reports, which decide how SQL text is read."""
         has_escapes = parameters.get(b"standard_conforming_strings") == b"off"
         self.reader = sql_text.WITH_ESCAPES if has_escapes else sql_text.STANDARD
         self._codec = sql_text.codec_of(parameters.get(b"client_encoding", b""))
@@ -157,6 +168,7 @@ class Requests:
         return True
 
     def on_describe(self, body: bytes, request: int, *, is_alone: bool) -> bool:
+        """Take a Describe, whose body is `S` and a statement's name, or `P` and a portal's."""
         if body.startswith(b"S"):
             statement = self.book.find(self.in_utf8(body[1:-1]))
             is_needed = statement is not None and self.book.has_missing
@@ -208,6 +220,7 @@ class Requests:
         return True
 
     def on_piece(self, text: bytes, request: int, *, is_last: bool) -> None:
+        """Take a later piece of a long text. Here `is_last` means that the text ends with it."""
         carried, statement = self._long_text
         text = carried + self.in_utf8(text)
         if is_last:
@@ -239,6 +252,7 @@ class Requests:
         return usage.asks_for_sequence or usage.role is Role.TIDIES
 
     def _waits_for(self, statement: Prepared, request: int, *, is_alone: bool) -> bool:
+        """Whether this statement, or one that it executes, has to be prepared first."""
         needs = [*self.book.needs_of(statement.usage), Need(statement, is_run=True)]
         return self._waits(needs, Way.IN_BATCH, request, statement.usage, is_alone)
 
@@ -255,6 +269,8 @@ class Requests:
         A function can execute what PREPARE has made, so those are offered to any request.
         """
         book = self.book
+        # Before the first request after a move, offer what PREPARE has made. Before a request that
+        # lists the prepared statements, offer all of them. Each is offered once per request.
         if is_alone and (book.is_new_server or usage.lists_statements):
             offered = book.confirmed.values()
             listed = (each for each in offered if usage.lists_statements or each.types is None)
@@ -290,6 +306,7 @@ class Requests:
             activity.fold()
 
     def _follow_role(self, usage: Usage) -> None:
+        """Update `last_role`. What a driver sends in between (`TIDIES`) leaves it unchanged."""
         self.has_asked_for_sequence |= usage.asks_for_sequence
         self.insert_count += usage.role is Role.INSERTS
         if usage.role is Role.COMMITS and self.last_role is not Role.INSERTS:
@@ -329,7 +346,7 @@ class Requests:
                 self._run(statement.usage, request, None, depth=depth + 1)
         elif command.verb is Verb.DEALLOCATE_ALL:
             book.sent = dict.fromkeys((*book.confirmed, *book.sent))
-        elif command.usage is None:
+        elif command.usage is None:  # DEALLOCATE of one name.
             book.sent[name] = None
             self.commands.append((request, b"DEALLOCATE", name, None))
         else:
@@ -352,7 +369,7 @@ class Requests:
         if awaited_request != request or awaited_kind != kind:
             return False
         self.awaited.popleft()
-        if statement is None:
+        if statement is None:  # A Close, or a Describe of an unknown statement.
             if name:
                 self.book.remove(name)
             return name == BARRIER
@@ -366,6 +383,7 @@ class Requests:
         return False
 
     def on_parameter_types(self, body: bytes, request: int) -> None:
+        """Take a ParameterDescription, and keep the types that the server has chosen."""
         awaited_request, kind, _, statement = self.awaited[0]
         is_own = awaited_request == request and kind == DESCRIBED
         if is_own and statement is not None and statement.types is not None:
@@ -375,6 +393,8 @@ class Requests:
         """Take a CommandComplete. `is_last` means that the client has sent no later request."""
         tag = tag.rstrip(b"\0 0123456789")
         effect = known.COMMANDS.get(tag)
+        # ASK means that only the server can say whether the command has left state behind. ENDS
+        # means that it has left state which can be neither read nor restored.
         if effect is Effect.ASK:
             self.activity.add(traits.CHANGES)
         elif effect in (None, Effect.ENDS):

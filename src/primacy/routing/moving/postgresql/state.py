@@ -6,6 +6,10 @@ settings, the prepared statements, and the *obstacles*: state that cannot move, 
 
 PostgreSQL does not list *custom* settings, such as `app.user_id`, so the caller names those that
 the session may have set.
+
+The state is read so that the session can *move* to another server. `requests.book.confirmed` is the
+router's record of the prepared statements. One of them `is_missing` if the current server lacks it
+after a move, and `is_complete` if the router has its text.
 """
 
 import struct
@@ -110,6 +114,7 @@ class State:
     user: bytes
     user_oid: bytes
     commits_wait: bool
+    """Whether its `synchronous_commit` makes commits wait for standbys."""
     baseline: bytes = field(repr=False)
     """The settings that have the server's own value. Most sessions share this object."""
     listed: frozenset[bytes]
@@ -128,6 +133,8 @@ async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> S
     """
     names = (name for name in custom if not name.startswith(b"primacy."))
     without_text = (name for name, each in requests.book.confirmed.items() if not each.is_complete)
+    # Each setting is read before the router changes it for its own transaction. `login_role` sets
+    # aside a role that may see less, and `SHIELD` fixes the search path and other settings.
     batch = b"".join(query(b"SHOW " + name) + probe.switched_off(name) for name in server.timeouts)
     batch += b"".join(query(b"SHOW " + name) for name in _SHOWN)
     batch += (
@@ -135,6 +142,7 @@ async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> S
     )
     batch += query(_REST, b"\1".join(names), b"\1".join(without_text), b",".join(server.timeouts))
     rows = await server.unshielded_rows(batch, last=_note(requests.last_query))
+    # The first rows are the results of SHOW, one for each name.
     shown = {name: row[0] for name, row in zip((*server.timeouts, *_SHOWN), rows, strict=False)}
     rows = rows[len(shown) :]
     _reconcile(requests, rows, server.encoding)
@@ -159,6 +167,7 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
         values[kind if kind != b"setting" else name] = (name, value)
         if kind == b"setting":
             listed.add(key := name.lower())
+            # MOVES means that the setting can be restored elsewhere, and None that it is unknown.
             effect = Effect.MOVES if b"." in key else known.SETTINGS.get(key)
             if source == b"session" and effect is None:
                 obstacles.append((Ended.SETTING, f"it has set {text(name)}, which is not known"))
@@ -209,6 +218,7 @@ def _reconcile(requests: Requests, rows: Rows, encoding: bytes) -> None:
         types = (
             None if kind == b"sql" else struct.pack(f"!H{len(numbers)}I", len(numbers), *numbers)
         )
+        # Keep a record that has its text, unless PREPARE has since made a different statement.
         if statement is not None and statement.is_complete:
             if types is not None:
                 statement.types = types

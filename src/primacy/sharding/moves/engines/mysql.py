@@ -1,6 +1,10 @@
 """Moving rows on MariaDB and MySQL.
 
-`base.py` describes the methods. Two properties of these servers need extra work:
+The *mover* copies rows from one shard to another while clients go on writing. A *log* table
+collects the *identity* of each row that changes meanwhile, which is its primary key, or else its
+shard key. `base.py` has the full contracts of the methods.
+
+Two properties of these servers need extra work:
 
 - Triggers cannot be turned off. The mover's session sets `@primacy_move`, and a table can move only
   if its INSERT and DELETE triggers mention that variable.
@@ -74,11 +78,13 @@ class MySqlRows(TriggerRows):
         return f"CAST({name} AS DOUBLE)" if _type.startswith("float") else name
 
     def _among(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        """Return a condition that `columns` equal one of `rows`, and its parameters."""
         # A DELETE uses no index for a list of row constructors.
         one = " AND ".join(f"{self.quote(each.name)} = %s" for each in columns)
         return " OR ".join([one] * len(rows)), [value for row in rows for value in row]
 
     def _after(self, columns: Sequence[Column], last: Row) -> tuple[str, Row]:
+        """Return a condition that `columns` sort after `last`, and its parameters."""
         name = self._inputs(columns[:1])
         if len(columns) == 1:
             return f"{name} > %s", last
@@ -86,11 +92,16 @@ class MySqlRows(TriggerRows):
         return f"({name} > %s OR {name} = %s AND {rest})", (last[0], last[0], *values)
 
     def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
+        """Return what an administrator has to do before this user can create the triggers."""
         if not tables or self.session.query(_MAY_CREATE_TRIGGERS)[0][0]:
             return []
         return [f"set log_bin_trust_function_creators = 1 under [{catalog.engine}.settings]"]
 
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:  # noqa: ARG002 - it lacks the triggers' events.
+        """Refuse a table with system versioning, or with a trigger that the mover would fire.
+
+        Foreign keys are already off, through `_settings`.
+        """
         for (table,) in self.session.query(_VERSIONED):
             if any(each.name == table for each in tables):
                 hint = "Leave the table where it is, or drop its system versioning."
@@ -102,6 +113,7 @@ class MySqlRows(TriggerRows):
                 raise unmovable(table, why, hint)
 
     def create_key_list(self, name: str, table: Table) -> None:
+        """Create a table for the shard keys whose rows this shard holds but does not own."""
         key = column(table, table.key)
         # A TEXT column, or one of 700 characters or more, may be too long for a primary key.
         is_long = re.search(r"text|\(([7-9]\d\d|\d{4,})\)", key.type)
@@ -110,6 +122,7 @@ class MySqlRows(TriggerRows):
         self.session.execute(sql, ())
 
     def capture(self, log: str, table: Table, catalog: Catalog) -> list[str]:
+        """Return the statements that create the table `log`, and the triggers that fill it."""
         columns = identity(table)
         name = self.name(table)
         definitions = ", ".join(f"{self.quote(c.name)} {_definition(c)} NULL" for c in columns)
@@ -131,6 +144,7 @@ class MySqlRows(TriggerRows):
         ]
 
     def captures(self, log: str, table: Table) -> bool:  # noqa: ARG002 - the names are enough.
+        """Whether the triggers that `capture` puts on the table itself still exist."""
         triggers = {name for kind, name, _ in self.session.query(_OBJECTS) if kind == "TRIGGER"}
         # The first three triggers of `capture` are those on the table itself.
         return {f"{log}_{number}" for number in range(3)} <= triggers
@@ -162,6 +176,7 @@ class MySqlRows(TriggerRows):
         ]
 
     def leftovers(self) -> list[str]:
+        """Return the statements that drop all objects of moves."""
         return [
             f"DROP {kind} IF EXISTS {self.quote(name)}"
             for kind, name, _ in reversed(self.session.query(_OBJECTS))

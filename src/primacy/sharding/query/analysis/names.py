@@ -12,6 +12,9 @@ clause. A `Reference` is a source with one of its columns. `Names.resolve` takes
 
 Where the answer is ambiguous or unknown, the methods return None instead of guessing. In sqlglot's
 tree, `this` is a node's main child, and a join's `method` is NATURAL.
+
+A node's `arg_key` is the name under which its parent holds it, such as "where", and `clauses(node,
+...)` lists the children under the given names. A *star* is `*` or `t.*`.
 """
 
 from dataclasses import dataclass, field
@@ -48,8 +51,9 @@ class Source:
     alias: str
     join: exp.Join | None
     relation: Relation | None = None
+    """The definition of the table or view in the database's catalog."""
     table: Table | None = None
-    """None unless it is a stored table."""
+    """How the shard map distributes it. None unless it is a stored table."""
     query: Node | None = None
     """The body of a derived table or CTE."""
     cte: exp.CTE | None = None
@@ -80,7 +84,9 @@ class Output:
 
     name: str
     node: Node | None
+    """The item of the select list, or None for a column of a star."""
     reference: Reference | None
+    """None unless it is just a column of a source."""
 
 
 @dataclass(eq=False)
@@ -107,6 +113,7 @@ class Names:
         return self.text[slice(*span(node))]
 
     def name(self, node: Node | None) -> str:
+        """Return an identifier as the engine's catalog would store it, or "" for no node."""
         if node is None:
             return ""
         if isinstance(node, exp.Column | exp.TableAlias):
@@ -120,6 +127,7 @@ class Names:
         return ".".join(map(self.context.quote, filter(None, (reference[0].alias, reference[1]))))
 
     def scope(self, node: Node) -> Scope:
+        """Return the scope of a SELECT, UPDATE or DELETE, which is built on first use."""
         if id(node) not in self._scopes:
             self._scopes[id(node)] = scope = Scope(node)
             for item in clauses(node, "this", "using", "from_"):
@@ -145,6 +153,7 @@ class Names:
             self._add(scope, join.this, join)
 
     def _add(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
+        """Add a FROM item and the joins that hang from it. `join` is the join that brings it in."""
         if _is_nested_join(node):
             scope.is_irregular |= bool(scope.sources or node.alias)
             self._add(scope, node.this, join)
@@ -193,11 +202,13 @@ class Names:
 
     def _cte(self, table: Node, name: str) -> exp.CTE | None:
         """Return the CTE that a table's name denotes at its place in the statement, if any."""
+        # The target of a write is never taken for a CTE.
         if isinstance(table.parent, exp.DML) and table.arg_key == "this":
             return None
         node = table.parent
         while node is not None:
             for definitions in clauses(node, "with_"):
+                # Without RECURSIVE, a CTE sees only those before it, except in SQLite.
                 sees_all = definitions.args.get("recursive") or self.engine == "sqlite"
                 for cte in definitions.expressions:
                     if not sees_all and is_within(table, cte):
@@ -244,6 +255,7 @@ class Names:
             if using and source.side in ("RIGHT", "FULL"):
                 return None
             if self.engine != "sqlite":  # The common columns come first.
+                # MySQL keeps them in the order of the table, and PostgreSQL in that of USING.
                 rank = {name: 0 if self.context.is_mysql else n for n, name in enumerate(using)}
                 columns.sort(key=lambda each: rank.get(name_key(each[1], self.engine), len(rank)))
             columns += [
@@ -252,6 +264,7 @@ class Names:
         return columns
 
     def _output_name(self, item: Node, reference: Reference | None) -> str:
+        """Return the name that the engine gives to an item of the select list, or "" if unknown."""
         if isinstance(item, exp.Alias):
             return self.name(item.args["alias"])
         node = unwrapped(item)
@@ -308,6 +321,11 @@ class Names:
         return next((e.reference for e in starred if self.same(e.name, self.name(column))), None)
 
     def _candidates(self, scope: Scope, column: exp.Column) -> list[Reference]:
+        """Return the columns of a scope that a name may denote.
+
+        A source is assumed to have the column if the name is qualified with its alias, or if its
+        columns are unknown and no other source has the name.
+        """
         name = self.name(column)
         qualifier = self.name(column.args.get("table"))
         if qualifier:
@@ -317,6 +335,7 @@ class Names:
         return matches or [(each, name) for each in scope.sources if each.columns is None]
 
     def _in_scope(self, scope: Scope, node: Node) -> Reference | None:
+        """Resolve a name within one scope (step 3). Return None if it is absent or ambiguous."""
         candidates = self._candidates(scope, node) if isinstance(node, exp.Column) else []
         for source, name in candidates[1:]:
             is_merged = any(self.same(name, each) for each in source.using)
@@ -386,6 +405,7 @@ class Names:
             for each in own_nodes(*roots)
             if function_name(each) in self.context.catalog.aggregates
             and not isinstance(each, exp.Window)
+            # With several arguments, SQLite's min() and max() are ordinary functions.
             and not (function_name(each) in ("min", "max") and len(each.expressions) > 1)
         ]
 

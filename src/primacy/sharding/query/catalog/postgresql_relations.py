@@ -183,7 +183,9 @@ class _Entry:
     is_table: bool
     """Whether it is one of the application's tables or views."""
     definitions: dict[str, str] = field(default_factory=dict)
+    """The text of each of its parts, by a label such as `index orders.orders_pkey`."""
     column_names: dict[int, str] = field(default_factory=dict)
+    """By column number, so that a rename can be recognised."""
 
 
 @dataclass(frozen=True)
@@ -226,6 +228,7 @@ def add_relations(catalog: Catalog, fetch: Fetch) -> None:
 def _updated(
     fetch: Fetch, old: _Reading, names: dict[int, str], stamps: set[str]
 ) -> dict[int, _Entry]:
+    """Return the entries after reading the changed relations and the dependents of renames."""
     entries = dict(old.entries)
     changed = {int(each.partition(":")[0]) for each in stamps ^ old.stamps}
     _read_again(fetch, entries, changed)
@@ -244,7 +247,10 @@ def _renamed(old: Mapping[int, str], new: Mapping[int, str]) -> set[int]:
 
 
 def _dependent_relations(fetch: Fetch, objects: set[int]) -> set[int]:
-    """The relations whose definitions can name these objects, among the OIDs of other objects."""
+    """Return the OIDs of the relations whose definitions can name these objects.
+
+    The result also has the OIDs of other objects, which the caller filters out.
+    """
     reached = set[int]()
     while objects:
         reached |= objects
@@ -321,6 +327,7 @@ def _add_columns(fetch: Fetch, entries: dict[int, _Entry]) -> None:
 
 
 def _add_constraints(fetch: Fetch, entries: dict[int, _Entry], names: dict[int, str]) -> None:
+    """Add the indexes, keys and checks. `names` has the names of all tables by OID."""
     for oid, name, definition, is_primary, is_unique, columns in fetch(_INDEXES):
         relation = entries[oid].relation
         entries[oid].definitions[f"index {relation.name}.{name}"] = definition
@@ -333,6 +340,8 @@ def _add_constraints(fetch: Fetch, entries: dict[int, _Entry], names: dict[int, 
     ):
         relation = entries[oid].relation
         entries[oid].definitions[f"constraint {relation.name}.{name}"] = definition
+        # `parent` is 0 for a CHECK. `changes` says that an action can assign to the referring
+        # columns, and `cascades` means ON DELETE CASCADE.
         if parent in names:
             columns = tuple(referring), names[parent], tuple(referenced)
             relation.foreign_keys.append(ForeignKey(*columns, changes, changes or cascades))

@@ -3,6 +3,9 @@
 `change.py` asks this when it resumes an interrupted change. `ADD COLUMN` shows in the schema, so it
 is clear which shards have it. `TRUNCATE` does not, and running it an hour late would also delete
 the rows of that hour. An *action* is one of the comma-separated parts of an `ALTER TABLE`.
+
+`find(tokens, *phrases)` returns the index of the first match, or `len(tokens)` if there is none.
+`== 0` therefore means that the tokens begin with one of the phrases.
 """
 
 from primacy.sharding.query.ddl import forms
@@ -34,13 +37,17 @@ def shows_in_schema(sql: str, engine: str) -> bool:
 
 
 def moves_rows(sql: str, engine: str) -> bool:
-    """Whether it deletes, converts or swaps the rows or columns that its tables have by then."""
+    """Whether it deletes, converts or swaps the rows or columns that its tables have by then.
+
+    Running such a statement late would also affect what has been written in the meantime.
+    """
     tokens, actions = _parts(sql, engine)
     if (
         not tokens
         or find(tokens, "TRUNCATE", "DROP TABLE", "DROP TABLES", _REPLACES_TABLE, "DO") == 0
     ):
         return bool(tokens)
+    # Several renames in one statement can swap tables.
     if find(tokens, "RENAME") == 0:
         return len(forms.renames(sql, engine)) > 1
     if find(tokens, "DROP") == 0:
@@ -53,7 +60,7 @@ def moves_rows(sql: str, engine: str) -> bool:
 
 
 def empties(sql: str, engine: str) -> bool:
-    """Whether its result is the same on a shard that has run it before."""
+    """Whether it only empties or replaces a table or partition, so that it can be run twice."""
     tokens, actions = _parts(sql, engine)
     if actions:
         return find(actions[0], "TRUNCATE PARTITION") == 0

@@ -93,6 +93,7 @@ class MysqlTransport(Transport):
         return f"{', '.join(items)} FROM {table} LIMIT {len(rows) + 1}"
 
     def average(self, total: Any, count: int) -> Any:
+        """Divide the combined sum by the count, with the digits that the server would give."""
         if isinstance(total, float):
             return total / count
         return divide(total, count, scale_of(total) + _AVERAGE_DIGITS)
@@ -106,6 +107,7 @@ def with_all_digits(sql: str) -> str:
 def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
     """Choose a column's type from the driver's description, its collation and coercibility."""
     code = described[1]
+    # The fields are those of PEP 249, in which 1 is the type code and 5 the scale.
     scale = described[5]
     # `is_number` lets Python add and average the values. Code 5 is DOUBLE. A decimal with more than
     # 26 fractional digits is left to the server, whose averages may stop at 30.
@@ -113,6 +115,7 @@ def _column_type(described: Sequence[Any], collation: str, coercibility: int) ->
         return ColumnType(
             _NUMBERS[code].format(scale), "", unchanged, is_number=code == 5 or scale <= 26
         )
+    # The third argument of `ColumnType` is the sort key. Without one, only a server can sort.
     if code in _DATES:  # The driver returns a zero date as a string.
         return ColumnType(_DATES[code].format(min(scale, 6)), "", str)
     if code == _TIME:

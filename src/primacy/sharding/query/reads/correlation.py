@@ -8,6 +8,10 @@ Take `SELECT (SELECT max(b.n) FROM b WHERE b.k = a.k) FROM a`, with `b` gathered
 *link* from `b` to `a`. `HashTables` replaces `b` with a query for only those rows whose `k` has the
 hash of `a.k` (`intermediate/hash_table.py`). A further table that is linked only to `b` is then
 looked up *via* those rows of `b`.
+
+To *gather* rows is to fetch them from the shards, and the *last step* is the query that then runs
+over them. An `Input` is the query that gathers one table. A `Source` is an item of a FROM clause,
+and a `Scope` is one SELECT with its sources.
 """
 
 from collections.abc import Iterator
@@ -38,6 +42,7 @@ _COMPARISONS = (exp.EQ, exp.Is, exp.NullSafeEQ, exp.LT, exp.LTE, exp.GT, exp.GTE
 
 
 def _is_recursive(source: Source) -> bool:
+    """Whether a FROM item is the reference of a recursive CTE to itself."""
     return source.cte is not None and is_within(source.node, source.cte)
 
 
@@ -73,7 +78,7 @@ def correlated_first(
 
 
 class _Link(NamedTuple):
-    """An equality between expressions over two tables."""
+    """An equality whose side `own` reads the table to look up, and `other` reads `other_source`."""
 
     own: Node
     other: Node
@@ -96,7 +101,11 @@ class HashTables:
         """FROM and WHERE for the rows of a table that can match the current outer row."""
 
     def apply(self, gathered: dict[Source, Input | None]) -> None:
-        """`gathered` has the tables with their inputs, and the subqueries over gathered rows."""
+        """Record the lookups in the editor, for as many tables as have a usable link.
+
+        `gathered` maps each gathered table to its input, and each subquery over gathered rows to
+        None.
+        """
         scope = self._scope
         if scope.is_irregular or any(each.side in ("RIGHT", "FULL") for each in scope.sources):
             return
@@ -110,7 +119,10 @@ class HashTables:
                 self._look_up(source, links, gathered)
 
     def _is_hashed_by_server(self) -> bool:
-        """PostgreSQL turns a plain EXISTS into a hash join, or into a hashed subplan."""
+        """Whether the SELECT is a plain EXISTS, which PostgreSQL hashes without help.
+
+        It turns one into a hash join, or into a hashed subplan.
+        """
         names = self._names
         select = self._scope.node
         test = select.parent
@@ -182,6 +194,7 @@ class HashTables:
         return transport_of(names.engine).probe(self._run, query, len(items))
 
     def _keys(self, source: Source, links: list[_Link]) -> list[Key]:
+        """Return a hash key for each link whose two sides have a common type for hashing."""
         keys = []
         for link in links:
             [own_type] = self._types(source, [self._names.text_of(link.own)])
@@ -229,7 +242,11 @@ class HashTables:
         return f"({hash_table(self._text(source), columns, keys, via)}) AS {quote(source.alias)} "
 
     def _look_up_recursively(self, gathered: dict[Source, Input | None]) -> None:
-        """Each step of a recursion looks up the rows that match those of the step before."""
+        """Each step of a recursion looks up the rows that match those of the step before.
+
+        A lookup must follow the recursive reference in the FROM clause. If it comes first, the two
+        change places, provided that this cannot change the result.
+        """
         sources = self._scope.sources
         position = next(index for index, each in enumerate(sources) if _is_recursive(each))
         previous = sources[position]

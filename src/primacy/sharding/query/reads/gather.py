@@ -13,6 +13,12 @@ for its inputs.
 
 Sorting by a `FLOAT` of MariaDB or MySQL needs gathering, as sorting by their text does. A `LIMIT`
 on ungrouped rows is still applied by each shard first.
+
+`Gather` is the plan that takes these steps, and `Rewriter` does the first two. `SubqueriesFirst` is
+a plan that gathers only for one-row subqueries. A table's *scheme* says whether it is sharded,
+unsharded, or a reference table, which every shard has in full. A `Placement` knows where the rows
+of a statement's tables are, a `Run` is one execution with its parameter values, and an `Editor`
+collects replacements in the statement's text.
 """
 
 from contextlib import suppress
@@ -64,6 +70,7 @@ class Rewriter:
         self._names = placement.names
         self._present = present
         self._replaced: dict[int, Input] = {}
+        """The inputs, by the `id` of the syntax node that each replaces."""
         self._tables: list[GatheredTable] = []
         self._locked = list(locked_sources(self._names))
 
@@ -108,6 +115,7 @@ class Rewriter:
             editor.replace(node, f"SELECT * FROM ({editor.of(node)} LIMIT {NO_LIMIT}) _members")
 
     def _replace_tables(self, node: Node, editor: Editor) -> None:
+        """Split a query as a whole (step 1), or else rewrite its subqueries and tables (step 2)."""
         if isinstance(node, exp.Select) and (split := self._split(node)):
             self._add(node, split[0])
             editor.replace(node, split[1])
@@ -192,8 +200,10 @@ class Rewriter:
         conditions = [
             condition
             for condition, joined in self._placement.conditions(scope, source)
+            # On the nullable side of an outer join, only its own ON clause may remove rows.
             if not source.is_nullable or joined is source
         ]
+        # These concern this table alone, so the last step need not repeat them.
         applied = [each for each in conditions if is_filter(names, each, source)]
         if names.context.is_mysql:  # After `WHERE n = 1`, a grouped query may select `n`.
             applied = []
@@ -205,6 +215,7 @@ class Rewriter:
         is_set = self._ignores_duplicate_rows(scope.node) and all(e.is_exact for e in types)
         text = f"SELECT {'DISTINCT ' if is_set else ''}{rest}"
         gathered = Input(self._placement, self._placement.tables_of(source), text, columns, types)
+        # For each column of the table, its index in the input, or None if it is not fetched.
         gathered.outputs = [needed.index(e) if e in needed else None for e in source.columns]
         self._add(source.node, gathered)
         self._tables.append(GatheredTable(scope, source, gathered, conditions, bool(filters)))
@@ -214,7 +225,10 @@ class Rewriter:
             editor.replace(condition, " 1 = 1 ")
 
     def _ignores_duplicate_rows(self, select: Node) -> bool:
-        """A function or cast could tell apart values that DISTINCT does not, such as 1 and 1.0."""
+        """Whether duplicate rows cannot affect the result, so that the shards may drop them.
+
+        A function or cast could tell apart values that DISTINCT does not, such as 1 and 1.0.
+        """
         parts = (each for each in select.walk() if not isinstance(each, exp.Connector))
         return usage.ignores_duplicates(select) and not any(
             isinstance(each, exp.Func | exp.DPipe | exp.Div) for each in parts
@@ -226,6 +240,7 @@ class Rewriter:
         """The columns that the statement uses outside the conditions that the shards apply."""
         names = self._names
         columns = source.columns or []
+        # `t.*` uses all columns, and so does the bare alias `t`, which stands for the whole row.
         uses_all = any(
             names.same(each.table if is_star(each) else each.name, source.alias)
             for each in scope.node.find_all(exp.Column)
@@ -297,6 +312,7 @@ class SubqueriesFirst:
     """
 
     def __init__(self, run: Run, placement: Placement) -> None:
+        """Raises `CannotSplit` if no subquery can be computed beforehand in this way."""
         names = placement.names
         editor = Editor(placement.names.text)
         self._inputs: list[Input] = []

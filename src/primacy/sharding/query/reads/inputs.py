@@ -56,6 +56,7 @@ class Page:
 
     @classmethod
     def of(cls, names: Names, select: Node) -> "Page":
+        """Read the clauses of a SELECT. Raises `CannotSplit` for WITH TIES or a subquery."""
         found: dict[str, Constant | str] = {}
         for name in ("limit", "offset"):
             if (clause := select.args.get(name)) is None:
@@ -85,6 +86,7 @@ class Page:
 
 
 def _page_value(names: Names, node: Node) -> Constant | str:
+    """Return a LIMIT or OFFSET as a constant, or else as SQL for a server to evaluate."""
     if isinstance(node, exp.Var):  # LIMIT ALL
         return Constant()
     if not has_span(node) or node.find(exp.Query, exp.Column) or names.is_volatile(node):
@@ -142,22 +144,28 @@ class Input:
 
     @cached_property
     def _exported(self) -> ShardStatement:
+        """The query in a form whose values arrive without loss."""
         return ShardStatement(
             transport_of(self.placement.names.engine).exported(self.text, self.types)
         )
 
     def shards(self, run: Run) -> list[str]:
+        """Return the shards that have the rows. A query without tables goes to just one."""
         return (
             self.placement.shards(run.values, self.sources) if self.sources else [run.coordinator]
         )
 
     def gather(self, run: Run) -> Gathered:
+        """Run the query on its shards, and return their rows."""
         self.page.bind(run)
         results = run.shards.read(self._exported.requests(run, self.shards(run)), stream=True)
         return Gathered(self.marker, self.names, self.types, run.collect(results), self.indexes)
 
     def inline(self, run: Run, *, is_dry_run: bool = False) -> None:
-        """Make the placeholder usable in statements for the shards."""
+        """Make the placeholder usable in statements for the shards.
+
+        With `is_dry_run`, no rows are fetched, and it stands for an empty result.
+        """
         gathered = (
             Gathered(self.marker, self.names, self.types, ()) if is_dry_run else self.gather(run)
         )

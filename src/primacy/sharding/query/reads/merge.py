@@ -88,6 +88,7 @@ class Merge:
     """The plan of a merge. Creating it raises `CannotSort` if Python cannot order the rows."""
 
     source: Input
+    """The query that the shards run, with its columns' types and its LIMIT and OFFSET (`page`)."""
     terms: list[SortTerm]
     width: int | None = None
     """The number of result columns, if the shards return further ones for sorting."""
@@ -112,6 +113,7 @@ class Merge:
     def execute(self, run: Run) -> Result:
         start, stop = self.source.page.bind(run)
         requests = self.source.statement.requests(run, self.source.shards(run))
+        # Aggregates without GROUP BY have no sort terms, and give one row from each shard.
         is_small = stop <= UNSTREAMED_ROWS_MAX or bool(self.reducers and not self.terms)
         if self.locks:
             with run.shards.atomic():

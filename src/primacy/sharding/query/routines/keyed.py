@@ -4,6 +4,9 @@ A routine sees only the rows of the shard on which it runs. Its declaration name
 promises that it needs only the rows with that key. `SELECT balance(7)` therefore goes to the shard
 of key 7. `SELECT balance(id) FROM accounts` may run on all shards, because each call is then on the
 shard of its own row. Any use in which a call could run elsewhere is refused.
+
+Tables are *co-located* if equal keys are on the same shard. A call's `table` is the one by whose
+key its routine is declared. A `MARKER` is the planner's form of a parameter.
 """
 
 from functools import cached_property
@@ -64,6 +67,10 @@ class KeyedCalls(Plan):
         raise refused(f"the shard key of {call.routine} is not known before it runs", _HINT)
 
     def single_shard(self, values: Values) -> str | None:
+        """Return the shard of the constant keys, or None if the statement needs several shards.
+
+        A statement with constant keys is refused unless they and its tables agree on one shard.
+        """
         shard_map = self._context.map
         shards: set[str | None] = {
             shard
@@ -93,6 +100,7 @@ class KeyedCalls(Plan):
         """Explain a run on several shards, or refuse it if a call could miss its row's shard."""
         names = self._names
         steps = self._inner.explain(run)
+        # A "combine" step runs over rows from several shards, so a call in it would be misplaced.
         combining = (each.sql for each in steps if each.action.startswith("combine"))
         is_local = not any(
             scan(self._context.catalog, sql).calls & self._routines for sql in combining

@@ -62,6 +62,7 @@ class Template:
     original: str
 
     def values(self, parameters: Any) -> Values:
+        """Map each marker to its parameter. Raises `ProgrammingError` if they do not match."""
         try:
             if isinstance(parameters, str | bytes):
                 raise TypeError
@@ -92,6 +93,7 @@ def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
         text, slots = (sql, {}) if parameters is None else _mark_percents(sql)
     else:
         text, slots = _mark_symbols(sql, engine, is_named=is_named)
+    # If there are parameters but no native placeholders, try the other style.
     is_native = bool(slots or not parameters)
     if not is_native:
         other = (
@@ -127,6 +129,7 @@ def _mark_symbols(sql: str, engine: str, *, is_named: bool) -> tuple[str, dict[i
     end = 0
     count = 0
     is_native = not DIALECTS[engine].uses_percent_placeholders
+    # The characters that can begin a placeholder. Here `is_native` is true only on SQLite.
     prefixes = "?:@$" if is_native else ":" if is_named else "?:$"
     for token in tokens(sql, engine):
         sign = token.text[0] if token.kind == "word" else token.text  # MySQL's names can have $.
@@ -185,4 +188,5 @@ def render(text: str, values: Values, engine: str) -> tuple[str, Parameters]:
 
 
 def displayed(text: str) -> str:
+    """Return the text with `?` for each marker, for people to read."""
     return MARKER.sub("?", text)

@@ -26,7 +26,10 @@ _DEFAULTS_TO_NOW = re.compile("UNIX_TIMESTAMP|UNIXEPOCH|JULIANDAY|DATE|TIME|DATE
 
 
 def _calls(text: str, engine: str) -> list[tuple[Token, list[Token]]]:
-    """Each word, with the parenthesized tokens that follow it."""
+    """Return each word with its argument list, which includes the parentheses.
+
+    The list is empty if no parenthesis follows the word.
+    """
     tokens = list(without_comments(text, engine))
     open_at = []
     closing: dict[int, int] = {}
@@ -71,6 +74,8 @@ def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dic
     """The innermost function calls whose text passes a test."""
     places: dict[Span, str] = {}
     end = 0
+    # Going backwards finds inner calls first. `end` is where the last chosen call starts, so a call
+    # that reaches beyond it encloses that one.
     for word, rest in reversed(_calls(text, engine)):
         if rest and (not places or rest[-1].end <= end):
             start = word.start

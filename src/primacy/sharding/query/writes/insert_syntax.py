@@ -35,8 +35,10 @@ class Insert:
     table: str
     name_sql: str
     columns: list[str] | None = None
+    """None if the statement has no list of columns."""
     overriding: str = ""
     rows: list[list[str]] | None = None
+    """The SQL of each value, or None if the rows come from `query`."""
     query: str = ""
     conflict: str = ""
     returning: str = ""
@@ -45,6 +47,7 @@ class Insert:
 
 
 def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
+    """Divide the statement `text`, whose top-level tokens are `found`, into its parts."""
     verb = find(found, "INSERT", "REPLACE")
     # Modifiers such as OR REPLACE or LOW_PRIORITY IGNORE may come before INTO.
     index = find(found[: verb + 5], "INTO", start=verb) + 1
@@ -90,6 +93,7 @@ def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
 
 
 def _uses_cte(with_clause: list[Token], sql: str, engine: str) -> bool:
+    """Whether `sql` may refer to a query that the WITH clause defines."""
     used = words(sql, engine)
     return bool(used & {"select", "table", "in"}) and any(
         identifier(name, engine).lower() in used
@@ -123,6 +127,7 @@ def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> Non
         insert.rows = [[value for _, value in pairs]]
     elif keyword in ("VALUES", "VALUE") and is_list:
         insert.rows = [split_list(each.text[1:-1], engine) for each in rest[::2]]
+        # `VALUES ()` assigns no column.
         insert.columns = insert.columns if insert.rows[0] else []
     else:
         query = text[body[0].start : body[-1].end]

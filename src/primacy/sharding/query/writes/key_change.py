@@ -46,6 +46,11 @@ LEAVING_ROWS_MAX = 1000
 
 
 class KeyChange:
+    """The plan of one such UPDATE. Creating it refuses a statement that cannot be run in this way.
+
+    `target` is the updated table, and `assigned` maps each assigned column to the SQL of its value.
+    """
+
     def __init__(self, names: Names, target: Source, assigned: dict[str, str]) -> None:
         context = names.context
         tree = names.tree
@@ -57,6 +62,7 @@ class KeyChange:
                 "Insert the new rows and delete the old ones in one transaction.",
             )
         # ORDER BY only keeps new keys from meeting old ones, and the old rows are deleted first.
+        # This refuses a statement with any other clause than those named.
         account_for(tree, "this", "expressions", "where", "returning", "order", "hint")
         columns = [each for each in relation.columns if not each.is_generated]
         if unknown := assigned.keys() - {context.column_key(each.name) for each in columns}:
@@ -119,6 +125,7 @@ class KeyChange:
             rows = list(fetch_values(run, self._select, width, are_locked=True))
             if any(row[self._position].value is None for row in rows):
                 raise IntegrityError("a shard key cannot be NULL", hint="Assign a value.")
+            # On SQLite, the locking statement returns no result whose rows could be counted.
             if locked.description and count != len(rows):
                 raise _rows_added()
             leaving = self._leaving(run, rows)
@@ -131,7 +138,10 @@ class KeyChange:
             return replace(total(results), lastrowid=None)
 
     def _leaving(self, run: Run, rows: list[list[Value]]) -> list[list[Value]]:
-        """The rows to delete and insert. That is all of them if they cannot be told apart."""
+        """The rows to delete and insert. That is all of them if they cannot be told apart.
+
+        If any row leaves, all do when the statement has a subquery or the table has no primary key.
+        """
         if not self._identity or not rows:
             return rows
         old = self._insert.shards_of_keys(run, [row[self._width] for row in rows])
@@ -142,6 +152,11 @@ class KeyChange:
         )
 
     def _remove(self, run: Run, rows: list[list[Value]], *, is_all: bool) -> None:
+        """Delete the leaving rows, and raise `Conflict` if a different number is found.
+
+        With `is_all`, the statement's WHERE clause selects them. Otherwise they are named by their
+        old keys, in batches.
+        """
         if rows and self._relation.has_row_security:
             name = run.bind(table_sql(run.context, self._relation))
             sql = f"SELECT pg_catalog.row_security_active({name}::pg_catalog.text)"
@@ -191,6 +206,7 @@ def _identity(names: Names, relation: Relation, assigned: dict[str, str]) -> lis
 def _new_value(
     context: Context, relation: Relation, column: Column, assigned: dict[str, str]
 ) -> str:
+    """Return the SQL of a column's new value: its assignment, its ON UPDATE value, or itself."""
     value = assigned.get(context.column_key(column.name)) or relation.on_update.get(column.name)
     value = value or context.quote(column.name)
     return with_all_digits(value) if context.is_mysql and column.type.startswith("float") else value

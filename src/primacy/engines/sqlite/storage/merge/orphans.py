@@ -6,6 +6,9 @@ conflict record of the kind `foreign_key`.
 
 Only *suspects* are checked: rows whose foreign key was written concurrently, rows that have
 returned to their table, and the children of rows that were deleted, changed or withheld.
+
+An operation is *concurrent* if its writer had not seen all that this site has. A *withheld* row is
+one that a merge keeps out of its table, and it *returns* once it may be stored again.
 """
 
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
@@ -56,6 +59,7 @@ class Orphans:
     def _suspects(
         self, concurrent: list[RowOperation], decided: dict[RowId, Values | None]
     ) -> dict[RowId, list[Reference]]:
+        """Return the rows to check, each with the foreign keys under which it may be an orphan."""
         metadata, references = self._metadata, self._metadata.references
         suspects: dict[RowId, list[Reference]] = {}
         for each in concurrent:

@@ -3,6 +3,9 @@
 Other sites' changes are merged with foreign keys off, so the merge follows them itself:
 `visibility.py` withholds the children of a withheld row, and `orphans.py` reports those of a
 missing one. Names are *folded* to lower case.
+
+A *withheld* row is one that a merge keeps out of its table. In a pair of columns, `theirs` is the
+parent's and `ours` the child's.
 """
 
 from collections import defaultdict

@@ -7,6 +7,10 @@ linking on or off, set a column's merge rule, or deal with recorded conflicts.
 A *withheld* row is one that a merge has kept out of its table because it breaks a constraint. The
 *baseline* identifies the contents with which linking began, and an *origin* is the number under
 which this site stamps its writes.
+
+A *site* is one of several clusters that all accept writes, and a *link* carries its changes to
+another. A `Reply` has a count of what was done. If it has `stopped`, with a reason, a message and a
+hint, or has `questions` for the application's conflict callbacks, nothing was applied.
 """
 
 import secrets
@@ -111,6 +115,7 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
 def _apply(writer: LinkedWriter, request: Apply) -> Reply:
     """Merge a batch, and roll it back if it has stopped or has questions for callbacks."""
     metadata = writer.metadata
+    # `recording` collects the changes for the log, and has to be rolled back with them.
     mark = metadata.recording.mark()
     metadata.execute("SAVEPOINT _primacy_m")
     try:
@@ -157,6 +162,7 @@ def _note_peer(writer: LinkedWriter, request: NotePeer) -> None:
 
 
 def _disable(writer: LinkedWriter) -> None:
+    """Drop the triggers and tables of linking. Raises `Rejected` while rows are withheld."""
     metadata = writer.metadata
     writer.keys.drop_triggers()
     if metadata.has_withheld_table:
@@ -173,6 +179,11 @@ def _disable(writer: LinkedWriter) -> None:
 
 
 def _enable(writer: LinkedWriter, request: Enable) -> None:
+    """Make this database a site, or give it a new origin if its name or lineage has changed.
+
+    The first call checks the contents and creates the tables of linking. A repeated one does
+    nothing.
+    """
     metadata = writer.metadata
     identity = (request.name, request.lineage)
     if not writer.is_enabled:
@@ -205,6 +216,7 @@ def _check_contents(metadata: Metadata) -> str:
     if has_secondary_key(connection, objects):
         metadata.require_level()
     for table in filter(None, map(metadata.table, schema.tables)):
+        # A key that is an alias of the rowid is always an integer. Any other has to be checked.
         if table.table.map.alias is None:
             odd = (f"typeof({quoted(each)}) IN ('null', 'real')" for each in table.key_names)
             query = f"SELECT * FROM {quoted(table.name)} WHERE {' OR '.join(odd)}"
@@ -218,6 +230,7 @@ def _check_contents(metadata: Metadata) -> str:
 
 
 def _checked_rule(metadata: Metadata, request: SetRule) -> SetRule:
+    """Return the rule with its names folded, or raise `Rejected`. No column means all of them."""
     table = metadata.table(request.table)
     column = fold(request.column)
     rule = request.rule

@@ -13,6 +13,17 @@ of three outcomes:
   (`keep_loss`).
 - The sites cannot both be right, as with two different tables of one name. `MergeStopped` is
   raised, and the link stops.
+
+A *site* is one of the linked clusters, all of which accept writes. A *stamp* is a clock value that
+orders changes and identifies their site. A `Message` has a site's operations, their stamp, and what
+its writer had `seen` of each site. A rename is *unseen* if that writer did not know of it. A *rule*
+says how concurrent writes to a table or column are merged. A *withheld* row is kept in the
+metadata, but not in its table. `fold` gives the form in which names are compared.
+
+In `Rename(table, column, new)`, `column` is None if the table itself is meant, and so is the
+`parent` of a `PastRename`. `renames.claim` returns the local name of an object that a message
+creates, or None if it was dropped here. `renames.detach` stops renames from applying to that
+writer's later messages.
 """
 
 from collections.abc import Callable
@@ -85,7 +96,10 @@ def table_operation(before: Schema, after: Schema) -> tuple[SchemaOperation, str
 
 
 def object_operation(before: set[SchemaObject], after: set[SchemaObject]) -> Define | None:
-    """What a statement that changed no table did. A dropped view takes its triggers along."""
+    """Describe a change to an index, view or trigger. A drop is a `Define` with empty SQL.
+
+    A dropped view takes its triggers along, and is reported alone because "view" sorts last.
+    """
     changed = max(after - before or before - after, default=None)
     if changed is None:
         return None
@@ -147,6 +161,7 @@ class SchemaChanges:
         ]
 
     def merge(self, operation: SchemaOperation, message: Message) -> None:
+        """Apply another site's operation, with one of the three outcomes above."""
         match operation:
             case CreateTable():
                 operation.sql = self.renames.with_current_parents(operation.sql, message)
@@ -202,6 +217,7 @@ class SchemaChanges:
             self._add_column(name, column, sql, message)
 
     def _merge_column(self, add: AddColumn, message: Message) -> None:
+        """Add another site's column, or record its loss if something that it needs was dropped."""
         metadata, renames = self._metadata, self.renames
         table = renames.table_of(add.table, message)
         sql = None
@@ -240,6 +256,7 @@ class SchemaChanges:
         )
 
     def _rename(self, rename: Rename, message: Message) -> None:
+        """Apply another site's rename or drop, given the renames here that it has not seen."""
         table = self.renames.table_of(rename.table, message)
         if rename.column is None:
             parent, name = None, rename.table
@@ -286,6 +303,7 @@ class SchemaChanges:
     def _rename_column(
         self, table: LinkedTable, old: str, new: str | None, message: Message
     ) -> None:
+        """Rename a column, or with `new` None drop it together with the columns that need it."""
         alter = f"ALTER TABLE {quoted(table.name)}"
         column = f"COLUMN {quoted(old)}"
         if new is None:
@@ -318,6 +336,7 @@ class SchemaChanges:
             metadata.renames.append(dropped)
             self._keep_loss(first.parent or first.old, {"name": first.old}, {"name": new}, message)
         elif first.new != fold(new) or any(each.is_contested for each in path):
+            # `is_contested` says that two sites have already chosen different names.
             is_plain = len(path) == len(first.stamps) == 1 and not first.is_contested
             if table is None or not (is_plain and metadata.may_withhold()):
                 what = f"one site renamed {first.old} to {first.new} and another to {new}"
@@ -334,6 +353,7 @@ class SchemaChanges:
         """
         metadata = self._metadata
         current = ours.new or ""
+        # `loser` is the earlier stamp, and `lost` is the name that it gave.
         (loser, lost), _ = sorted([(ours.stamps[0], current), (message.stamp, fold(new))])
         if loser == message.stamp:
             alias = PastRename(ours.parent, lost, current, ours.definition, [*ours.stamps])

@@ -6,6 +6,10 @@ is kept up to date and is deleted when the row returns.
 An example is the later of two rows that sites have inserted with the same unique value.
 `visibility.py` decides which rows these are. The table here maps each one's key to its conflict
 record and to its *cause*, the row that keeps it out, so that a change to the cause can find it.
+
+A conflict record's `losing` has the withheld row's values, and `winning` those of its cause.
+`metadata.withholding` names the tables that may have withheld rows. A table is *rebuilt* by copying
+its rows into a new one, dropping it, and renaming the new one.
 """
 
 from collections.abc import Callable
@@ -72,6 +76,7 @@ class WithheldRows:
         return conflict
 
     def row_of(self, conflict: int) -> RowId | None:
+        """The withheld row of a conflict record, if it has one whose table still exists."""
         rows = self._select(f"SELECT tbl, key FROM {WITHHELD} WHERE conflict = ?", conflict)
         return rows[0] if rows and not rows[0][0].startswith(OWN) else None
 
@@ -182,6 +187,7 @@ def _describe(record: ConflictRecord, verdict: Verdict) -> None:
     record.losing_site = record.losing_site or verdict.losing_site
     before = record.winning or {}
     after = verdict.winning or {}
+    # The winning site changes only if another row has become the winner.
     if any(before.get(name) != after.get(name) for name in record.key):
         record.winning_site = verdict.winning_site
     record.winning = verdict.winning
