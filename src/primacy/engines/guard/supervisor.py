@@ -7,10 +7,10 @@ one agent may use a state directory.
 Requests are not retried. They raise `Conflict` if the guard refuses and `OutcomeUnknown` if it does
 not answer.
 
-The guard is the database's parent, and kills it at the deadline. It writes the *deadline page*, on
-which an epoch is first *armed* with a deadline, then *open* so that routers pass the database's
-replies, and finally *closed*. Its *watchdog* kills the database if the guard itself dies. A
-`ProcessName` is a process ID with its start time, and `Watched` a handle on such a process.
+The guard starts the database, and kills it at the deadline. It writes the *deadline page*, on which
+an epoch is first *armed* with a deadline, then *open* so that routers pass the database's replies,
+and finally *closed*. Its *watchdog* kills the database if the guard itself dies. A `ProcessName` is
+a process ID with its start time, and `Watched` a handle on such a process.
 """
 
 import asyncio
