@@ -139,9 +139,7 @@ class _Locks(LockBackend):
         self._client = client
         self._clock = clock
         self._was_primary = False
-        """Whether the server has run one of the scripts, so that a read-only error means a
-        failover.
-        """
+        """Whether the server has run a script, after which a read-only error means a failover."""
 
     async def call(self, *command: str | int) -> Any:
         try:
