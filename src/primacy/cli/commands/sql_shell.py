@@ -1,7 +1,7 @@
 """Runs one statement or dot-command of the SQL shell and prints its result.
 
-`sql.py` reads the input, and handles `.read` and `.once` itself. The shell of a sharded database is
-a subclass of `Shell`, which overrides what depends on SQLite.
+`sql.py` reads the input, and `sql_script.py` handles `.read` and `.once`. The shell of a sharded
+database is a subclass of `Shell`, which overrides what depends on SQLite.
 """
 
 import csv

@@ -376,7 +376,10 @@ def read_tables(connection: Connection, *, waits: bool) -> Tables:
 
 
 def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
-    """Return the rows of the table as they are. Anyone may have changed them by hand."""
+    """Return the rows of the table as they are.
+
+    Anyone may have changed them by hand. `EpochHistory` knows which of them are genuine.
+    """
     return _epoch_rows(rows(connection, _EPOCHS))
 
 
