@@ -99,6 +99,7 @@ SECTIONS = {
 defines either a function of that name or a group called `app`. A module with a
 `COMMAND_CLASS` has its command lines parsed by that class."""
 
+# The section of each command.
 COMMANDS = {name: section for section, commands in SECTIONS.items() for name in commands}
 
 
@@ -147,6 +148,7 @@ def _add_command(app: "typer.Typer", name: str) -> None:
 
 
 def _application_for(arguments: Sequence[str]) -> "typer.Typer":
+    """Build as little of the command line as these arguments need."""
     if arguments == ["--version"]:
         from primacy.cli.root import root_command
 
@@ -178,6 +180,7 @@ def exit_code_of(arguments: Sequence[str]) -> int:
 
         if arguments and arguments[0] in COMMANDS:
             check_system(arguments)
+        # These record who runs the command for the history, and let it fall back on SSH.
         with as_caller(arguments), allowing_tunnels(arguments):
             _application_for(arguments)(args=list(arguments), prog_name="primacy")
     except SystemExit as end:
@@ -190,10 +193,12 @@ def exit_code_of(arguments: Sequence[str]) -> int:
 
 
 def _explained(error: BaseException) -> int:
+    """Print the message for an error, and return its exit code."""
     from primacy.cli.format import complain
     from primacy.cli.systems import is_due_to_system
     from primacy.runtime.systems import needs_linux
 
+    # The error comes from running on a system other than Linux.
     if is_due_to_system(error):
         error = needs_linux("this command")
     match error:

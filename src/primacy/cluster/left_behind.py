@@ -4,6 +4,10 @@ Each engine publishes the objects that its log does not carry, and this module c
 nodes. The planner, `status`, `switchover --check` and the history all use the result. A new kind of
 object needs a row in `_KINDS` and an engine that publishes it. Unreplicated changes of the data are
 known from the marks in `replication.suspicion`.
+
+Such a `LocalObject` is, for example, a replication slot, an unlogged table's contents or a plugin.
+On a replica, it `is_copy` if it can take the place of the primary's object of that name and
+checksum. A *failover slot* is a logical slot that PostgreSQL copies to the replicas.
 """
 
 from collections.abc import Iterable, Mapping
@@ -119,7 +123,7 @@ def own_slots(
 
 
 def lasting(items: Iterable[LeftBehind]) -> list[LeftBehind]:
-    """Keep what an automatic update must not leave behind."""
+    """Return the items that are not transient, which an automatic update must not leave behind."""
     return [each for each in items if each.harm != "transient"]
 
 

@@ -3,6 +3,11 @@
 The primary's server counts an acknowledgement from any replica. When the sync set changes, a node
 is therefore assumed to acknowledge unless it is known to be disconnected or to have stopped
 acknowledging.
+
+`view.engine.sending` is this server's state as a source of the log. Its `receivers` are the
+connected nodes, and `excluded` those whose login is blocked. A new primary *inherits* the sync set
+of the last durability record until it has stored its own. A *silent* node has not reported for so
+long that it is considered down.
 """
 
 from collections.abc import Collection
@@ -47,8 +52,9 @@ def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
 def writes_need_a_copy(view: View, policy: Policy, primary: NodeId, acks: int) -> bool:
     """Whether so many replicas have stopped that only a new copy lets writes be acknowledged.
 
-    A replica that is merely down may be back soon, unless the sync set has already given it up. One
-    that has an error, has no data or is being cloned does not count.
+    That is so if fewer than `acks` replicas can still acknowledge. One that is merely down counts,
+    unless the sync set has already given it up. One that has an error, has no data or is being
+    cloned does not.
     """
     record = view.store.durability
     members = {each.node for each in record.members} if record else set()

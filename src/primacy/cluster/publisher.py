@@ -2,6 +2,10 @@
 
 The status is written when it changes and at least once a second, so that other nodes can detect a
 failure. Decisions are kept in a fixed-size ring of keys per node.
+
+A *decision* is an action that the planner has chosen, with its reason, as `primacy why` shows it.
+Each status also records how far this node's log has reached, by which an older copy of its disk can
+be recognised later.
 """
 
 import asyncio
@@ -96,6 +100,7 @@ class Publisher:
         """
         summary = action + "".join(letter for letter in reason if not letter.isdigit())
         before, last = self._summaries
+        # A retry is also compared with the last but one, since a wait may lie in between.
         if summary == last or (is_retry and summary == before):
             return
         self._summaries = (last, summary)
@@ -151,6 +156,7 @@ class Publisher:
                     await self._clock.sleep(PUBLISH_AT_MOST_EVERY_S)
             if not is_urgent() or self._clock.now_s() - self._first_decided_s >= DECISIONS_HELD_S:
                 await self._publish_decisions()
+            # While idle, sleep until the usual interval between two statuses has passed.
             left_s = (
                 published_at_s + MEAN_INTERVAL_MIN_S - self._clock.now_s() if is_idle() else 0.0
             )
@@ -264,6 +270,7 @@ def _undismissed(view: View) -> list[DivergedRecord]:
 
 
 def _rounded_suspicion(view: View) -> dict[NodeId, float]:
+    """Return the failure detector's score for each other node."""
     return {node: round(phi, 1) for node, phi in view.store.suspicion.items() if node != view.node}
 
 

@@ -114,7 +114,10 @@ def is_moved(before: Config, after: Config, node: str) -> bool:
 
 
 def _is_node_change(key: str, before: Config, after: Config) -> bool:
-    """Whether `primacy node` may change this key."""
+    """Whether this key belongs to a change of nodes, which only `primacy node` may make.
+
+    That covers all keys of added and removed nodes, and most keys of the others.
+    """
     if not key.startswith("nodes."):
         return key == "cluster.nodes_version"
     _, name, field = key.split(".", 2)
@@ -151,6 +154,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         for each in changes(before, after)
         if not (allow_nodes and _is_node_change(each.key, before, after))
         and not TAKEN_OVER.fullmatch(each.key)
+        # The preloaded libraries may change if only those in `PRELOADABLE` are affected.
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
     problems += [
@@ -181,6 +185,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
 
 
 def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
+    """Refuse changes of TLS and of the API token that a rolling restart could not survive."""
     modes = get_args(Mode)
     old = before.tls.mode
     new = after.tls.mode

@@ -41,6 +41,7 @@ class HostMonitor:
         layout = Layout(parts.config.state_dir(parts.node))
         self._probes = (
             DiskProbe(layout.root, parts.clock),
+            # In the database's own directory, the probe uses only unnamed files.
             DiskProbe(layout.data, parts.clock, may_name_files=False),
         )
         self._links: defaultdict[NodeId, LinkMeter] = defaultdict(LinkMeter)
@@ -82,6 +83,7 @@ class HostMonitor:
         if hosts.pop(self._parts.node, None) is None:
             return  # This node is being removed.
         own = config.node(self._parts.node)
+        # The port from which replicas receive the log.
         port = own.pull_port if config.engine.is_builtin else own.database_port
         with suppress(OSError):  # Without the counters, the planner goes by the replicas' reports.
             by_node = await asyncio.to_thread(self._connections, port, hosts)
@@ -114,6 +116,7 @@ async def reporting_host_errors(store: Store, snapshots: SnapshotSlot) -> AsyncI
 
 
 def _finding_for(error: BaseException | None) -> Finding | None:
+    """Return the finding for a disk error or a lack of descriptors among the error's causes."""
     if error is None:
         return None
     if isinstance(error, OSError) and error.errno in DISK_ERRORS:

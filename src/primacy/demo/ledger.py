@@ -1,4 +1,9 @@
-"""Read the ledger of acknowledged writes and compute outages, lost writes and late answers."""
+"""Read the ledger of acknowledged writes and compute outages, lost writes and late answers.
+
+The demo's writers append a line to the *ledger* for each write that was acknowledged. Its
+`endpoint` is `RW_ENDPOINT` if the write went through a router. Any other is a *direct* client of
+one server.
+"""
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable
@@ -27,7 +32,8 @@ class Account(msgspec.Struct, frozen=True):
     def late_violations(self, *, answers_by_page: bool) -> int:
         """Return the number of late acknowledgements that violate the guarantees.
 
-        Direct clients are covered only if the server itself checks the deadline page.
+        Direct clients are covered only with `answers_by_page`, which means that the server itself
+        checks the deadline page before it answers.
         """
         return self.late if answers_by_page else self.late - self.late_direct
 
@@ -106,6 +112,7 @@ def settle(
         if newest == 0 or line.acked_s < from_s:
             return False
         later = bisect_left(moments, line.acked_s)
+        # These are the primary at the time of sending, and those elected before the answer.
         return line.node not in {each.node for each in owners_by_time[newest - 1 : later]}
 
     late = [line for line in lines if is_late(line)]

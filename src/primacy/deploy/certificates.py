@@ -4,6 +4,9 @@ Only certificates are read from a host. A node's key stays there, and is certifi
 
 A *chain* is the certificates of one file, with the holder's own first. The `authority` is the CA
 whose key is in the administrator's directory, and `trusted` are the CAs in the CA file.
+
+*This directory* is the administrator's. Without the CA's key in it, `authority` is None and nothing
+can be renewed.
 """
 
 from collections.abc import Callable, Sequence
@@ -75,8 +78,11 @@ class Renewal:
         self._authority = None if config.tls.mode == "off" else bundles.current_authority(config)
         self._trusted = certificates_in(config.directory / config.tls.ca_file)
         self._on_host: dict[str, Config] = {}
+        """By host, the configuration with that host's directory, which gives its files' paths."""
         self._trusted_by: dict[str, Chain] = {}
+        """By host, the CAs in its CA file."""
         self._chains: dict[str, dict[str, Chain]] = {}
+        """By host and node, the node's certificates. A chain is empty if it cannot be read."""
         self._database_chains: dict[str, Chain] = {}
 
     async def read(self, host: str, directory: Path) -> None:
@@ -137,6 +143,8 @@ class Renewal:
     def add_authority(self) -> None:
         """Create a CA, which the hosts will trust beside the present ones."""
         config = self._config
+        # Under an older CA, the database servers may have had the nodes' keys. The new CA declares
+        # the keys separate only if no trusted one dates from then.
         is_separate = not may_accept_shared_keys(self._trusted)  # The nodes keep their keys.
         self._authority = Authority.create(
             config.cluster.name, self._authority, has_separate_keys=is_separate
@@ -180,6 +188,7 @@ class Renewal:
     async def _trust(self, authority: Authority, host: str) -> None:
         config, theirs = self._on_host[host], self._trusted_by[host]
         self._hosts[host].show("trusting the new CA")
+        # A host whose CA file is lost gets all the CAs of this directory.
         trusted = [*theirs, authority.certificate] if theirs else self._trusted
         await self._write(host, config.directory / config.tls.ca_file, chain_pem(trusted))
 

@@ -37,7 +37,9 @@ class Release:
     """The name of its directory on a host, which differs if any file or dependency does."""
     extras: tuple[str, ...]
     pins: Mapping[str, str]
+    """The installed version of each direct or indirect dependency, by its name."""
     contents: Mapping[str, bytes] = field(repr=False)
+    """The files of the wheel, by their paths in it."""
 
     @property
     def installation(self) -> Installation:
@@ -110,8 +112,8 @@ def _pin(
         try:
             required = metadata.distribution(name)
         except metadata.PackageNotFoundError:
-            # A package that is missing is an error, unless a condition such as the platform
-            # applies.
+            # A missing package is an error, unless it has a condition besides its extra, such as a
+            # platform.
             if not _EXTRA.sub("", condition).strip(" '\""):
                 hint = install_hint(next(iter(_EXTRA.findall(condition)), ""))
                 raise Rejected(f"the package {name} is not installed here", hint=hint) from None
@@ -125,6 +127,7 @@ def _pin(
 def _requirements(
     package: metadata.Distribution, extras: Collection[str]
 ) -> Iterator[tuple[str, list[str], str]]:
+    """Yield the name, the extras and the condition of each requirement that `extras` need."""
     for match in filter(None, map(_REQUIREMENT.match, package.requires or ())):
         name, its_extras, condition = match.groups("")
         needed_by = set(_EXTRA.findall(condition))
@@ -159,6 +162,7 @@ def wheels_in(directory: Path, release: Release) -> dict[str, Path]:
     for path in sorted(directory.glob("*-*-*.whl")):
         name, version, *_ = path.name.split("-")
         name = _normalized(name)
+        # Leave out primacy itself, and other versions of a pinned package.
         if name != "primacy" and release.pins.get(name, version) == version:
             wheels[path.name] = path
             available.add(f"{name}=={version}")

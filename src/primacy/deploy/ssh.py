@@ -100,6 +100,7 @@ def command_line(destination: str, user: str = "") -> list[str]:
 
 def remedy_for(output: str, command: Sequence[str]) -> str:
     """Say what to do about a session that ended with this output before it began."""
+    # The command as a user would type it, without our options and the final `sh`.
     login = shlex.join(each for each in command[:-1] if each not in (*OPTIONS, "--"))
     if "Host key verification failed" in output:
         return f"Run `{login}` once, and check the host's key."
@@ -132,7 +133,10 @@ class Session:
         """A shell that refuses the login gives its reason on standard output."""
         self.show = show
         self.python = ""
-        """`ready`, `installable` with apt, or `unsuitable`. Only the first serves requests."""
+        """The state of the host's Python: `ready`, `installable` with apt, or `unsuitable`.
+
+        Only a session that is ready serves requests. It is empty until the login has answered.
+        """
 
     async def begin(self) -> None:
         self._input.write(_SCRIPT.encode())
@@ -165,6 +169,10 @@ class Session:
         return await self._answer()
 
     async def _answer(self) -> Any:
+        """Read up to the next result and return it, showing any progress on the way.
+
+        Raises `Unavailable` for an error, a lost connection, or a login that does not answer.
+        """
         clock = SystemClock()
         began_s = clock.now_s()
         while True:
@@ -211,6 +219,7 @@ def _chunks(source: Path | bytes) -> Iterator[bytes]:
 
 
 def _mode_and_size(source: Path | bytes) -> tuple[int, int | None]:
+    """Return the permissions and the size with which a file is sent. A directory has no size."""
     if isinstance(source, bytes):
         return 0o644, len(source)
     status = source.stat()

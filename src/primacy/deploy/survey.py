@@ -43,6 +43,7 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
     fields["files"] = await session.call(
         remote_files.file_states, directory=str(path.parent), names=names
     )
+    # This directory has copies of the administrator's logins and passwords.
     spare = str(path.with_name(SPARE))
     fields["spare_files"] = await session.call(remote_files.names_in, directory=spare)
     clock = SystemClock()
@@ -55,7 +56,11 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
 
 
 def with_lost_config(goal: Goal, facts: Facts) -> Facts:
-    """Let this machine's file stand in for one that a host of this cluster has lost or spoiled."""
+    """Let this machine's file stand in for one that a host of this cluster has lost or spoiled.
+
+    That is so only in a plain deployment, for a host with this cluster's secret and a node's state,
+    whose own file is not valid.
+    """
     if goal.mode != "deploy" or goal.only or facts.secret_digest != goal.secret_digest:
         return facts
     has_state = any(disk.has_state for disk in facts.disks.values())
@@ -71,6 +76,7 @@ async def with_server(needs: Needs, facts: Facts, session: ssh.Session) -> Facts
     missing = await session.call(remote.missing, programs=needs.programs, users=users)
     server = await session.call(
         remote.server,
+        # The first of the programs is the server.
         patterns=next(iter(needs.programs.values()), []),
         beside=needs.beside_server,
         user=needs.user,

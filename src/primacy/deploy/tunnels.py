@@ -49,7 +49,10 @@ class Tunnels:
         self._is_direct: bool | None = None
 
     def cover(self, config: Config) -> None:
-        """Open the tunnels that are missing for these nodes, unless one answers directly."""
+        """Open the tunnels that are missing for these nodes, unless one answers directly.
+
+        A host that cannot be reached causes only a note.
+        """
         if self._is_direct is None:
             self._is_direct = _answers_directly(config)
         if self._is_direct:
@@ -179,6 +182,7 @@ class _Tunnel:
     def close(self) -> None:
         self._running.close()
         # A connection that is shared through ControlMaster would keep the ports open.
+        # `ssh -G` prints the settings for this host, with the shared connection's socket.
         if shared := re.search(r"^controlpath (.+)$", _ssh("-G", *self._command[1:]), re.MULTILINE):
             # With the user's configuration, this would also cancel the user's forwardings.
             path = shared[1].replace("%", "%%")
@@ -196,7 +200,8 @@ class _Tunnel:
         self._running.close()
         self._errors = self._running.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 - the stack closes it.
         self._process = subprocess.Popen(
-            ["ssh", *OPTIONS, *self._forwardings, *self._command[1:]],  # The first value counts.
+            # `ssh` uses an option's first value, so `OPTIONS` override those of the login.
+            ["ssh", *OPTIONS, *self._forwardings, *self._command[1:]],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -206,7 +211,8 @@ class _Tunnel:
         self._running.enter_context(self._process)
         self._running.callback(self._process.terminate)
         assert self._process.stdin is not None
-        # `primacy sql` replaces this process with the database's own client.
+        # `primacy sql` replaces this process with the database's own client, which must inherit the
+        # pipe to keep the tunnel open.
         os.set_inheritable(self._process.stdin.fileno(), True)  # noqa: FBT003 - it takes no keywords.
         with suppress(BrokenPipeError):
             self._process.stdin.write(b"echo %s\n" % READY)

@@ -2,6 +2,9 @@
 
 These are the parts of sqlite3's interface that need no I/O, so `connection.py` and `aio.py` both
 inherit them. Most read or set the state of the connection's `Session`.
+
+`Session.core` is the protocol's state machine. `is_autocommit` and `is_manual` stand for sqlite3's
+`autocommit = True` and `False`. With neither, `isolation_level` decides, as in its legacy mode.
 """
 
 import operator
@@ -108,6 +111,7 @@ class ConnectionAttributes:
     ) -> None:
         self._check_name(name)
         count = int(operator.index(count))
+        # -1 means any number of arguments.
         if not -1 <= count <= FUNCTION_ARGUMENTS_MAX:
             raise InvalidFunction(f"a function cannot have {count} arguments", hint=_ANY)
         if len(name.encode()) > NAME_CHARS_MAX:
@@ -186,6 +190,7 @@ class ConnectionAttributes:
         """For pools: prepare an idle connection for a client that has this state."""
         self._sql_session.core.adopt_state(state)
         self._sql_session.core.forget_abort()
+        # The next client's reads need not wait for the previous one's writes.
         self.token = ""
 
     def _commit_now(self) -> None:
@@ -270,7 +275,10 @@ class CursorAttributes:
         return self._sql_results.lastrowid
 
     def _take_rows(self, first: Row, found: list[Any], size: int) -> None:
-        """Add `first` and the rows that arrived with it to `found`, until that has `size`."""
+        """Add `first` and the rows that arrived with it to `found`, until that has `size`.
+
+        A negative `size` is never reached, and so takes them all.
+        """
         found.append(self._made_row(first))
         arrived = self._sql_results.rows
         while arrived and len(found) != size:

@@ -50,9 +50,11 @@ def without_own_tables(sql: str) -> str:
     names = {each["name"].lower() for each in tokens if each["name"]}
     # A common table expression cannot replace a call with arguments, as pragma_table_list('t').
     names -= {each["name"].lower() for each in tokens if (each["call"] or "").endswith("(")}
+    # The new expression must list `rowid` as an ordinary column, which `*` would then show too.
     has_rowid = any(each["rowid"] for each in tokens)
     if has_rowid and any(each["star"] for each in tokens):
-        return ""  # A common table expression has no hidden columns.
+        # Such a query is left as it is, and so sees all tables.
+        return ""
     if not names:
         return ""
     shadows = ", ".join(_shadow(name, visible, has_rowid=has_rowid) for name in sorted(names))

@@ -2,6 +2,9 @@
 
 They work as in Python's sqlite3. Those registered with sqlite3 itself apply too, unless the same
 type has one here. That package is imported late, because most programs never need it.
+
+`stdlib.sqlite3` gives the registries of that package, and `stdlib.PROTOCOL` is its
+`PrepareProtocol`, which is the second half of an adapter's key.
 """
 
 import re
@@ -40,7 +43,8 @@ def adapter_for(kind: type) -> Callable[[Any], Any] | None:
     """The adapter that the application has registered for exactly this type, here or in sqlite3."""
     key = kind, stdlib.PROTOCOL
     adapter = adapters.get(key) or stdlib.sqlite3.adapters.get(key)
-    # Its default adapters for dates do what the driver does, but warn from Python 3.12 on.
+    # Ignore sqlite3's default adapters for dates. They do what the driver does anyway, but warn
+    # from Python 3.12 on.
     return None if getattr(adapter, "__module__", "") == "sqlite3.dbapi2" else adapter
 
 
@@ -86,6 +90,7 @@ def convert(value: object, converter: Converter | None, text_factory: Converter)
     if value is None:
         return None
     if isinstance(value, float):
+        # Format it as SQLite would, which differs from Python's `str`.
         value = stdlib.text_of(value)
     data = value if isinstance(value, bytes) else str(value).encode()
     # As in sqlite3, an empty value becomes None.

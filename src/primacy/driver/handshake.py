@@ -51,12 +51,15 @@ class Connector:
         self._password = saslprep(target.password)
         self._last_good: Address | None = None
         self._untrusted: Untrusted | None = None
+        """The last refusal of a certificate, which explains the error if no server is found."""
         self._finder = HostSelector(target.hosts)
 
     def join(self, *, deadline_s: float, leader: str = "") -> Steps[Channel]:
         """Try hosts until one accepts the login.
 
-        Raises `Unavailable` at the deadline. A permanent refusal is raised immediately.
+        `leader` is the primary's address as a server has named it, which is tried first if the
+        primary is wanted. Raises `Unavailable` at the deadline. A permanent refusal is raised
+        immediately.
         """
         self._finder = HostSelector(self._target.hosts, last_good=self._last_good)
         self._untrusted = None
@@ -174,6 +177,7 @@ class Connector:
         is_proof_missing = greeting.needs_login and not signature and not target.tls_cert
         if is_proof_missing or not isinstance(welcome, Welcome):
             raise Lost(f"the server sent an unexpected {type(welcome).__name__}")
+        # The signature is the server's proof. Without a challenge, both are empty.
         if welcome.signature != signature:
             raise ProgrammingError(
                 f"{greeting.node} does not know the password that it asks for",
@@ -188,7 +192,8 @@ class Connector:
         if failure.branch is Branch.REJECTED:
             if self._password == self._target.password:
                 raise raised_by(failure)
-            self._password = self._target.password  # Release 0.1 stored it without normalising.
+            # Try again without normalising the password, as release 0.1 stored it.
+            self._password = self._target.password
         return failure.what
 
 

@@ -20,7 +20,7 @@ _BUILT_IN = _PLAIN | {int, bool, datetime.date, datetime.datetime, datetime.time
 
 def parameters_of(given: Given, sql: str = "") -> Parameters:
     """Convert a sequence or mapping. Raises `ProgrammingError` for unsupported types."""
-    # Usually nothing needs converting.
+    # Usually all values can be stored as they are, and no adapter applies to their types.
     if (type(given) is tuple or type(given) is list) and not adapts_plain_values():
         for value in given:
             kind = type(value)
@@ -52,6 +52,8 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
         except (DataError, ProgrammingError):
             if not sql or any(each[1:] == name for each in parameter_names(sql)):
                 raise
+    # A mapping such as `defaultdict` can supply names that it does not list. `name[1:]` is the name
+    # without its prefix, such as the colon.
     if hasattr(given, "__missing__"):
         for name in parameter_names(sql):
             values[name[1:]] = value_of(given[name[1:]], name)
@@ -87,6 +89,7 @@ def value_of(value: object, place: str) -> Value:
 
 
 def _adapted(value: object) -> object:
+    """Apply the application's adapter or the value's `__conform__` method, if there is one."""
     if adapter := adapter_for(type(value)):
         return adapter(value)
     if type(value) in _BUILT_IN:

@@ -95,12 +95,16 @@ def target_of(url: str, **options: object) -> Target:
         "password": unquote(password),
         "hosts": tuple(_address(each) for each in host_list.split(",") if each),
     }
-    query = re.sub(r"^(hosts=[^&?]*)\?", r"\1&", query)  # Options were appended with `?`.
+    # For libraries that accept only one host, the others can be in the option `hosts`. An
+    # application may have appended its own options to such a URL with a second `?`.
+    query = re.sub(r"^(hosts=[^&?]*)\?", r"\1&", query)
     for key, text in parse_qsl(query, keep_blank_values=True):
         settings[key] = text
+    # The URL's option `target` is the field `wanted`, which as an argument takes precedence.
     if "wanted" in options:
         settings.pop("target", None)
     settings.update(options)
+    # The option `hosts` has replaced the parsed list, to which it is meant to add.
     if isinstance(more := settings["hosts"], str):
         settings["hosts"] = tuple(
             _address(each) for each in f"{host_list},{more}".split(",") if each
@@ -187,6 +191,7 @@ def _address(text: str) -> Address:
         host, end, port = text[1:].partition("]")
         # Without the closing bracket, the invalid port "?" makes the check below fail.
         port = port.removeprefix(":") if end else "?"
+    # An IPv6 address without brackets can have no port.
     elif text.count(":") > 1:
         host, port = text, ""
     else:

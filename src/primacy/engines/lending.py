@@ -36,6 +36,7 @@ def proof_owner(live: Owner) -> ProofOwner | None:
     for name in PROOF_USERS:
         with suppress(KeyError):
             account = pwd.getpwnam(name)
+            # `live` is the user ID and the group ID of the live server.
             if live is None or (account.pw_uid != live[0] and account.pw_gid != live[1]):
                 return ProofOwner(account.pw_uid, account.pw_gid)
     raise Unavailable(
@@ -71,7 +72,11 @@ def lent(owner: Owner, program: str, *directories: Path) -> Iterator[Owner]:
 
 
 def owner_of(path: Path) -> Owner:
-    """Return the IDs under which root runs a program that only reads this file."""
+    """Return the IDs under which root runs a program that only reads this file.
+
+    They are those of the file's owner. The result is None if that is root, or if this process is
+    not.
+    """
     with suppress(OSError):
         status = path.stat()
         if os.geteuid() == 0 and status.st_uid != 0:

@@ -2,6 +2,9 @@
 
 Agents, guards, routers and database servers are real, separate processes. They are found through
 the files in the cluster's directory, so one program can start them and another can stop them.
+
+A *part* is one of a node's four main processes. The `Network` decides how the nodes reach each
+other: directly over loopback, or through relays or namespaces, in which links can be cut.
 """
 
 import asyncio
@@ -151,6 +154,7 @@ class LocalCluster:
         return self.config_path if is_same else self.root / f"primacy-{node}.toml"
 
     def _write_node_configs(self) -> None:
+        """Write a file for each node that reaches the others at addresses of its own."""
         for name in self.nodes:
             if self.config_of(name) != self.config_path:
                 hosts = {each: {"host": self.network.seen(each, name)} for each in self.nodes}
@@ -250,7 +254,7 @@ class LocalCluster:
                 )
 
     async def shut_down(self, nodes: Collection[NodeId]) -> None:
-        """Stop the nodes cleanly and at the same time."""
+        """Stop the nodes cleanly and at the same time, and kill any process that is left."""
         async with asyncio.TaskGroup() as tasks:
             for node in nodes:
                 state_dir = self.nodes[node].state_dir

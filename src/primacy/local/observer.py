@@ -46,6 +46,7 @@ class ClusterObserver:
         self._changed = asyncio.Event()
         self.nodes = tuple(name for name, node in cluster.nodes.items() if not node.is_witness)
         self._counted = [name for name in self.nodes if not cluster.nodes[name].upstream]
+        """The nodes that belong in the sync set or are primary: all but cascading replicas."""
         addresses = {name: node.address("store_port") for name, node in cluster.nodes.items()}
         self._client = StoreClient(addresses, clock, random.Random())
         self.store: Store = self._client
@@ -90,6 +91,7 @@ class ClusterObserver:
             self._narrate("store", f"{record.node} is elected primary for epoch {record.epoch}")
         elif change.key == DURABILITY_KEY:
             durability = decoded(DurabilityRecord, change.after.value)
+            # The record of an earlier epoch is of no interest once a later primary is known.
             if durability.epoch >= max(self.primaries, default=0):
                 self._narrate(
                     "store", f"epoch {durability.epoch}: writes wait for {shown(durability)}"

@@ -1,4 +1,8 @@
-"""Decide from the store and the listening ports whether a cluster is ready for clients."""
+"""Decide from the store and the listening ports whether a cluster is ready for clients.
+
+Each function that returns problems returns none once the cluster is ready. `since_s` is the
+wall-clock time of the start, since the store may still have statuses from an earlier run.
+"""
 
 from collections.abc import Collection
 
@@ -48,6 +52,7 @@ def cluster_problems(
     held = view.upgrade.held if view.upgrade is not None and view.upgrade.holds else None
     data_nodes = [name for name in config.data_nodes if name in nodes and name != held]
     is_synchronous = view.durability is not None and view.durability.acks > 0
+    # Passive nodes and cascading replicas are not expected in the sync set.
     direct = set(config.active_nodes) - set(config.upstreams)
     in_sync = [name for name in data_nodes if is_synchronous and name in direct]
     return (

@@ -10,6 +10,11 @@ peer's log is only a shortcut: when it is missing or invalid, the log is read fr
 The *goal* is what the peer had at some moment. A site that already has all of it can skip that part
 of the log. One that still lacks some of it at the log's end has missed changes that the peer has
 discarded, and the link stops as expired.
+
+`Positions` have the latest stamp of each origin that a site has seen. `run` is the state that the
+link shares with its supervisor. A link *stands by* if it is a spare one of a ring, and then applies
+nothing. A batch `is_whole` unless it ends inside a transaction, and `is_newest` at the end of the
+peer's log.
 """
 
 import math
@@ -105,11 +110,14 @@ class Receiver:
                 self._position = OLDEST
                 self._set_goal()
             except MergeStopped as error:
+                # A change has arrived without one that precedes it.
                 if error.reason == "gap":
                     raise self._expired() from error
                 raise LinkStopped(error.reason, error.what, hint=error.hint) from error
 
     def _set_goal(self) -> None:
+        """Take the peer's present state as the goal, and skip to it if this site has all of it."""
+        # Read the log position first, so that the origin positions cover everything before it.
         position = read_page(self._peer, Request(NOW)).position
         peer = state_of(Site(self._peer), f"site {self._run.peer}")
         check_peer_state(self._own, peer, self._run.peer)
@@ -118,7 +126,7 @@ class Receiver:
         self._skip_to_goal()
 
     def _note_level(self, peer: SiteState) -> None:
-        """Tell this site whether the peer can merge UNIQUE constraints yet."""
+        """Record whether the peer can merge UNIQUE constraints yet, once this site itself can."""
         own = self._own
         name = self._run.peer
         # From feature level 4, a site can withhold a row that violates a constraint.
@@ -170,6 +178,7 @@ class Receiver:
             if not self._has_reached(self._goal[1]):
                 raise self._expired()
             self._goal = None
+        # An empty batch from the middle of the log does not show that a stopped link works again.
         if batch.is_newest or batch.messages or not isinstance(run.error, LinkStopped):
             run.state = "running"
             run.error = None

@@ -6,6 +6,9 @@ that half-closes before a server has answered is treated as gone.
 
 Each socket is a `Side`, and `other` is the opposite one. A client's *early* bytes are those that it
 sends before a server has answered.
+
+`may_pass()` is false once the deadline page no longer permits the primary's epoch. The reply *gate*
+can also hold a server's chunk for a while, until the replicas have every commit that it may show.
 """
 
 import asyncio
@@ -50,10 +53,13 @@ class PauseReason(Enum):
 class Gate(Protocol):
     """What sockets and sessions need of `reply_gate.gate.ReplyGate`."""
 
+    # If it returns False, the gate keeps the chunk and delivers it later through `resume_with`.
     def admits(self, server: "Side", data: bytes) -> bool: ...
 
+    # Waits for the end of the gate's next commit of its own.
     async def after_barrier(self) -> None: ...
 
+    # Says why replies are held, if that has lasted.
     def problem(self) -> str: ...
 
 
@@ -69,6 +75,7 @@ class Side(asyncio.Protocol):
         self._holds: set[PauseReason] = set()
         self._backlog: Backlog | None = None
         self._has_ended = False
+        """The other end has sent EOF."""
         self._silent_s = CLIENT_SILENT_S
         self._silence: SilenceWatch | None = None
         self.was_silent = False
@@ -146,6 +153,7 @@ class Side(asyncio.Protocol):
         """Handle the next piece of input."""
 
     def eof_received(self) -> bool:
+        """Pass a half-close on. Returning True keeps this socket open for writing."""
         self._has_ended = True
         if self.other is not None:
             self.other.end_writing()
@@ -324,6 +332,7 @@ class ServerSide(Side):
         return super().eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Keep the client open if the server never answered, so that another can be tried."""
         if not self.has_answered:
             self.is_gone = True
             self._on_change()

@@ -2,6 +2,10 @@
 
 The router on the primary's host is probed with a connection that is half-closed at once. The kernel
 accepts it, but only that router's event loop closes it. Routers of all releases do so.
+
+There are two results. `problem` says that the probes keep failing, and is reported to `status`.
+`outage` also covers the lack of any known primary, once it has lasted longer than a client would
+wait. A router may consist of several processes, its *siblings*.
 """
 
 import asyncio
@@ -66,6 +70,7 @@ class Reachability:
         primary = self._context.view().primary
         if not self._failure or primary is None or primary != self._probed:
             return ""
+        # Count from the last time that the primary answered a client, if that is later.
         since_s = max(self._failing_since_s, self._context.pacers[primary.node].answered_at_s)
         return self._failure if _now_s() - since_s > max(at_least_s, UNREACHABLE_AFTER_S) else ""
 
@@ -116,6 +121,7 @@ async def _probe(context: SessionContext, primary: NodeId) -> str:
         async with limit:
             await context.network.connect(address, link, tcp_s=CONNECT_TIMEOUT_S)
             link.end_writing()
+            # Any data, or the other router's closing of the connection, shows that it is alive.
             if not link.is_gone:
                 await link.wait()
     except OSError as error:

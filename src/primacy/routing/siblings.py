@@ -36,7 +36,11 @@ _CLOCK = SystemClock()
 
 
 class Parcel(IntEnum):
-    """The kind of a descriptor in an inbox: a port's client, or a socket for an answer."""
+    """The kind of a descriptor in an inbox: a port's client, or a socket for an answer.
+
+    RW, RO and PEER are the ports for writes, for reads and for other routers. FIND asks about a
+    session that another process may have, and SURVEY for a report of all its sessions.
+    """
 
     RW = 0
     RO = 1
@@ -50,7 +54,11 @@ _PerPort = ctypes.c_int64 * (Parcel.PEER + 1)
 
 
 class Slot(ctypes.Structure):
-    """What one process publishes. Each field has one writer, so no lock is needed."""
+    """What one process publishes. Each field has one writer, so no lock is needed.
+
+    `dealt` and `closed` count its connections by port. A *movable* session can continue on another
+    server, and a *drain* waits for such sessions to leave before a planned stop.
+    """
 
     _fields_ = (
         ("dealt", _PerPort),  # The first process writes this one.
@@ -77,6 +85,7 @@ class Siblings:
         memory = mmap.mmap(-1, count * ctypes.sizeof(Slot))
         self.slots: Sequence[Slot] = list((Slot * count).from_buffer(memory))
         self._inboxes: list[tuple[socket.socket, socket.socket]] = []
+        """For each process, the end from which it reads and the end to which the others send."""
         self._ports: dict[Parcel, Factory] = {}
 
     @property
@@ -221,7 +230,9 @@ class _Accepted(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         sock = transport.get_extra_info("socket")
         with closing(ClientInput(sock, self._events)) as waiting:
-            is_stale = not waiting.admits(0)  # The others cannot know that this one was frozen.
+            # Input that arrived while this process was frozen may have been given up by its
+            # client. It is dropped here, because the others cannot know of the freeze.
+            is_stale = not waiting.admits(0)
         if is_stale or self._siblings.deal(self._port, sock.fileno()):
             cast(asyncio.Transport, transport).abort()  # This closes only its own descriptor.
         else:

@@ -23,6 +23,10 @@ class Activity(NamedTuple):
     cpu_ticks: int = 0
 
     def has_advanced(self, before: "Activity") -> bool:
+        """Whether a noticeable amount of work lies between the two.
+
+        The totals can also fall, when a child exits, which counts too.
+        """
         return (
             abs(self.io_bytes - before.io_bytes) >= PROGRESS_BYTES
             or abs(self.cpu_ticks - before.cpu_ticks) >= PROGRESS_TICKS
@@ -107,6 +111,7 @@ class ProgressWatch:
             if (current := activity(self._pid)).has_advanced(self._counted):
                 self.done = self._counted = current
                 self._advanced_s = self._counted_s = now_s
+            # Too little was done in `within_s`. Start counting anew, so that it cannot add up.
             elif now_s - self._counted_s >= self._within_s:
                 self._counted = current
                 self._counted_s = now_s

@@ -1,4 +1,8 @@
-"""Describe certificate files, and check that a node can work with its own."""
+"""Describe certificate files, and check that a node can work with its own.
+
+A node has two certificates: its own, and for an external database server a separate one,
+`tls.database`. Each names its *holder*, an `Identity` with a kind and the node's name.
+"""
 
 import os
 import ssl
@@ -52,7 +56,11 @@ def catch_up(tls: Tls | None) -> None:
 
 
 def shares_key(config: Config, node: str) -> bool:
-    """Whether the database's Unix user has, or may have kept, a key that opens the store."""
+    """Whether the database's Unix user has, or may have kept, a key that opens the store.
+
+    A server without a certificate of its own is given the node's key, and under older CAs all were.
+    This matters only when primacy runs as root, and so as another user.
+    """
     tls = config.network(node).tls
     if tls is None or config.engine.is_builtin or os.geteuid() != 0:
         return False

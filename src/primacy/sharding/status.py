@@ -1,6 +1,10 @@
 """The status of a sharded database, as `status` and the dashboard show it.
 
 Reading it needs only the store, where `admin/monitor.py` keeps its latest observations.
+
+A *reference table* has a copy on every shard. Other tables are sharded by a key, and those that are
+sharded alike share a *keyspace*, which is divided into ranges. *Drift* is a difference between the
+shards' schemas.
 """
 
 import msgspec
@@ -38,6 +42,7 @@ class ShardState(msgspec.Struct, kw_only=True):
     size_bytes: int | None = None
     rows: dict[str, int] | None = None
     """By table, if they were counted."""
+    # The lowest version of the map that the shard serves, if it is known.
     fence: int | None = None
 
 
@@ -146,6 +151,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         f" record it with `primacy shard add {name} URL`"
         for name in seen.other_passwords
     ]
+    # PostgreSQL's gateway uses one password for all shards, so a difference is a problem there.
     has_gateway = current.engine == "postgresql"
     return ShardingStatus(
         engine=current.engine,
@@ -180,6 +186,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         + (["`primacy shard repair --catalog` shows how to remove the drift"] if seen.drift else [])
         + [
             f"the agents, which resolve transactions, last failed to reach {name}: {each.error}"
+            # The agents' last attempt has failed, although the caller has just reached the shard.
             for name, each in stored.shards.items()
             if each.error and name in shards and not shards[name].error
         ],

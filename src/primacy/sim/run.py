@@ -6,6 +6,11 @@ all faults are repaired and the cluster must recover within `CONVERGE_WITHIN_S`.
 `Run` builds the hosts, the clients and the fault injector from the seed's `Setup`. An `Assembly`
 chooses the classes to use. Tests pass one with a *mutant*, a component with a deliberate bug, to
 show that the checks find it. `Choices` are a run's recorded random decisions, for a replay.
+
+`World` has the virtual time and the random streams. The `Chooser` records those decisions or
+repeats them, and may leave a client out of a replay. A *routed* writer goes through the routers,
+and a *direct* one to one server. The `Contest` is a set of store clients whose overlapping requests
+are checked for linearizability.
 """
 
 import asyncio
@@ -370,6 +375,7 @@ class Run:
             return "a server keeps crashing"
         if damaged := self.faults.damaged_disks.unrepaired():
             return damaged
+        # The time of the last acknowledged write. A replay without writers needs none.
         ok_at_s = max((writer.ok_at_s for writer in writers), default=inf)
         return "" if ok_at_s > healed_at_s + 1.0 else "no write was acknowledged through a router"
 
@@ -418,7 +424,11 @@ class Run:
 
 
 def world_of(seed: int, choices: Choices | None, trace: Trace) -> World:
-    """Create the world, with the salt and mishaps of `choices` if they are given."""
+    """Create the world, with the salt and mishaps of `choices` if they are given.
+
+    The salt varies the delays and timeouts. Mishaps are lost, repeated or slow messages, and
+    stalled syncs of a disk.
+    """
     if choices is None:
         return World(seed, trace=trace)
     return World(seed, trace=trace, salt=choices.salt, luck=Luck(choices.mishaps))

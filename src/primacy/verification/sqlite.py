@@ -6,6 +6,11 @@ the file by itself, so the hashing takes no time from the server's process.
 `model.Reader` describes the methods. All nodes get a snapshot at one log position in three steps:
 the replicas `pause`, the primary opens its snapshot in `pin`, and each replica applies the log up
 to exactly that position in `join`.
+
+A `Range` is the rows of a table whose key is above `after` and at most `until`. Its size is counted
+in *units*, which are rows here. Copies are compared by the digests of ranges, and a range that
+differs is divided until it is a *leaf*, whose rows are few enough to list. `DEFINITIONS` is a
+pseudo-table whose rows are the schema's objects.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -116,6 +121,7 @@ class SqliteReader:
         self._is_paused = False
 
     def version(self) -> str:
+        """Return the release series, which must be equal for digests to be comparable."""
         return "3"
 
     def tables(self) -> list[Table]:
@@ -140,10 +146,12 @@ class SqliteReader:
             if len(sizes) < PROBED_ROWS:
                 return sum(sizes)
             low, high = _integer_ends(connection, layout) or (0, 0)
+            # Scale the probe by the span of the integer keys, as an estimate of the row count.
             return int(sum(sizes)) * min(max(1, (high - low) // PROBED_ROWS), 1 << 20)
         return 0
 
     def boundary(self, within: Range, units: int) -> Key | None:
+        """Return a key at or soon after the first `units` rows, or None if there is none."""
         with self._connected() as connection:
             layout = _layout(connection, within.table)
             sql, values = layout.select(layout.key, within)
@@ -166,6 +174,7 @@ class SqliteReader:
         return row_count
 
     def seek(self, table: TableName, fraction: float) -> Key | None:
+        """Return a key at about this fraction of the table, or None if that would be slow."""
         with self._connected() as connection:
             layout = _layout(connection, table)
             if table == DEFINITIONS:
@@ -193,6 +202,7 @@ class SqliteReader:
                 return hashed(rows)
 
     def rows(self, within: Range) -> RowHashes | None:
+        """Return each row's key and hash, or None if there are too many rows."""
         with self._selected(within, as_bytes=True) as (rows, key_width):
             listed = [
                 (show_key(_typed(row[: 2 * key_width])), sha256(_encode(row)).hexdigest()[:16])
@@ -226,6 +236,7 @@ class SqliteReader:
         return describe_keys(within)
 
     def shape(self, within: Range) -> str:
+        """Return a value that reveals DDL which shows through a snapshot. SQLite has none."""
         del within  # A snapshot includes the schema.
         return ""
 
@@ -233,6 +244,7 @@ class SqliteReader:
         self.begin_at_position(database)
 
     def begin_at_position(self, database: str = "") -> str:
+        """Open a snapshot, and return its log position."""
         del database
         with self._connected() as connection:
             connection.execute("ROLLBACK; BEGIN" if connection.in_transaction else "BEGIN")
@@ -249,20 +261,24 @@ class SqliteReader:
         return str(self._applied())
 
     def reach(self, position: str, within_s: float) -> None:
+        """Wait until this copy has applied `position`, or raise `Unavailable`."""
         if not any(self._applied() >= _parsed(position) for _ in attempts(within_s)):
             raise Unavailable(f"it has not applied position {position}", hint="Try again.")
 
     def pause(self) -> str:
+        """Stop a replica's applier for a moment, and return its position."""
         self._hold_at(0)
         return str(self._applied())
 
     @contextmanager
     def pin(self, within: Range, paused: Collection[str]) -> Iterator[str]:
+        """On the primary, open a snapshot at or after all `paused` positions. Yield its own."""
         del within
         self.reach(str(max(map(_parsed, paused))), CATCH_UP_S)
         yield self.begin_at_position()
 
     def join(self, within: Range, position: str) -> None:
+        """On a replica, apply the log up to exactly `position`, and open a snapshot there."""
         del within
         try:
             self._hold_at(_parsed(position).sequence)
@@ -344,6 +360,7 @@ def _integer_ends(connection: apsw.Connection, layout: _Layout) -> tuple[int, in
 
 
 def _typed(pairs: tuple[Any, ...]) -> list[object]:
+    """Turn alternating types and values, as `as_bytes` selects them, into values for display."""
     return [
         value.decode(errors="replace") if kind == "text" else value
         for kind, value in zip(pairs[::2], pairs[1::2], strict=True)

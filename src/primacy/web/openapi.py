@@ -1,6 +1,9 @@
 """Generates the OpenAPI document from the table of operator requests and the health checks.
 
 A test checks that the committed `docs/openapi.json` matches it.
+
+An `Operation` is one request of that table, with its path, its body or query parameters, and its
+answer. Responses that recur are defined once, in `_responses`, and referred to by name.
 """
 
 from typing import Any
@@ -107,6 +110,7 @@ def _schemas() -> Tree:
 
 
 def _health(path: str, check: Check) -> Tree:
+    """Describe a health check's path. Only the checks of replicas take query parameters."""
     name = path.strip("/").replace("-", "_") or "root"
     parameters: list[Json] = []
     if check in REPLICA_CHECKS:
@@ -189,6 +193,7 @@ def _parameter(parameter: Parameter) -> Tree:
         schema = {"type": "string", "minLength": 1, "maxLength": parameter.length_max}
         if parameter.pattern:
             schema["pattern"] = f"^(?:{parameter.pattern})$"
+        # Only a required parameter has this hint.
         if parameter.hint_if_missing:
             item["required"] = True
     return item | {"description": parameter.description, "schema": schema}

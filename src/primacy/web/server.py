@@ -79,7 +79,8 @@ class ApiServer:
         """
         while True:
             reason = await self._serve_once(listener)
-            # A copy of the socket, kept for `exec`, would block the port, so it is used instead.
+            # The agent may keep a copy of the listening socket, to hand it on when it restarts by
+            # `exec`. That copy would block the port, so the next run uses it.
             listener = kept_listeners.take("api")
             self._events(Event("api-stopped", {"listen": str(self._listen), "reason": reason}))
             await self._clock.sleep(RESTART_AFTER_S)
@@ -161,6 +162,7 @@ class _ServerInstance:
             async with self._build() as app:
                 self._server = DrainingServer(_settings(RateLimited(app, self._clock)))
                 self._server.config.http = cast(type[asyncio.Protocol], self._protocol)
+                # `stop` may have been called before the server existed.
                 self._server.should_exit = self._is_stopped
                 self._events(Event("api-open", {"listen": str(self._listen)}))
                 await self._server.serve(sockets=[listener])
@@ -180,6 +182,7 @@ class RateLimited:
         self._browser_requests = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request on in its turn, unless it is refused or its client has gone."""
         has_begun = False
 
         async def sending(message: Message) -> None:
@@ -194,6 +197,8 @@ class RateLimited:
         limiter = self._browser_limiter if is_browser else self._limiter
         self._browser_requests += is_browser
         try:
+            # Only a read that has to queue is watched for a disconnect. Watching consumes the
+            # request's input, which a change needs for its body.
             if not (limiter.has_waiters and _is_read(scope)):
                 await limiter.turn()
             elif not await self._wait_for_turn(limiter, receive):

@@ -54,6 +54,7 @@ ResetPasswordOption = Annotated[
     ),
 ]
 Steps = Mapping[str, Sequence[str]]
+"""What is left to do, by host."""
 
 
 def deploy(  # noqa: PLR0913 - one parameter per option.
@@ -117,6 +118,10 @@ def deploy(  # noqa: PLR0913 - one parameter per option.
 def _print_result(
     steps: Steps, outcome: Outcome | None, mode: Mode, *, is_check: bool, is_json: bool
 ) -> None:
+    """Print the result.
+
+    There is no `outcome` after a check, an uninstallation, or a rollback with nothing to undo.
+    """
     result: dict[str, Json] = {"problems": [], "steps": dict(steps), "is_check": is_check}
     if outcome is not None:
         result |= _summary(outcome)
@@ -180,6 +185,7 @@ def _confirm(config: Config) -> None:
 
 
 def _summary(outcome: Outcome) -> dict[str, Json]:
+    """Return the fields of --json. A *portable* URL suits libraries that accept only one host."""
     config = outcome.config
     user = next(iter(outcome.users), "")
     return {

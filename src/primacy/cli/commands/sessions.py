@@ -3,6 +3,9 @@
 A router in session mode can move a client's session to the next primary, unless the session has
 state that cannot be recreated there. Both commands ask every router for its verdict on each
 session. The check adds what else the next primary would lack, such as unlogged tables.
+
+A verdict is `would_move`: True, False, or None if it is not known. The *drain* is the time in which
+a switchover lets sessions finish their transactions.
 """
 
 from collections import Counter
@@ -113,6 +116,7 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
     causes = Counter(
         (s.user, s.database, s.reason, s.detail) for s in affected_sessions if s.would_move is False
     )
+    # The primary's router has listed the unlogged tables, so the warning would only repeat that.
     lists_tables = any(
         r.router == answer.primary and r.mode == "session" and not r.problem for r in answer.routers
     )
@@ -171,7 +175,7 @@ def _print_check(check: SwitchoverCheck) -> None:
 
 
 def _finish(routers: list[RouterAnswer], *, is_json: bool) -> None:
-    """Exit with 1 if a part of the answer is missing."""
+    """Mention routers in tcp mode, and exit with 1 if a router's answer is missing."""
     tcp = [f"{each.router}: {each.tcp_connections}" for each in routers if each.mode == "tcp"]
     if tcp and not is_json:
         echo(

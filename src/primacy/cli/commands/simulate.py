@@ -1,4 +1,9 @@
-"""`primacy sim`: run, replay and shrink simulations. The simulator is imported lazily."""
+"""`primacy sim`: run, replay and shrink simulations. The simulator is imported lazily.
+
+A *seed* determines a whole run. To *shrink* a failing one is to remove faults, clients and nodes
+for as long as it still fails. The result is a file of *choices*, which `replay` repeats. A run's
+`Verdict` names the invariant that was `broken`, if any.
+"""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -168,6 +173,7 @@ def report_json(report: "Report") -> dict[str, Json]:
         "simulated_per_cpu_s": report.simulated_per_cpu_s,
         "events": report.events_count,
         "commits": report.commits_count,
+        # How often each rare situation was reached, and those that never were.
         "sometimes": dict(report.counters),
         "never_seen": report.never_seen,
     }

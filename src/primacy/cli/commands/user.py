@@ -121,6 +121,7 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
         rights = was.is_read_only if read_only is None else read_only
         if keep_old:
             return _with_second_password(name, was, password)._replace(is_read_only=rights)
+        # A new password without --keep-old also ends any older one.
         old = None if verifier or drop_old else was.old_verifier
         return User(verifier or was.verifier, rights, old)
 
@@ -169,6 +170,7 @@ def revoke(
     """Take key prefixes away from a store user, also on its open connections."""
 
     def change(was: Grants) -> Grants:
+        # Without --prefix, nothing is left.
         left = Grants(
             tuple(each for each in was.read if prefix not in (None, each)),
             tuple(each for each in was.write if prefix not in (None, each)),
@@ -189,6 +191,11 @@ def _change_sql(
     password: str = "",
     as_json: bool,
 ) -> None:
+    """Apply `change` to a SQL user, and report that with `verb`.
+
+    `change` gets the present user, or None, and returns the new one, or None to remove it.
+    `password` is a generated one that must be shown.
+    """
     cluster = current_config(config)
     pending = _run(cluster, lambda records: users.change_sql_user(cluster, records, name, change))
     if cluster.users_path is None and cluster.tls.mode != "require":
@@ -233,6 +240,10 @@ def _existing(name: str, user: User | None) -> User:
 
 
 def _with_second_password(name: str, user: User, password: str) -> User:
+    """Give the user a new password, and keep the present one as the old.
+
+    The new verifier has the same salt, so that an unchanged password is recognised.
+    """
     new = verifier_of(password, salt=user.verifier.salt, iterations=user.verifier.iterations)
     if new == user.verifier:
         return user  # The command was repeated.

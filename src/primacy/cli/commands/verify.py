@@ -58,6 +58,8 @@ def verify(
 
 def _difference_lines(summary: Summary, differences: Sequence[Difference]) -> Iterator[str]:
     for each in differences:
+        # `wrong` are the nodes that were outvoted or damaged. If there are none, the `groups` of
+        # nodes that agree with each other are shown, and the operator has to decide.
         if each.wrong:
             verdict = f"{' and '.join(each.wrong)} {'is' if len(each.wrong) == 1 else 'are'} wrong"
         else:

@@ -5,6 +5,10 @@ or cancellation, and is attached to a lease in case the caller dies.
 
 Requests raise `Rejected` if invalid, `Conflict` if another is in progress or the planner refuses,
 `Withdrawn` on timeout, and `OutcomeUnknown` if they were accepted but no result was seen.
+
+The command only writes a request under its key. An agent carries it out, and writes a
+`RequestOutcome`. A request that has been begun is rewritten, so it can no longer be withdrawn. The
+`Migration` record says whether the copies have been compared since the last schema change.
 """
 
 import asyncio
@@ -153,6 +157,8 @@ async def _wait_for_comparison(context: ControlContext, within_s: float, report:
         migration, _ = await read(context.store, MIGRATION_KEY, Migration)
         if migration is None or not migration.is_due:
             return ""
+        # Wait only for the changes up to the one that was the latest at first. All those before
+        # `due_since_s` have been compared.
         last_change_s = last_change_s or migration.changed_at_s
         if migration.due_since_s > last_change_s:
             return ""

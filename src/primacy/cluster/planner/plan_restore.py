@@ -6,6 +6,11 @@ clone. That one node alone is elected until the new history has a durability rec
 
 The *switch* is the store transaction that sets `first_epoch`. All earlier epochs then belong to the
 discarded history.
+
+A major upgrade and its rollback start a new history in the same way, which `SOURCES` tells apart.
+An *attempt* is one node's try at starting that history, and `Reseed` replaces its data with what it
+has prepared. `view.copied_epoch` is the epoch from which the data was cloned, and `data_epoch` the
+one last seen in it. Both are 0 if unknown.
 """
 
 from primacy.cluster.actions import (
@@ -45,7 +50,11 @@ SOURCES = {
 
 
 def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | None:
-    """Plan for an established primary while a restore forbids writes (rule 1)."""
+    """Plan for an established primary while a restore forbids writes (rule 1).
+
+    It ends any switchover, disables writes, records where its log ends, and then waits. Returns
+    None if there is no restore, or after the switch.
+    """
     restore = view.store.restore
     switchover = view.store.switchover
     if restore is None or restore.first_epoch:

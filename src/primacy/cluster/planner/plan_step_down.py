@@ -7,10 +7,10 @@ the reason, or None to stay.
 Stepping down is always safe, but it interrupts clients. Most checks therefore also require that the
 fault has lasted, and that the other nodes could elect a primary without this one.
 
-`view.blocked_for_s` is how long some commit has been waiting for acknowledgements. `view.page` is
-the deadline page. A node is *silent* if it has not reported for so long that it is considered down,
-and *starved* if the log has stopped reaching it. `policy.passive` are the nodes that cannot
-acknowledge.
+`view.blocked_for_s` is how long writes have been held up, by a commit that waits for
+acknowledgements or by a promotion that has not yet enabled them. `view.page` is the deadline page.
+A node is *silent* if it has not reported for so long that it is considered down, and *starved* if
+the log has stopped reaching it. `policy.passive` are the nodes that are kept out of the sync set.
 """
 
 import math

@@ -8,6 +8,11 @@ A *ballot* plays the part of Raft's term, and a *chosen* slot is a committed ent
 an `Acceptor`, which keeps its promise and its votes, and may also have the role of a candidate or a
 leader. `step` handles one event without I/O, and returns the effects that the caller must carry
 out.
+
+`Group` sends the messages and collects the effects. A member is *admitted* once all peers have
+accepted its disk, and *excluded* if it has lost its votes with that disk. The acceptor's slots up
+to `base` exist only in a snapshot. `Bridging` moves the leadership away from a leader that some
+voter cannot reach.
 """
 
 import math
@@ -152,6 +157,7 @@ class MultiPaxos:
                 pass
 
     def _on_lossy_links(self, role: Leader, peers: frozenset[NodeId]) -> None:
+        """Give up the leadership if the links to a majority of the voters lose packets."""
         if len(peers.intersection(self._group.peers)) >= self._group.majority:
             self._leave_and_abstain(role)
 
@@ -168,6 +174,10 @@ class MultiPaxos:
             self.wake_at_s = self._now_s + ABSTAIN_TIMEOUTS * self._timing.election_timeout_max_s
 
     def _on_timer(self) -> None:
+        """A leader sends heartbeats, or resigns without a majority or a working disk.
+
+        Any other member starts to probe, or asks for admission if it does not have that yet.
+        """
         now_s, timing = self._now_s, self._timing
         if isinstance(self._role, Leader):
             silent_s = now_s - self._role.majority_heard_at_s(now_s)
@@ -186,6 +196,11 @@ class MultiPaxos:
             self._add_supporter(self.node, self.term)
 
     def _on_message(self, sender: NodeId, body: messages.Body) -> None:
+        """Dispatch a message by its kind.
+
+        A request needs a ballot that is not below the promised one. A response counts only in the
+        current ballot. Probes change no promise.
+        """
         if isinstance(body, messages.Request):
             if synod.is_allowed(body.ballot, self.term):
                 self._observe(body.ballot)
@@ -201,6 +216,7 @@ class MultiPaxos:
             has_leader = self.leader == self.node or silent_s < self._timing.election_timeout_min_s
             if has_leader:
                 self._bridging.on_search(sender, self._now_s)
+            # Support only a candidate that would not need the votes that were compacted here.
             elif body.chosen >= self.acceptor.base:
                 self._group.send(sender, messages.ProbeReply(self.term))
         elif isinstance(body, messages.ProbeReply):
@@ -232,6 +248,7 @@ class MultiPaxos:
             if isinstance(body, messages.Accept):
                 group.effects.append(machine.Appended(acceptor.accept(body.first, body.values)))
             elif isinstance(body, messages.Heartbeat):
+                # The first slot that the leader must send again, or 0 if none is missing.
                 missing = acceptor.received + 1 if acceptor.received < body.sent else 0
                 reply = messages.HeartbeatReply(body.ballot, acceptor.durable, body.round, missing)
                 group.send(sender, reply)

@@ -19,6 +19,11 @@ leader that was paused answers nothing from stale state.
 
 To *transfer* the leadership, the leader refuses proposals, waits until the target has its whole
 log, and sends it `TimeoutNow`. It gives up after the maximum election timeout.
+
+`Core` is the member's shared state. Its `send` passes a message on at once, whereas `reply` holds
+it until the member's writes are durable, and `reply_soon` only until its term and vote are.
+`logs_owed` are the ends of the peers' logs when this member was admitted. The leader's *lease* here
+is only the time in which its followers grant no vote.
 """
 
 import math
@@ -84,7 +89,7 @@ class Election:
         core.vote(Term(core.term + 1), core.node)
         core.name_leader(None)
         core.draw_election_timeout()
-        self._granted = set()
+        self._granted = set()  # Its own vote is added by `on_durable`.
         self._refused = set()
         for peer in core.peers:
             # Sent only once the vote is durable. Otherwise a restarted candidate could campaign in
@@ -138,6 +143,7 @@ class Election:
             self._replication.lead()
 
     def _stand_back_if_refused(self) -> None:
+        """Become a follower again once a quorum has refused."""
         core = self._core
         if core.state is not State.LEADER and core.membership.is_quorum(self._refused):
             core.follow(core.term, None)
@@ -176,6 +182,7 @@ class Election:
             message.term == core.term
             and core.voted_for in (None, sender)
             and core.leader in (None, sender)
+            # A member that may have forgotten its vote in a term does not vote in it.
             and message.term > self._recollection.abstains_through
             and self._is_up_to_date(message.last_term, message.last_index)
         )
@@ -231,11 +238,13 @@ class Election:
         core.follow(core.term, None)
 
     def on_lossy_links(self, peers: frozenset[NodeId]) -> None:
+        """Give up the leadership if the `peers` whose links lose packets form a quorum."""
         core = self._core
         if core.state is State.LEADER and core.membership.is_quorum(peers):
             self._leave_and_abstain()
 
     def leave_if_disk_lags(self) -> None:
+        """Give up the leadership if this member's disk keeps lagging, or hangs."""
         core = self._core
         if core.state is not State.LEADER or not core.limits.bridges_cut_links:
             return
@@ -273,6 +282,7 @@ class Election:
             self._campaign(is_transfer=True)
 
     def _can_take_over(self) -> bool:
+        """Whether this member may campaign, and has no sign that its log has lost entries."""
         log = self._core.log
         is_whole = self._recollection.may_support(log.last_term, log.last_index)
         return self._core.may_campaign and is_whole

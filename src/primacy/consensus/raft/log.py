@@ -34,6 +34,11 @@ class Log:
     __slots__ = ("_entries", "base_index", "base_term", "last_index")
 
     def __init__(self, snapshot: SnapshotMeta, entries: Sequence[Entry]) -> None:
+        """Restore the log from its disk. Entries that do not continue the snapshot are dropped.
+
+        If the entries overlap the snapshot, they are kept for lagging followers. The first of them
+        then becomes the base, since the term before it is unknown.
+        """
         self.base_index: LogIndex = snapshot.index
         self.base_term: Term = snapshot.term
         self._entries: list[Entry] = []
@@ -127,7 +132,8 @@ class Log:
     def last_not_above(self, index: int, term: int) -> tuple[LogIndex, Term]:
         """Find the last entry up to `index` whose term is at most `term`, or else the base.
 
-        A log with `term` at `index` cannot match this one beyond that entry.
+        A log with `term` at `index` cannot match this one beyond that entry. After a rejected
+        append, this skips the conflicting entries in one step.
         """
         count = min(index, self.last_index) - self.base_index
         if count > 0:

@@ -1,5 +1,8 @@
 """A `Store` on any service that can read and compare-and-swap one value linearizably.
 
+The value holds the whole store, as a snapshot and a *log* of the latest requests. Each client
+applies that log to its own copy of the keys, `_log.kv`, and writes by swapping in a longer log.
+
 A write takes effect when its swap succeeds, and a read uses a value fetched after it was called.
 A request is proposed only on top of a log that does not contain its id, so it is applied once.
 
@@ -156,6 +159,7 @@ class ObjectStore:
         return aclosing(self._batches(Range(key, is_prefix), from_revision))
 
     async def _batches(self, keys: Range, start: Revision) -> AsyncGenerator[WatchBatch, None]:
+        """Yield a watch's batches. One without matching keys is yielded empty, to show progress."""
         self._watch_count += 1
         self._wake.set()
         try:
@@ -172,6 +176,11 @@ class ObjectStore:
             self._watch_count -= 1
 
     async def _call(self, request: Request | None) -> object:
+        """Queue a write, or with None a read of the latest value, and wait for its reply.
+
+        After `WITHIN_S`, this raises `OutcomeUnknown` if the write was sent, and else
+        `Unavailable`.
+        """
         size_bytes = len(msgspec.msgpack.encode(request)) + ENTRY_OVERHEAD_BYTES
         if size_bytes > SEGMENT_BYTES:
             raise Rejected(
@@ -222,6 +231,7 @@ class ObjectStore:
 
     async def _exchange(self) -> bool:
         """Read the value and append the waiting requests. Return False if another writer won."""
+        # Only reads that were called before the value is fetched may be answered from it.
         reads = [key for key, call in self._calls.items() if call.request is None]
         data, version = await self._register.read()
         self._follow(data)
@@ -246,6 +256,7 @@ class ObjectStore:
         for request_id, call in list(self._calls.items()):
             if call.request is None or size_bytes + call.size_bytes > SEGMENT_BYTES:
                 continue
+            # A request that was sent may still take effect, so it cannot be rejected any more.
             if call.was_sent or self._log.has_space_for(call.request):
                 size_bytes += call.size_bytes
                 call.was_sent = True

@@ -1,4 +1,9 @@
-"""The client's end of one connection to one member. Requests are futures, watches are queues."""
+"""The client's end of one connection to one member of the embedded store.
+
+Each request and watch gets a number, which its responses repeat. A request waits on a future, and a
+watch collects its messages in a queue. The first message, number 0, negotiates the protocol's
+version.
+"""
 
 import asyncio
 from collections import OrderedDict, deque
@@ -143,6 +148,7 @@ class Connection(asyncio.Protocol):
         match response.body:
             case Negotiate(version):
                 self.version = version
+            # The member requires TLS, and this client has connected without it.
             case Failure() as body if body == NO_TLS:
                 self._refusal = Untrusted(body.what, hint=body.hint)
                 self.close()
@@ -173,7 +179,7 @@ class Connection(asyncio.Protocol):
         Raises `Unavailable` if it was not sent, and `OutcomeUnknown` if no reply came in time. A
         timeout closes the connection if nothing at all was received meanwhile. While a request with
         `is_patient` is open, as for a lease's renewal, only the timeout of such a request closes
-        it.
+        it, so that a shorter timeout cannot cut that request off.
         """
         number = self._send(body)
         loop = asyncio.get_running_loop()

@@ -152,6 +152,7 @@ class StoreMember:
         self._now_s = now_s
         self._applied_term = restored.snapshot.term
         self._ready_term = Term(0)
+        """Equals the current term once an entry of that term has been applied."""
         self._installing: SnapshotMeta | None = None
         self._held: list[Entry] = []
         """The committed entries that wait while a snapshot is being installed."""
@@ -298,6 +299,10 @@ class StoreMember:
                 self._writes.append((request.request_id, command))
 
     def _refusal_of(self, request: ClientRequest) -> Failure | None:
+        """Return why a request cannot be taken, or None.
+
+        All but status requests and serializable reads need the leader.
+        """
         match request.body:
             case ReadStatus():
                 return None

@@ -90,6 +90,7 @@ class IdempotencyStore:
                     hint = "Check whether it took effect. forget() allows another attempt."
                     raise OutcomeUnknown(f"an earlier attempt of {key!r} did not finish", hint=hint)
                 return record.result
+            # `held.write` succeeds only while this caller still has the lock.
             await held.write(self._put(record_key, digest))
             try:
                 result = await action()
@@ -114,6 +115,7 @@ class IdempotencyStore:
         return f"{self._prefix}{kind}/{hashlib.sha256(key.encode()).hexdigest()}"
 
     def _put(self, key: str, *fields: bytes) -> Put:
+        """Return the write of a record. `fields` are the request's digest, and then any result."""
         return Put(
             key, msgspec.msgpack.encode(_Record(self._time.latest_s() + self._keep_s, *fields))
         )
@@ -136,10 +138,11 @@ class IdempotencyStore:
         if expired := [item for item in sample if _decoded(item).expires_s <= now_s]:
             guards = tuple(unchanged(item.key, item.mod) for item in expired)
             await self._store.txn(Txn(guards, tuple(Delete(item.key) for item in expired)))
+        # The fewer unexpired records the sample had, the sooner the next one is taken.
         self._calls_until_purge = (len(sample) - len(expired)) // LIVE_RECORDS_PER_CALL
 
     async def _sample(self) -> list[KeyValue]:
-        """Read the records after a random key, and go on with the first when the last is read."""
+        """Read some records after a random key, wrapping around from the last to the first."""
         prefix = self._prefix + "records/"
         after = prefix + secrets.token_hex()
         sample: dict[str, KeyValue] = {}

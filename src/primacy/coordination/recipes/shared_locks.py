@@ -3,6 +3,10 @@
 Each contender creates an ephemeral key, and the keys created before its own decide whether it may
 enter. Only the first waiter watches the whole queue. Each later one watches its predecessor's key,
 which that contender writes again when it enters, so a release wakes at most two waiters.
+
+An *ephemeral* key is attached to a lease, and so disappears if its holder dies. A key's `create` is
+the revision at which it was created, and `held.token` is that of this contender's own. Its value
+says what the contender wants, such as "read" or "write".
 """
 
 import asyncio
@@ -97,6 +101,7 @@ class _Place:
                 return len(line.items) > len(earlier) + 1
             await self._refuse_nesting(earlier)
             *before, predecessor = earlier
+            # The predecessor may enter, so this contender is the first that has to wait.
             if self._rule(predecessor.value, [each.value for each in before]):
                 break
             with suppress(TimeoutError):
@@ -115,6 +120,7 @@ class _Place:
         return self._rule(self._value, [each.value for each in earlier])
 
     async def _refuse_nesting(self, earlier: list[KeyValue]) -> None:
+        """Raise `AlreadyHeld` if this task would wait for itself, even after a short delay."""
         if self._waits_for_own_task(earlier):
             await CLOCK.sleep(NESTED_WAIT_S)
             if self._waits_for_own_task(earlier):
@@ -125,7 +131,8 @@ class _Place:
         task = asyncio.current_task()
         owners = ((each, _OWNERS[each.key]) for each in earlier if each.key in _OWNERS)
         own = [each for each, (owner, stays) in owners if owner is task and stays()]
-        # A reader waits for a writer, which waits for this task's earlier read.
+        # The task's own keys may block it directly. A reader is also stuck if it waits at all: the
+        # writer before it waits for this task's earlier key.
         return bool(own) and (self._value == b"read" or not self._may_enter(own))
 
 

@@ -64,7 +64,10 @@ class RunningRelay(NamedTuple):
 
 
 class RelayLog:
-    """The files of the relay log. All connections share it, so none syncs old files again."""
+    """The files of the relay log. All connections share it, so none syncs old files again.
+
+    The files are named `base`, followed by a dot and a rising number.
+    """
 
     def __init__(self, base: Path) -> None:
         self._base = base
@@ -84,9 +87,14 @@ class RelayLog:
                 os._exit(1)
 
     def _sync(self) -> bool:
+        """Sync the open file if it has grown, and newer files if the log has rotated.
+
+        If no file is open, or the open one has been purged, all files are synced.
+        """
         # Look for the next file before checking that this one is still linked. If the next file has
         # already been purged too, this one was purged before it, and the second check sees that.
         has_rotated = os.access(self._next_path, os.F_OK)
+        # A file without links has been deleted.
         if self._fd is None or not (status := os.fstat(self._fd)).st_nlink:
             return self._sync_files_from(0)
         if has_rotated:

@@ -4,6 +4,11 @@ Examples are a stopped applier, a failing `init_connect`, and tables that do not
 `upkeep.py` calls `findings` after each health check, which never waits: it returns what the last
 background round has found. Cheap queries run every `EVERY_S`. The *scan* of all tables is spaced
 out according to its cost. Names of the form `_of_x` hold or produce the findings about x.
+
+`Headroom` tells whether all connections are in use. `KeylessTables` finds the tables without a
+primary key. *Versioning* means MariaDB's system-versioned tables. Errors in
+`NOT_IN_THE_DATA`, such as a deadlock or a full disk, are those that a new copy of the data would
+not cure.
 """
 
 import asyncio
@@ -43,6 +48,7 @@ SCAN_REST_MAX_S = 600.0
 SCANS_COMPARED = 5
 BLOCKED_AFTER_S = 10.0
 FAILING_FOR_S = 60.0
+"""For how long a failure of `init_connect` is reported."""
 LOG_BYTES_MAX = 64 << 10
 
 
@@ -112,6 +118,10 @@ class Audit:
         return findings
 
     async def _examine(self, status: Status) -> None:
+        """Run one round: the cheap queries, and the scan if it is due.
+
+        A part that fails keeps its previous findings.
+        """
         settings = self._settings
         now_s = self._clock.now_s()
         with suppress(PrimacyError):
@@ -179,6 +189,7 @@ class Audit:
         return "A crash or a restore can lose their rows"
 
     def _read(self, connection: Connection, status: Status) -> Iterator[Finding]:
+        """Yield the findings about the server's locks, channels, accounts and variables."""
         settings = self._settings
         if self._is_stalled and waits_for_lock(connection):
             yield Finding(

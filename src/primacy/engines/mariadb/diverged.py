@@ -74,7 +74,10 @@ def branch_of(row: EpochRow) -> Branch:
 
 
 async def log_end(settings: MariaDbSettings) -> Reading:
-    """Read the newest binary log that has a transaction, without rows. The result may be empty."""
+    """Read the newest binary log that has a transaction, without rows. The result may be empty.
+
+    Its `is_whole` is false if that file or a later one could not be read to its end.
+    """
     is_whole = True
     for path in reversed(binary_logs(settings.layout.data)):
         reading = await read_logs(settings.installed.binlog, [path], has_rows=False)
@@ -163,6 +166,7 @@ async def _find_errant_start(
     gtids = last_file.transactions
     if not errant_among(gtids) and not known.is_written_on:
         return None
+    # The newest file begins with an errant write, or does not end with one.
     may_begin_in_earlier_file = errant_among(gtids[:1]) or not errant_among(gtids[-1:])
     if may_begin_in_earlier_file:
         gtids = (await read_from(settings, branch.first_sequence, has_rows=False)).transactions
@@ -215,6 +219,7 @@ async def _save(
         ident=ident,
         epoch=divergence.epoch,
         count=len(lost_writes),
+        # `is_own` means a change of primacy's own rows only, such as a heartbeat.
         own_count=sum(1 for each in lost_writes if each.is_own),
         first=str(tail[0].gtid),
         last=str(last),
@@ -222,6 +227,7 @@ async def _save(
         path=str(folder / SQL_NAME),
         is_certain=saved_log.is_whole,
         parts_at=divergence.first_sequence,
+        # Why the tail cannot be undone row by row, if it cannot.
         obstacle=obstacle(tail, saved_log),
     )
 

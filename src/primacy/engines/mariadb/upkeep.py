@@ -6,6 +6,10 @@ the next round and never makes the server count as hung.
 A round restores primacy's accounts (`account_repair.py`) and the server's variables (`drift.py`),
 and ends waits for locks that hold up replication (`blockers.py`). It also collects the findings of
 `audit.py`, which are the faults that the agent cannot repair.
+
+A replica's *receiver* (the I/O thread) writes the relay log, and its *applier* (the SQL thread)
+runs it. `status.upstream` is its replication channel, or None. `server.changing` is the lock under
+which that channel is changed.
 """
 
 import asyncio
@@ -53,6 +57,7 @@ class Upkeep:
         self._unacknowledged = UnacknowledgedCommits(settings, notices)
         self._required: Mapping[str, str] = {}
         self._ran_s = self._replica_ran_s = float("-inf")
+        # The default, `bool`, always returns False.
         self.is_overruling: Callable[[], bool] = bool
         """Whether the agent itself has relaxed the applier's mode. The engine sets this."""
         self.is_relayed: Callable[[Upstream], bool] = lambda _: False
@@ -123,6 +128,11 @@ class Upkeep:
             self._search = start_task(self._notices.events, search())
 
     async def run(self, status: Status, sealed_epoch: Epoch) -> None:
+        """Do one round after a health check, unless one is running or has just run.
+
+        It repairs the accounts and variables, and ends the waits that hold up replication. On a
+        replica that is receiving from the cluster, it then also repairs the applier.
+        """
         now_s = self._clock.now_s()
         if self._is_suspended:
             return
@@ -198,6 +208,7 @@ class Upkeep:
                 return False
             for statement in dialect.set_delay if has_other_delay else ():
                 rows(connection, statement.format(self._settings.delay_s))
+            # These errors, such as a deadlock or a full disk, are not caused by the data.
             if current.sql_error_code in NOT_IN_THE_DATA and not has_other_delay:
                 rows(connection, "START REPLICA SQL_THREAD")
             runs_events = value(connection, "SELECT @@global.event_scheduler") == "ON"

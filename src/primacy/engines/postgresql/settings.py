@@ -32,7 +32,10 @@ APPLICATION = "primacy-agent"
 DATABASES = ("postgres", "template1")
 """Agents connect to the first of these that accepts them."""
 MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
-"""Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
+"""Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump.
+
+Subtracting '0/0' turns the resulting LSN into a number.
+"""
 ARCHIVE_RECORD = "primacy_archive_command.json"
 """Records how far `archive_command` has come (`archive_queue.py`).
 
@@ -127,6 +130,7 @@ class PostgresLayout(Layout):
     def status(self) -> str:
         """The postmaster's state: starting, ready, stopping, or empty if it has written none."""
         try:
+            # The postmaster writes its state as the last line of this file.
             return (self.pgdata / "postmaster.pid").read_text(errors="replace").split()[-1]
         except (OSError, IndexError):
             return ""
@@ -153,6 +157,7 @@ class PostgresSettings:
     """Defaults that suit this host's memory."""
     hba: Sequence[str] = DEFAULT_HBA
     clone_mb_s: int = 0
+    """The limit on the rate of a clone, or 0 for none."""
     network: Network = field(default_factory=Network)
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
@@ -167,6 +172,7 @@ class PostgresSettings:
     has_reply_gate: bool = False
     """Whether the router relies on the server's log to learn of interrupted commits."""
     launcher: Path | None = None
+    """The socket of the host's launcher of guards, or None if the agent starts the guard itself."""
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""
     accepted_versions: dict[NodeId, int] = field(default_factory=dict, compare=False)

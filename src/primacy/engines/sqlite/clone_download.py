@@ -4,6 +4,10 @@ When `fetch` returns, the directory is complete, checked and durable. A partial 
 and resumed if the donor still has the same copy, which a *ticket* identifies.
 
 `clone.py` is the donor's side, and lists the steps of the protocol.
+
+The donor sends a `Status` while it makes its copy, and the last one has an `Offer` with the copy's
+size and log position. The data follows, and then a `Trailer` with its checksum. `incoming` is the
+directory in which new data is prepared beside the node's own.
 """
 
 import os
@@ -99,7 +103,7 @@ async def fetch(  # noqa: PLR0913 - one argument per dependency.
                 await receive_copy(settings, donor, download, progress)
             except (Declined, DiskFull):
                 raise
-            except Unavailable as error:
+            except Unavailable as error:  # Resume, unless nothing has arrived for `RESUME_S`.
                 if download.done_bytes != moved_bytes:
                     moved_at_s = clock.now_s()
                     moved_bytes = download.done_bytes
@@ -227,6 +231,7 @@ class Download:
         offer = self.offer = status.offer
         if offer is None:
             return
+        # A donor that cannot resume starts at 0. Any other offset fails the second test too.
         if offer.offset != self.done_bytes:
             self._restart()
         if offer.offset != self.done_bytes or self.done_bytes > offer.size_bytes:

@@ -54,6 +54,7 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
     """Change the column atomically, as part of the open transaction if there is one."""
     pragmas = connection.session_state.pragmas
     is_alone = not connection.in_transaction
+    # Whether foreign keys stay on during the rebuild, since only a transaction can keep them on.
     are_keys_on = bool(pragmas.get("foreign_keys", 1)) and not is_alone
     limit_s = max(pragmas.get(TIME_LIMIT, 0), REBUILD_LIMIT_S)
     try:
@@ -77,6 +78,11 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
 
 
 async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys_on: bool) -> None:
+    """Copy the rows aside, create the table anew, and put its rows back.
+
+    Its AUTOINCREMENT counter, indexes and triggers are restored too.
+    """
+
     async def ask(sql: str, *parameters: object) -> list[Any]:
         return await (await connection.execute(sql, parameters)).fetchall()
 
@@ -85,6 +91,7 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
         raise sqlite_error(f"no such table: {change.table}", "Only ordinary tables can be altered.")
     ((name, is_without_rowid),) = found
     await _check_allowed(connection, name, are_keys_on=are_keys_on)
+    # The table's own definition comes first, and then its indexes and triggers.
     (create,), *dependents = await ask(
         "SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL"
         " ORDER BY type <> 'table', rowid",
@@ -106,6 +113,7 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
     await ask(f"INSERT INTO {_SCRATCH} SELECT {', '.join(columns)} FROM {table}")
     await ask(f"DROP TABLE {table}")
     await ask(create)
+    # Compare each column's place in the primary key, and whether it is generated.
     if [each[1:] for each in await ask(layout, name)] != [each[1:] for each in before]:
         raise sqlite_error(
             "ALTER COLUMN cannot change a primary key, or whether a column is generated",

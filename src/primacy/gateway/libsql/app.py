@@ -6,6 +6,9 @@ first row of a cursor as proof that a write was committed.
 *Hrana* is libSQL's protocol of SQL over HTTP. One HTTP request has a *pipeline* of requests for one
 *stream*, or database session. The response has a *baton*, which the client sends to continue that
 stream (`pool.py`). A *cursor* is a batch whose results are written as lines of JSON.
+
+The `Pool` keeps this process's streams, and the `Relay` forwards a request whose baton belongs to
+another process. Each request of a pipeline has one result.
 """
 
 import asyncio
@@ -93,6 +96,7 @@ class Gateway:
         except (HttpError, driver.Error) as error:
             return _refusal(error)
         if call.is_cursor:
+            # `_pipeline` has turned a cursor into a pipeline with one batch.
             entries = _cursor_entries(head, results[0]["response"]["result"])
             return Reply(HTTPStatus.OK, msgspec.json.Encoder().encode_lines(entries))
         return Reply(HTTPStatus.OK, msgspec.json.encode(head | {"results": results}))
@@ -120,7 +124,8 @@ class Gateway:
         login = _login(call.authorization)
         baton = pipeline.baton or ""
         key = call.idempotency_key
-        # Python's libsql can recover from a lost stream only by a ROLLBACK that succeeds.
+        # Python's libsql can recover from a lost stream only by a ROLLBACK that succeeds. Such a
+        # request therefore gets a new stream, for which the baton is empty.
         gives_up = self._pool.has_expired(login, baton) and _is_rollback(pipeline.requests)
         stream = await self._pool.take(login, "" if gives_up else baton)
         try:
@@ -173,6 +178,7 @@ def _login(header: str) -> Login:
 
 
 def _is_rollback(requests: list[m.Request]) -> bool:
+    """Whether the first statement of the pipeline is ROLLBACK."""
     match requests:
         case [m.Execute(first) | m.Batch(m.Steps([m.Step(first), *_])), *_]:
             return (first.sql or "").strip("; \n").upper() == "ROLLBACK"

@@ -50,6 +50,7 @@ async def run_once(stream: Stream, requests: list[Request], *, user: str, key: s
             await connection.execute(receipts.STORE, (fingerprint, response, receipt))
             return results
 
+    # Such a pipeline ends its stream, so that a repeated response never has to continue one.
     stream.is_closed = True
     return await attempts.run_async(attempt)
 
@@ -65,6 +66,7 @@ async def _stored(connection: AsyncConnection, receipt: str, fingerprint: str) -
 class _NestedStream(Stream):
     """A stream inside the gateway's own transaction."""
 
+    # Whether the client has a transaction open, which here is a savepoint.
     _has_begun = False
 
     @property
@@ -96,6 +98,7 @@ class _NestedStream(Stream):
             raise _refusal("use savepoints only after BEGIN")
         if control is None or savepoint:
             return False
+        # It is BEGIN inside a transaction, or COMMIT or ROLLBACK outside one.
         if (control is Control.BEGIN) == self._has_begun:
             state = "a" if self._has_begun else "no"
             raise invalid(f"cannot {control.value}: {state} transaction is active")

@@ -5,6 +5,10 @@ are translated in descriptions, and inside binary values such as arrays.
 
 The planner's rows are text. If the client wants binary, the gateway encodes the common types itself
 and has a shard convert the others. A *chunk* is a run of DataRow messages.
+
+`translator.between(a, b, oids)` returns the types of the shards a and b. On the first of them,
+`oid_in` gives a type's OID on the other, and `value_in` converts a binary value for it. `formats`
+are the format codes of a Bind message, in which 0 is text and 1 is binary.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,6 +29,7 @@ CONVERTED_VALUES_MAX = 2000
 
 
 def first_shard_types(executor: GatewayExecutor, shard: str, types: Sequence[int]) -> Sequence[int]:
+    """Return the first shard's OIDs for the types that have these OIDs on `shard`."""
     first = executor.sessions.map.first_shard
     if shard == first or max(types, default=0) < FIRST_USER_OID:
         return types
@@ -40,6 +45,7 @@ def translated_fields(
     The OIDs of tables differ too, so the table and position are 0, as for a computed column.
     """
     types = first_shard_types(executor, shard, [each.type for each in fields])
+    # The remaining fields are the size, the type modifier and the format.
     return tuple(Field(f.name, 0, 0, oid, *f[4:]) for f, oid in zip(fields, types, strict=True))
 
 
@@ -151,7 +157,9 @@ def _convert_on_server(
     marks = [f"${number + 1}" for number in range(len(values))]
     lists = (", ".join(marks[start : start + width]) for start in range(0, len(marks), width))
     sql = f"VALUES ({'), ('.join(lists)})"
+    # The Bind has no names, all parameters in text, and all results in binary.
     request = Request(sql, tuple(types.values()) * len(rows), Bind(b"", b"", (), values, (1,)))
+    # Values that contain OIDs must have the first shard's. Otherwise any shard will do.
     needs_first = any(map(may_differ, types.values()))
     shard = executor.sessions.map.first_shard if needs_first else executor.anchor()
     chunks = executor.relay_aside(shard, request).chunks

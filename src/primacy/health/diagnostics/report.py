@@ -2,6 +2,9 @@
 
 The archive has the configuration, status, history and decisions, and for each local node its recent
 logs, deadline page and disk usage. An unreadable item is replaced by the reason for the failure.
+
+Two things are removed. The literals in any SQL, which may be users' data, are removed as each entry
+is made. The known secrets are removed from all entries when the archive is written.
 """
 
 import io
@@ -102,6 +105,7 @@ def known_secrets(config: Config) -> set[str]:
 
 
 def _secret_files(config: Config) -> Iterator[Path]:
+    """Yield the files that a key ending in `_file` names, and those in the nodes' `secrets`."""
     tree = config.model_dump(mode="json")
     for section in tree.values():
         for key, value in section.items() if isinstance(section, dict) else ():
@@ -180,6 +184,7 @@ def _node_entries(config: Config, node: NodeId, directory: Path) -> Iterator[Ent
 
 
 def _without_sql_literals(directory: Path, name: str, engine: str) -> str:
+    """Return the end of a node's file, without the literals of any SQL in it."""
     path = directory / name
     text = _tail(path, TAIL_BYTES)
     try:

@@ -6,6 +6,10 @@ verify`. Their age is reported only if the backups have no other fault.
 
 A finding with `is_problem` is a present fault, which makes `primacy status` fail. The others are
 risks. The limits are those of the alert rules.
+
+`state.failing` names the archiver's duty that has `state.error`, such as "log" or "proof". A
+*restore point* is a matching set of positions in the archives of all shards.
+`evidence.archive_access` is each node's own test of the archive.
 """
 
 from collections.abc import Iterator
@@ -84,6 +88,7 @@ def _shared_fault(fault: Finding) -> Finding:
 
 
 def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
+    """Report a failed verification, an archiver that fails or lags, and a recent gap in the log."""
     if message := state.failed_verification:
         if (attempt := state.proofs.attempt) and attempt.failure and attempt.backup in message:
             message += f" on {attempt.node}: {attempt.failure.rstrip('.')}"
@@ -107,6 +112,7 @@ def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
         )
     if state.last_gap_s is not None and now_s - state.last_gap_s < GAP_SHOWN_S:
         message = f"the archive has a gap before {when(state.last_gap_s)} UTC"
+        # A base backup after the gap makes the later writes restorable again.
         is_closed = (state.last_backup_s or 0) > state.last_gap_s
         remedy = (
             ""
@@ -121,6 +127,7 @@ def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
 
 
 def _bases(state: BackupState, now_s: float) -> Iterator[Finding]:
+    """Report that there is no base backup yet, or that the newest is overdue."""
     if state.every_s is None:
         return
     age_s = now_s - (state.last_backup_s or state.enabled_s or now_s)
@@ -166,6 +173,7 @@ def _restore_points(evidence: Evidence, now_s: float) -> Iterator[Finding]:
 
 
 def _lost_restore(evidence: Evidence) -> Iterator[Finding]:
+    """Report a cluster without a primary whose running nodes all have only discarded data."""
     status = evidence.status
     running = [each for name, each in status.nodes.items() if name in status.stores]
     is_waiting = all(code_of(each) == ReasonCode.DATA_DISCARDED for each in running)
@@ -202,7 +210,10 @@ def _nodes(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
 
 
 def _proof(evidence: Evidence, state: BackupState) -> Finding | None:
-    """Say why backups are not being proven, or else when the last one was."""
+    """Say why backups are not being proven, or else when the last one was.
+
+    Returns None if proofs are off or impossible, or if only a manual verification has succeeded.
+    """
     every_s = evidence.config.backup.prove_every_s
     success, attempt = state.proofs.success, state.proofs.attempt
     age_s = evidence.status.read_at_s - (state.last_verified_s or state.enabled_s or 0)

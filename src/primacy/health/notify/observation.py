@@ -2,6 +2,10 @@
 
 Findings become `Fault`s. Failovers, restarts and repairs become `Occurrence`s. Each gets a
 `Subject`, by which `decisions.py` recognises it in later rounds and decides when to send it.
+
+A fault that planned work explains is *excused*: it is not sent unless it lasts for `excused_s`.
+`status.stores` are the nodes whose member of the store has answered, so any other node is down. A
+*drill* is a failover that was caused on purpose.
 """
 
 import math
@@ -171,6 +175,7 @@ def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> boo
     is_down = subject.node is not None and subject.node not in status.stores
     is_worked_on = subject.node in activity.nodes_with_tasks
     for job in (each for each in evidence.jobs if each.state == "running"):
+        # Nodes are being added, replaced or removed.
         if job.kind == JOB_KIND:
             if subject.node in job.params["nodes"]:
                 return True
@@ -183,12 +188,14 @@ def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> boo
 
 
 def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
+    """Yield the unrequested changes of primary, and the restarts of one that were repairs."""
     status = evidence.status
     drilled = {each.epoch for each in evidence.drills}
     history = status.history[-EPOCHS_MAX:]
     for before, change in pairwise(history):
         if change.kind not in ("failover", "restart"):
             continue
+        # The cause is known only for the newest change.
         cause, cause_code = (status.cause, status.cause_code) if change == status.last else ("", "")
         is_planned = change.epoch in drilled or before.epoch == activity.drilled_epoch
         kind: Kind = "failover"
@@ -210,6 +217,7 @@ def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
 
 
 def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
+    """Yield one occurrence for each restart that the nodes' vitals count."""
     wall_s = evidence.status.read_at_s
     for vitals in evidence.vitals:
         for finding in vitals.restarts:
@@ -230,6 +238,7 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
 
 
 def _repairs(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
+    """Yield the decisions to replace data, restart a replica or give up the primary role."""
     for decision in activity.decisions:
         kind: Kind = "repair"
         cause_code = code_of(decision)

@@ -2,6 +2,10 @@
 
 A kind of statement that is not listed here may do anything. What its functions and relations are
 is for the server to say; see `equivalence.py`.
+
+A framework may send a statement to a replica only if it just reads, and if the connection has no
+state that the replica's would lack. `words` is always one statement's tokens, with keywords in
+upper case.
 """
 
 import re
@@ -58,6 +62,7 @@ def effects_of(sql: str, engine: str) -> Effects:
 
 
 def _of_text(sql: str, engine: str) -> Effects:
+    # `without_data` removes the strings and comments.
     text = _INSERT_TARGET.sub("", lexer.without_data(sql, engine))
     names = set(_NAME_OR_CALL.findall(text))
     functions = frozenset(name.strip('"`').lower() for name, is_call in names if is_call)
@@ -104,17 +109,21 @@ def _runs_code(words: list[str]) -> bool:
 
 
 def _only_reads(words: list[str], engine: str) -> bool:
+    """Whether it is a query that neither locks, writes, nor uses the session's variables."""
     has_variables = engine in ("mysql", "mariadb")
     return _verb_of(words) in _QUERIES and not any(
         (word, following) in _NOT_ONLY_READING
         or word == "INTO"
+        # With a parenthesis, it is a function such as REPLACE().
         or (word in ROW_CHANGES and following != "(")
+        # Each `@` is a token, so the second one of `@@name` is judged by the name.
         or (has_variables and word == "@" and following not in {"@", *_NAME_THE_SERVER})
         for word, following in pairwise(words)
     )
 
 
 def _sets_state(words: list[str], engine: str) -> bool:
+    """Whether the statement leaves a setting, a variable or a temporary object in the session."""
     verb, second = [*words, ""][:2]
     if verb == "SET":
         is_local = engine == "postgresql" and second == "LOCAL"

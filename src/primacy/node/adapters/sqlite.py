@@ -56,12 +56,14 @@ class SqliteAdapter:
         return failure_frame(refusal, message)
 
     def page(self, config: Config, node: NodeId) -> Path:
+        """Return the path of the node's deadline page."""
         return sqlite_settings(config, node).page
 
     @asynccontextmanager
     async def engine(
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
+        """Create the node's engine, and serve clone requests until the context exits."""
         from primacy.engines.sqlite.engine import SqliteEngine
         from primacy.multiprimary.lineage import prepare_epoch
 
@@ -83,6 +85,7 @@ class SqliteAdapter:
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
+        """Return a URL that lists all routers. Without a user, it logs in by certificate."""
         from primacy.driver.target import SCHEME
 
         nodes = [config.node(name) for name in config.members]
@@ -97,6 +100,7 @@ class SqliteAdapter:
         return f"{SCHEME}://{login}{addresses}/{config.sqlite.database}{target}"
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        """Import the database file `source` as the initial data of a new cluster."""
         from primacy.engines.sqlite.storage.importing import import_file
 
         settings = _settings(config, config.data_nodes[0], secret=b"")
@@ -125,6 +129,7 @@ class SqliteAdapter:
         return SqliteRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
+        """Report an unsuitable SQLite library, and functions or extensions that do not load."""
         yield from library_problems(apsw.sqlitelibversion(), apsw.compile_options)
         try:
             with closing(apsw.Connection(":memory:")) as scratch:
@@ -139,11 +144,13 @@ class SqliteAdapter:
         return ""
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
+        """Report a state directory with foreign data, and an unusable users file."""
         yield from _directory_problems(config, node)
         if config.users_path is not None:
             yield from users_problems(config.users_path)
 
     def unix_user(self, config: Config) -> str:
+        """Return no user, so that the check of the server's access to its files is skipped."""
         return ""
 
     def versions(self, config: Config) -> list[str]:

@@ -6,6 +6,10 @@ until the *cutover*, which ends the source's writes. `api.py` describes the meth
 Any session can override `default_transaction_read_only`, so the cutover shuts the source down. A
 clean shutdown sends all WAL to the standbys, and a copy is complete when the last record that it
 has replayed is the shutdown checkpoint.
+
+To *fence* the source is thus to stop it. A `Finding` is a difference from what the cluster needs,
+which blocks the adoption unless `is_blocking` is false. A node's copy lives in its `incoming`
+directory until `install` makes it the node's data.
 """
 
 import json
@@ -128,6 +132,7 @@ class PostgresSource(Source):
             ) from error
 
     def _column(self, query: str, *values: object, database: str = "") -> list[str]:
+        """Run a query on the source, and return its first column as text."""
         with self._connected(database) as connection:
             return [str(row[0]) for row in connection.execute(query.encode(), values or None)]
 
@@ -141,6 +146,7 @@ class PostgresSource(Source):
         return self._column("SELECT pg_current_wal_flush_lsn()")[0]
 
     def replicas(self) -> list[str]:
+        """Describe the source's other standbys, without the cluster's nodes."""
         return self._column(_REPLICAS)
 
     def findings(self) -> Iterator[Finding]:
@@ -171,6 +177,7 @@ class PostgresSource(Source):
         if self._column("SELECT 1 WHERE current_setting('primacy.node', true) <> ''"):
             yield Finding("the source belongs to a primacy cluster", "Use `primacy node add`.")
         query = "SELECT count(*) FROM pg_replication_slots WHERE slot_name !~ '^primacy_adopt_'"
+        # The existing slots, one for each node, and one for pg_basebackup.
         needed = int(self._column(query)[0]) + count + 1
         for name in ("max_wal_senders", "max_replication_slots"):
             if int(self._column(f"SHOW {name}")[0]) < needed:
@@ -239,6 +246,7 @@ class PostgresSource(Source):
         )
 
     async def copy(self, nodes: list[NodeId], backup: Path | None, report: Report) -> None:
+        """Create a slot for each node, and take a base backup into the first node's directory."""
         del backup
         await to_its_end(self.release, nodes)
         create = "SELECT pg_create_physical_replication_slot(unnest(%s::text[]), true)"
@@ -263,6 +271,7 @@ class PostgresSource(Source):
         return [_slot(postgres_settings(self.config, node)) for node in nodes]
 
     def release(self, nodes: list[NodeId]) -> None:
+        """Drop the nodes' replication slots on the source."""
         slots = "FROM pg_replication_slots WHERE slot_name = ANY(%s)"
         self._column(f"SELECT pg_terminate_backend(active_pid, 10000) {slots}", self._slots(nodes))
         self._column(f"SELECT pg_drop_replication_slot(slot_name) {slots}", self._slots(nodes))
@@ -276,6 +285,7 @@ class PostgresSource(Source):
             self._stop_command = tuple(shlex.split(stop_command or ""))
         except ValueError as error:
             raise Rejected(f"--stop-command: {error}", hint="Check its quotes.") from error
+        # This raises unless the source runs on this host.
         if not self._stop_command:
             self._postmaster()
         settings = postgres_settings(self.config, self.config.data_nodes[0])
@@ -303,6 +313,7 @@ class PostgresSource(Source):
         )
 
     def fence(self, within_s: float) -> str:
+        """Shut the source down, and return the position that it had just before."""
         position = self.position()
         deadline_s = self.clock.now_s() + within_s
         try:
@@ -322,6 +333,7 @@ class PostgresSource(Source):
         return pq.PGconn.ping(_login(self.url).encode())
 
     def check_fenced(self, position: str) -> None:
+        """Raise `Conflict` if the source is running again."""
         del position
         if self._ping() != pq.Ping.NO_RESPONSE:
             raise Conflict(
@@ -330,6 +342,7 @@ class PostgresSource(Source):
             )
 
     def unfence(self) -> str:
+        """Describe the source's state. A stopped source is left for the user to start."""
         if self._ping() == pq.Ping.OK:
             return "The source is running."
         return "The source is stopped and has all its data: start it again."
@@ -380,6 +393,7 @@ class PostgresReplica(Replica):
             history = History.parse(int(path.stem, 16), path.read_text(errors="replace"))
         except ValueError:
             return None  # The server's own error is reported.
+        # The LSN at which the newest timeline begins.
         fork = history.starts[-1][1]
         tail = wal.tail(history.timeline_at(fork), history)
         is_stuck = tail is not None and wal.hole(history, fork) and await wal.end() <= fork
@@ -414,6 +428,7 @@ class PostgresReplica(Replica):
         return bool(await self._sql.value("SELECT status = 'streaming' FROM pg_stat_wal_receiver"))
 
     async def follow(self) -> None:
+        """Raise `Unavailable` with the reason unless the standby is streaming."""
         if not await self._is_streaming():
             reason = self._server.log.last_error()
             if f'slot "{_slot(self._settings)}" does not exist' in reason:
@@ -432,10 +447,12 @@ class PostgresReplica(Replica):
         return bool(await self._sql.value(query, position or "0/0"))
 
     async def finish(self, position: str) -> bool:
+        """Return whether the copy has replayed the source's shutdown checkpoint."""
         await self._sql.value("CHECKPOINT", within_s=None)  # This updates the control file.
         return bool(await self._sql.value(_AT_SHUTDOWN, position))
 
     async def install(self) -> Incarnation:
+        """Stop the standby, and make the copy the node's data under a new incarnation."""
         await self._server.stop()
         return await to_its_end(self._install_files)
 

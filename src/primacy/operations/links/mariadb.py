@@ -5,6 +5,10 @@ domain of its own, and an `Origin` is a site as the others know it. A peer reads
 through an account of its own, which is dropped to block that peer.
 
 `SiteEngine` describes the methods, and `engines/mariadb/sites/` has the SQL.
+
+A site's `Identity` is a file in its data directory with its GTID domain and its number. A site is
+*blocked* if its link is paused or removed. Local statements run with `sql_log_bin = 0`, so that
+they reach no other site.
 """
 
 import asyncio
@@ -58,6 +62,10 @@ class MariaDbSite:
         self._blocked: frozenset[str] = frozenset()
 
     def join(self, name: str, lineage: str, number: int | None, peer_url: str) -> bool:
+        """Prepare the server for links. Return False if it was prepared before.
+
+        `number` is the wanted number of this site, and `peer_url` a site about to be linked, or "".
+        """
         del lineage  # The only copy of the log is never cut.
         origins: set[catalog.Origin] = set()
         if peer_url:
@@ -83,6 +91,7 @@ class MariaDbSite:
         return before is None
 
     def leave(self) -> None:
+        """Undo `join`. If a link has ever run, this shuts the server down for a restart."""
         with self._local() as sql:
             with channels.exclusive(sql):
                 if read_identity(self._data) is None:
@@ -103,10 +112,12 @@ class MariaDbSite:
             catalog.set_variables(sql, usual)
 
     def check_peer(self, name: str, url: str) -> None:
+        """Raise `LinkStopped` unless the site at `url` can be linked under this name."""
         with _remote(url) as peer, self._local() as own:
             check_servers(own, peer, name)
 
     def configure(self, _node: NodeId, site: SiteRecord | None) -> None:
+        """Give each linked site an account. Remove the channels and accounts of blocked ones."""
         if site is None:
             return
         self._blocked = site.blocked
@@ -124,10 +135,12 @@ class MariaDbSite:
         """The database keeps nothing about a link that does not run."""
 
     def begin_epoch(self, _name: str, _lineage: str) -> None:
+        """Remove all channels, so that the links start afresh."""
         with self._local() as sql, channels.exclusive(sql):
             channels.remove_all(sql)
 
     def run_link(self, run: LinkRun, _node: NodeId) -> None:
+        """Replicate from a peer, and keep `run` current until it is stopped."""
         with self._local() as sql, self._peer(sql, run.peer, run.url) as peer:
             NativeLink(run, Server(sql, self._local), peer, SystemClock()).run()
 
@@ -153,6 +166,7 @@ class MariaDbSite:
             yield resolution.Peer(name, Server(sql, partial(_remote, url)), start)
 
     def resolve(self, urls: Mapping[str, str], keep: str) -> str:
+        """Settle the conflicts with these sites in favour of `keep`, and say what was done."""
         with self._local() as sql, channels.exclusive(sql), ExitStack() as stack:
             if keep not in (names := sorted({each.name for each in catalog.origins(sql)})):
                 hint = f"The sites are {', '.join(names)}."
@@ -189,6 +203,7 @@ class MariaDbSite:
             return Fingerprint(catalog.snapshot_positions(sql), catalog.checksums(sql))
 
     async def copy(self, _donor: NodeId, target: Path, progress: ProgressSink) -> None:
+        """Write a copy from which a new site can start. Open conflicts prevent that."""
         with self._local() as sql:
             if what := conflicts.describe_open(sql):
                 raise Conflict(what, hint="Run `primacy link resolve` before you copy this site.")
@@ -199,6 +214,7 @@ class MariaDbSite:
         loop = asyncio.get_running_loop()
         total = _size_bytes(self._data, "**/*.ibd")
         copying = loop.run_in_executor(None, copy_site, self._settings, target, number)
+        # Report the progress once a second until the copy is done.
         while not (await asyncio.wait([copying], timeout=1))[0]:
             done = _size_bytes(target.parent, ".copy-*/**/*.ibd")
             progress(Progress(label="copying", done_bytes=done, total_bytes=total))

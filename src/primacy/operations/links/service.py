@@ -4,6 +4,10 @@ A *site* is a cluster that exchanges writes with others, and a *link* receives t
 them. The process starts on each data node when the cluster becomes a site, and runs the links while
 its node is the primary. Two processes may overlap during a failover; the positions in the database
 make that harmless.
+
+The `SiteRecord` in the store lists the links and the *topology*, which decides which of them run.
+In a ring, the spare ones are on *standby*: connected, but applying nothing. A `LinkRun` is the
+state that a link's thread shares with the supervisor.
 """
 
 import asyncio
@@ -67,7 +71,9 @@ class LinkSupervisor:
         self._engine = site_engine(self._config)
         self._runs: dict[str, LinkRun] = {}
         self._link_ids: dict[str, str] = {}
+        """The id of each running link, which reveals one that was removed and added again."""
         self._site_revision = self._primary_revision = Revision(0)
+        """The revisions of the site's record as applied, and of this node's record as primary."""
         self._report = Report(revision=0, links=[])
         self._refusal: str | None = None
         """Why the settings do not allow links. Empty if they do, and None before the check."""
@@ -121,6 +127,7 @@ class LinkSupervisor:
         replica returns early each time.
         """
         parts = self._parts
+        # Check until the settings have passed once. While they fail, all links are paused.
         if self._refusal != "":
             await self._check_settings()
         if self._refusal:
@@ -165,6 +172,7 @@ class LinkSupervisor:
             self._runs[name].is_standby = name not in active_links
 
     async def _publish(self, site: SiteRecord) -> None:
+        """Write the links' report if it has changed or is due, and log each change of state."""
         before = self._report
         wall_s = self._parts.clock.wall_s()
         links = [
@@ -194,6 +202,7 @@ class LinkSupervisor:
 
 
 def _keep_running(engine: SiteEngine, run: LinkRun, parts: Components) -> None:
+    """Run a link in this thread until it is stopped, retrying after each failure."""
     while not run.stop.is_set():
         try:
             engine.run_link(run, parts.node)

@@ -3,6 +3,10 @@
 A change passes through two configuration files: `first_text` applies while it runs, and
 `final_text` afterwards. Both must be valid. `after` is the final configuration. Its *active* nodes
 are the data nodes that count for durability.
+
+A change's `action` adds, removes or replaces its `nodes`, or gives them another address.
+`change.text` is the file at the start, and `change.acks` a new value for `durability.acks`, or
+None. `checked` parses a text and raises if it is invalid.
 """
 
 from collections.abc import Collection
@@ -38,6 +42,7 @@ def check_request(config: Config, change: NodeChange) -> Config:
                 f"Add a node first, or pass --acks {len(staying) - 1}. Writes then have fewer"
                 " copies, and are lost if those are, until you add nodes and raise it again.",
             )
+        # The file must be valid without these nodes. None as a node's table removes it.
         checked(edited(change.text, dict.fromkeys(change.nodes), acks=acks), config.directory)
     first = change.first_text(change.text)
     checked(first, config.directory)
@@ -68,6 +73,7 @@ def check_majority(after: Config, change: NodeChange, reachable: Collection[Node
     replaced_nodes = change.nodes if change.action == "replace" else ()
     voters = [name for name in after.voters if name not in replaced_nodes]
     running_voters = [name for name in voters if name in reachable and name not in change.nodes]
+    # With an external store, the nodes do not vote.
     if 2 * len(running_voters) <= len(voters) and not after.store.url:
         raise Conflict(
             f"this change would lose the majority: only {len(running_voters)} of the voters"
@@ -94,6 +100,7 @@ def check_durability(
         _require_replicas(override, after.active_nodes, "Lower it with `primacy durability set`.")
     acks = after.acks if override is None else override
     staying = [name for name in after.active_nodes if name in healthy and name not in change.nodes]
+    # Moving only nodes that are unhealthy already takes no copy away.
     is_harmless = change.action == "address" and not change.nodes.keys() & set(healthy)
     if len(staying) <= acks and not is_harmless:
         raise Conflict(

@@ -94,6 +94,7 @@ class _Steps:
         """The watched keys that have been seen to change."""
         self._alive_s: dict[NodeId, float] = {}
         self._archiver_reports: set[tuple[object, float]] = set()
+        """The archiver's reports since the stop, as the stop's position and the report's time."""
         self._starts = 0
 
     async def stop(self, run: JobRun) -> Outcome:

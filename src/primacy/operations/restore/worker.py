@@ -53,7 +53,11 @@ class RestoreWorker:
                 await self._confirm(order)
 
     async def _confirm(self, order: Order) -> None:
-        """Until the switch, show the job that the restored data is still there."""
+        """Until the switch, show the job that the restored data is still there.
+
+        The order is rewritten each time, which the job takes as a sign of life. If the data is
+        gone, the order becomes unanswered, so that it is restored again.
+        """
         record, _ = await read(self._store, RESTORE_KEY, RestoreRecord)
         is_there = seed_path(self._directory, order.id).exists()
         again, _ = await read(self._store, RESTORE_KEY, RestoreRecord)  # The switch moves the data.
@@ -68,6 +72,7 @@ class RestoreWorker:
             await publish(self._store, order)
 
     def _remove_all_but(self, kept: Collection[str]) -> None:
+        """Delete the data of all orders but `kept`, and the whole directory if there are none."""
         for path in list(self._directory.iterdir()) if kept else [self._directory]:
             if path.name not in kept:
                 shutil.rmtree(path)
@@ -93,6 +98,7 @@ class RestoreWorker:
             self._is_withdrawn.set()
 
     async def _answered(self, order: Order) -> Order:
+        """Return the order with its result or failure. A restore retries temporary failures."""
         tries_left = RESTORE_TRIES if order.kind == "restore" else 1
         while True:
             try:
@@ -119,6 +125,7 @@ class RestoreWorker:
         return replace(order, staged=await in_thread(staging.restore, output))
 
     def _report(self, message: str) -> None:
+        """Note the thread's progress, and stop it by raising if the order has been withdrawn."""
         self._progress = encodable(message)
         if self._is_withdrawn.is_set():
             raise Conflict("the restore was cancelled", hint="Start another one.")

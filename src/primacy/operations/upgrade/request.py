@@ -47,11 +47,14 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True):
     bin_dir: str
     version: str = ""
     running: dict[NodeId, str] = {}
+    """The version that each data node runs now."""
     method: str = ""
     """`rolling`, `convert`, or `none` if every node already runs these programs."""
     is_major: bool = False
     held: NodeId | None = None
+    """In a conversion, the replica that keeps the old version, if one can be spared."""
     pause_s: float = 0.0
+    """The estimated time for which writes pause."""
     blockers: list[str] = []
     warnings: list[str] = []
 
@@ -179,6 +182,7 @@ def _merged(answers: Mapping[NodeId, Assessment], field: str) -> list[str]:
 
 
 def _of_versions(running: Mapping[NodeId, str], found: Mapping[NodeId, str]) -> Iterator[str]:
+    """`running` are the nodes' present versions, and `found` those of the new programs."""
     if len(set(found.values())) > 1:
         listed = ", ".join(f"{version} on {node}" for node, version in found.items())
         yield f"the new programs differ: {listed}. Install the same version on every host."
@@ -200,6 +204,10 @@ def _of_rolling(config: Config, policy: Policy) -> Iterator[str]:
 
 
 async def _of_backups(config: Config, jobs: Jobs, *, has_fallback: bool) -> list[str]:
+    """Return what blocks a conversion: failing archiving, or no way back.
+
+    `has_fallback` says that a replica is held. Otherwise a recently verified backup is required.
+    """
     state = await read_state(jobs.store) if config.backup.url else None
     if state is not None and state.failing == "log":
         return [f"the log cannot be archived: {state.error.rstrip('.')}. Repair the archive."]
@@ -235,6 +243,7 @@ async def held_upgrade(jobs: Jobs) -> UpgradeRecord:
 
 
 async def create_ending(jobs: Jobs, record: UpgradeRecord, action: str) -> Job:
+    """Create the job that finishes an upgrade with a held replica, or rolls it back."""
     verb = "Finish" if action == "finish" else "Roll back"
     params = {"action": action, "bin_dir": "", "version": record.version, "held": record.held}
     title = f"{verb} the upgrade to version {record.version}"

@@ -2,6 +2,10 @@
 
 Each step polls the store and derives its next transaction from what it reads, so any process can
 continue it. See `operations/polling.py`.
+
+A `Poll` returns `DONE`, or a `Waiting` with the progress to show, and is then called again.
+`run.save` keeps values in `job.data` for whichever process continues. The `UpgradeRecord` in the
+store tells the agents the phase of the upgrade.
 """
 
 from collections.abc import Awaitable, Callable
@@ -62,6 +66,7 @@ class Steps:
         for status in found:
             if status != self.nodes.get(status.node):
                 self._heard_s[status.node] = self.clock.now_s()
+                # The first reading of a status is not a change.
                 self.heard |= {status.node} & self.nodes.keys()
         self.nodes = {each.node: each for each in found if each.node in self.config.data_nodes}
 
@@ -94,6 +99,7 @@ class Steps:
         return None
 
     async def end(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> bool:
+        """Mark the upgrade as ended, and release any held replica. Return whether that worked."""
         return await self.commit(run, put_txn(view, replace(record, phase="ended", held=None)))
 
     async def give_up(self, run: JobRun, what: str, hint: str) -> NoReturn:
@@ -109,7 +115,8 @@ class Steps:
     async def _back_up(self, run: JobRun, view: StoreView) -> Outcome:
         """Wait for a base backup that was taken in the current epoch or a later one.
 
-        The nodes keep trying after a failure, so that only causes a warning.
+        A lasting failure or a silent node ends the wait with only a warning, since the nodes keep
+        trying.
         """
         if "backup_epoch" not in run.job.data:
             await run.save(backup_epoch=view.epoch)

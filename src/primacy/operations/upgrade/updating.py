@@ -5,6 +5,10 @@ A failed job stays in the store, where it holds back the other nodes until an op
 An update is due when the package manager has replaced the programs of a running server.
 `update_plan.py` chooses the step: the restart of one replica, or a switchover. The job asks it
 again before acting, since the cluster may have changed meanwhile.
+
+An `UpdateStep` has a `successor` if it is a switchover. Each step of the job returns `DONE`, or a
+`Waiting` to be called again. A step that is no longer due does nothing, and the job goes on to its
+end.
 """
 
 from dataclasses import replace
@@ -78,6 +82,7 @@ class Updating(Rolling):
         if self._step.successor is None:
             await self._restart(node)
             return DONE
+        # This raises after too many attempts, quoting `_refusal`.
         self._count(f"the switchover from {node}")
         try:
             await requests.switchover(
@@ -117,6 +122,7 @@ class Updating(Rolling):
         If it has not begun and has to wait after all, the job is withdrawn. A new job takes it
         later.
         """
+        # The result is None if no update is due, and a `Wait` if one is due but cannot begin.
         step = next_step(await self._evidence())
         if step not in (None, self._step) and not run.job.data.get("is_begun"):
             reason = step.reason if isinstance(step, Wait) else "another step comes first"

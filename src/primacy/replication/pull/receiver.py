@@ -6,6 +6,11 @@ the caller must sync its log and durably refuse older epochs. The log itself val
 
 `upstream.py` passes events to `step`, and carries out the effects that it returns. `messages.py`
 shows the order of the messages.
+
+A `Point` identifies a record of the log. The receiver sends `Hello` with its last point, and both
+sides prove that they know the secret. The source then answers in one of three ways. `Welcome`
+starts the stream, with a `Beat` as its heartbeat. `Gone` says that the next records are purged.
+`Parted` says that it lacks that point, and the two then search for their last common one.
 """
 
 from collections.abc import Sequence
@@ -260,8 +265,10 @@ class ReceiverSession:
         """Whether the last report allowed the source to send records in batches."""
         self._needed_behind: int | None = None
         self._parted: Parted | None = None
+        """The range of the source's log, once it has said that it lacks this log's end."""
         self._search: Search | None = None
         self._own: dict[int, Point | None] = {}
+        """This log's points at the indexes `_asked`, in the current round of the search."""
         self._asked: tuple[int, ...] = ()
         self._last_received_at_s = self._asked_at_s = now_s
         self._report_at_s = now_s + limits.heartbeat_s
@@ -359,6 +366,7 @@ class ReceiverSession:
         return [Noticed(welcome, self._asked_at_s), *self._report(now_s)]
 
     def _is_cycle(self, path: tuple[Hop, ...]) -> bool:
+        """Whether this node is on the `path` by which the source gets its log."""
         return is_cycle(self._following.node, [each.node for each in path])
 
     def _cycle(self, path: tuple[Hop, ...]) -> WasRefused:
@@ -438,6 +446,7 @@ class ReceiverSession:
                 return self._report(now_s)
             case Hurried():
                 self._hurried_until_s = max(self._hurried_until_s, event.until_s)
+                # If the source has been allowed to batch, tell it at once to stop.
                 return self._report(now_s) if self._may_wait else ()
             case Held():
                 self._needed_behind = event.needed_behind

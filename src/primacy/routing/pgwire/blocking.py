@@ -2,6 +2,9 @@
 
 It can take the place of a `Link` during the login. Its coroutines never suspend, so `complete` runs
 `Frontend` and `Backend` on it without an event loop. A closed connection raises `ConnectionError`.
+
+A `Link` is the router's asyncio socket. `Frontend` and `Backend` carry out the login on one, at its
+two ends. Unread input is `_data[_offset:]`.
 """
 
 import socket
@@ -49,6 +52,7 @@ class BlockingLink:
         self._message_bytes_max = message_bytes_max
         self._tls_lock = threading.Lock()
         self._deadline_s = 0.0
+        """When reads time out, or 0 if they never do."""
         self._data = b""
         self._offset = 0
 
@@ -85,7 +89,7 @@ class BlockingLink:
                     self.socket.sendall(reply)
 
     def fill(self, count: int) -> None:
-        """Wait until `count` bytes are buffered."""
+        """Wait until `count` bytes are buffered. Afterwards the unread input is at offset 0."""
         parts = [self._data[self._offset :]]
         try:
             count -= len(parts[0])
@@ -138,7 +142,10 @@ class BlockingLink:
         return data[start:end]
 
     def take_run(self, *, keeps_headers: bool) -> bytes:
-        """Return the next message, and the following ones of its type that have arrived."""
+        """Return the next message, and the following ones of its type that have arrived.
+
+        Without `keeps_headers`, their bodies are joined.
+        """
         end = self._next_end()
         data, start = self._data, self._offset
         kind = data[start]
@@ -146,6 +153,7 @@ class BlockingLink:
         size = len(data)
         while end + 5 <= size:
             following, length = _unpack(data, end)
+            # Stop at another type, an invalid length, or a message that is incomplete.
             if following != kind or length < 4 or end + length >= size:
                 break
             if not keeps_headers:

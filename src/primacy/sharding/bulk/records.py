@@ -42,9 +42,10 @@ def _hex(character: bytes) -> bytes:
 
 
 def _text_pattern(layout: Format, stop: bytes) -> bytes:
-    """Matches up to the end of the row, or to a `stop` that is neither quoted nor escaped.
+    """Return a pattern that matches up to the row's end, or to an unquoted, unescaped `stop`.
 
-    Before Python 3.11.5, `*+` after a group can keep part of a failed repetition.
+    It uses atomic groups, because before Python 3.11.5, `*+` after a group can keep part of a
+    failed repetition.
     """
     stop = rb"\r\n" + (stop and _hex(stop))
     if not layout.is_csv:
@@ -68,6 +69,7 @@ class Reader:
         # Either a row that is not the end marker, with its key as a group, or else the rest.
         row = rb"(?!\\\.\r?\n)(%b(%b)%b\r?\n)|(.+)" % (before, field, text)
         self._rows = re.compile(row, re.DOTALL).findall
+        # The first row's line ending, which is given to a last row that lacks one.
         self._newline = b""
         self._has_ended = False
         self.line = 1
@@ -107,6 +109,7 @@ class Reader:
             data = data[header.end() :]
             self.line += 1
         rows = self._rows(data)
+        # The last match is the rest if its third group is filled.
         rest = rows.pop()[2] if rows and rows[-1][2] else b""
         if rows:
             self._newline = self._newline or self.newline_of(rows[0][0])
@@ -117,6 +120,7 @@ class Reader:
     def newline_of(self, row: bytes) -> bytes:
         """Return the row's line ending. An escaped carriage return belongs to the data."""
         before = row[:-2]
+        # An odd number of backslashes precedes the carriage return.
         is_escaped = not self._layout.is_csv and (len(before) - len(before.rstrip(b"\\"))) % 2
         return b"\r\n" if row.endswith(b"\r\n") and not is_escaped else b"\n"
 
@@ -188,6 +192,7 @@ def field_writer(
 def row_writer(
     layout: Format, names: Sequence[str], *, is_header: bool = False
 ) -> Callable[[Sequence[bytes | None]], bytes]:
+    """Return a function that formats one row of the columns `names`, with its line ending."""
     forced = () if is_header else names if layout.force_quote == ("*",) else layout.force_quote
     writers = [field_writer(layout, is_forced=n in forced, is_alone=len(names) == 1) for n in names]
     join = layout.delimiter.join

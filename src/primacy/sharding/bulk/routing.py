@@ -7,6 +7,9 @@ three ways to find it, from the fastest to the slowest:
 2. Other keys are decoded one by one.
 3. A key that the client cannot interpret is cast by a server. If that fails, the list is halved
    until the error can name the line.
+
+A key's *position* is its place in the order of the table's *keyspace*, whose ranges each belong to
+one shard. `layout` has the options of COPY.
 """
 
 import re
@@ -40,8 +43,10 @@ class KeyRouter:
         self._kind = table.key_type.kind if table.key_type else ""
         # A column with a negative scale, such as numeric(5, -2), rounds even integers.
         is_rounded = table.key_type is not None and (table.key_type.scale or 0) < 0
+        # With a NULL marker or a quote that is a digit, digits may not mean a number.
         has_special_digits = layout.null.isdigit() or layout.quote.isdigit()
         self._has_plain_integers = self._kind == "number" and not (is_rounded or has_special_digits)
+        # FORCE_NOT_NULL makes the NULL marker an ordinary value.
         self._may_be_null = not {table.key, "*"} & set(layout.force_not_null)
 
     def owners(self, keys: Sequence[bytes]) -> dict[bytes, str]:
@@ -84,7 +89,10 @@ class KeyRouter:
     def owners_by_cast(
         self, run: Run, keys: list[bytes], line_of: Callable[[bytes], int]
     ) -> dict[bytes, str]:
-        """Let a server read the keys, so that it rounds or refuses them as the column would."""
+        """Let a server read the keys, so that it rounds or refuses them as the column would.
+
+        `line_of` gives the line of the input that has a key, for the error.
+        """
         try:
             with run.shards.atomic():
                 return self._cast(run, keys)

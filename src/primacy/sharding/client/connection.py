@@ -1,4 +1,10 @@
-"""The blocking DB-API connection and cursor of a sharded database, the same for all engines."""
+"""The blocking DB-API connection and cursor of a sharded database, the same for all engines.
+
+The connection passes statements to an executor, which routes them by the shard map. `Control`
+handles those that concern the connection itself, such as BEGIN and SET. The executor's `open_query`
+is a query whose rows are still arriving, and its `batches` an `executemany` that is reading its
+rows.
+"""
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -63,6 +69,7 @@ class ShardedConnection:
         self._subscription: Subscription | None = subscription
         self._transaction = self._executor.transaction
         self._control = Control(self._executor)
+        # Held during each call, so that use by a second thread is refused.
         self._calling = threading.RLock()
         self.autocommit = autocommit is True or checked_level(isolation_level) is None
         if options.time_limit_s:
@@ -75,6 +82,7 @@ class ShardedConnection:
                 f"the URL names {self.engine}, but the shards run {self.shard_map.engine}",
                 hint="Use the URL that `primacy shard url` prints.",
             )
+        # This only creates a session, which checks the URL's options without connecting.
         self._executor.sessions.open(self.shard_map.first_shard)
 
     def cursor(self, *, stream: bool = False) -> "ShardedCursor":
@@ -244,6 +252,8 @@ class ShardedConnection:
             self._transaction.abort()
 
     def claim_receipt(self, receipt: str) -> bool:
+        # A receipt identifies a transaction across attempts. The result is True if an earlier
+        # attempt, whose outcome was unknown, has committed.
         return self._call(self._transaction.claim_receipt, receipt)
 
     def run_statement(self, sql: str, parameters: Parameters, *, stream: bool = False) -> Result:
@@ -278,6 +288,7 @@ class ShardedConnection:
         return self._call(lambda: self._executor.run(statement))
 
     def discard(self, result: Result) -> None:
+        # Close a cursor's result, and free the shards' connections unless another thread uses them.
         result.close()
         if self._calling.acquire(blocking=False):
             try:
@@ -325,6 +336,7 @@ _CLOSED: Iterator[Row] = iter(_cursor_closed, None)
 class ShardedCursor:
     arraysize = 1
     stream = False
+    # The last result whose description was computed, and that description.
     _described: tuple[Result, Description | None] = (_EMPTY, None)
 
     def __init__(self, connection: ShardedConnection, result: Result = _EMPTY) -> None:

@@ -43,6 +43,7 @@ def repair_copies(
 def _connect(url: str) -> Iterator[Executor]:
     """Open an executor whose sessions all print times and floats alike, for the checksums."""
     options = options_of(url, {})
+    # The subscription keeps the shard map current.
     subscription = subscribe(options.url.store, options.connect_timeout_s)
     executor = Executor(options, subscription.watcher)
     if options.url.engine in ("mysql", "mariadb"):
@@ -65,6 +66,7 @@ def _tables(run: Run, names: Sequence[str] = (), *, is_locked: bool) -> list[Cop
     references = {
         name: relation
         for name, relation in context.catalog.relations.items()
+        # Only a partition has a `parent` here. `parents_first`, below, is about foreign keys.
         if not relation.parent and context.table_of(relation).scheme == "reference"
     }
     for name in names:
@@ -114,6 +116,8 @@ def _repair(
     shards = list(run.context.map.shards)
     repaired = []
     with executor.atomic():
+        # Keep other writers out on every shard. Each `Scope` then covers a whole table, which
+        # `Copier` makes equal to the first shard's.
         for shard in shards if tables else ():
             lock(run, tables, [shard])
         scopes = [Scope(each) for each in tables]

@@ -2,6 +2,9 @@
 
 With a user, SECRET is that user's password on every shard. Without one, it is the key that decrypts
 the passwords with which the shards were registered. Further options are passed on to each shard.
+
+In the map, a shard's `url` has no password. That is *sealed*: it is stored beside the URL as a
+nonce and its AES-GCM encryption under that key.
 """
 
 import hashlib
@@ -29,6 +32,7 @@ _CONNECTION_OPTIONS = frozenset(
     | {"reads", "found_rows"}
 )
 """These configure a sharded connection, and are not passed on."""
+# These options belong to the registered user, and are dropped if the URL names another.
 _LOGIN_OPTIONS = ("user", "tls_cert", "tls_key")
 _NONCE_BYTES = 12
 _QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
@@ -131,6 +135,7 @@ class ShardedUrl:
             return
         hosts = place.partition("/")[0]
         if "host" in options:
+            # The option overrides the URL's hosts. Put its IPv6 addresses in brackets to check it.
             hosts = _BARE_IPV6.sub(r"[\g<0>]", options["host"])
         if not _TCP_HOSTS.fullmatch(hosts):
             raise Rejected(

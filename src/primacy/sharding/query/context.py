@@ -108,6 +108,7 @@ class Context:
     memory_bytes: int
     ids: IdAllocator
     planner: Callable[["Context", str], Plan]
+    """Makes the plan for a statement's text. `plan` caches the result."""
     is_outdated: bool = False
     """Set when the catalog is found to lack a table, so that it is read again."""
     checked: set[object] = field(default_factory=set)
@@ -128,6 +129,7 @@ class Context:
 
     @cached_property
     def empty_sqlite(self) -> apsw.Connection:
+        """A local SQLite database with the same schema and no rows."""
         return empty_copy(self.catalog)
 
     def plan(self, text: str) -> Plan:
@@ -186,7 +188,11 @@ class Run:
             return self.on_coordinator(f"SELECT * FROM ({query}) _q LIMIT 0").description or ()
 
     def execute(self, text: str, plan: Plan | None = None) -> Result:
-        """Run a statement wherever it belongs."""
+        """Run a statement wherever it belongs.
+
+        If one shard can run it, it is sent there unchanged. Otherwise the plan executes, after the
+        checks of privileges that a single server would have made.
+        """
         plan = plan or self.context.plan(text)
         if (shard := plan.single_shard(self.values)) is None:
             if plan.secured_views:
@@ -204,6 +210,7 @@ class Run:
         )[0]
 
     def _execute_plan(self, plan: Plan) -> Result:
+        """Execute a plan. If the shards also read other tables, they must all see one version."""
         if (reads := plan.side_reads) is None:
             return plan.execute(self)
         return self.shards.on_one_version(reads, lambda: plan.execute(self.attempt()))
@@ -222,6 +229,7 @@ class Run:
         """
         context = self.context
         if context.engine != "sqlite":
+            # Unsharded tables exist on the first shard. Otherwise prefer one that is in use.
             is_anywhere = all(each.scheme != "unsharded" for each in context.mentioned(text))
             joined = list(self.shards.joined()) if is_anywhere else []
             shard = min(joined, default=context.map.first_shard)

@@ -454,7 +454,7 @@ class ShardSession(ABC):
             self.lock_timeout_s = 0.0
 
     def changing_schema(self) -> AbstractContextManager[None]:
-        """Where DDL commits by itself, keep out of a block any that another client has sent."""
+        """Enclose a schema change. Where DDL commits by itself, keep other clients' DDL out."""
         return nullcontext()
 
     def may_raise_fence(self) -> bool:

@@ -1,7 +1,11 @@
 """Finishes the transactions that a client has left prepared, and deletes old commit rows.
 
-The election only saves work. Any number of resolvers and clients can act on a transaction at once,
-because each of them obeys the one decision row.
+The outcome of a transaction across shards is one row on its *decider*, the deciding shard: a
+*commit row* or an *abort row*. Only one of them can be inserted. A `Branch` is the transaction's id
+with that shard's name.
+
+One resolver is elected, but that only saves work. Any number of resolvers and clients can act on a
+transaction at once, because each of them obeys the one decision row.
 
 A client can die between the two phases of a commit, and its prepared transactions then keep their
 locks. In each round, the resolver does the following:
@@ -132,6 +136,10 @@ class Resolver:
                 self._finish(branch, shards, is_orphan=is_orphan)
 
     def _finish(self, branch: Branch, shards: list[str], *, is_orphan: bool) -> None:
+        """Commit or roll back a transaction on `shards`. A failure is left to the next round.
+
+        An *orphan* is one whose decider has been removed, and is rolled back.
+        """
         fields = {"transaction": branch.id, "shards": ",".join(shards)}
         try:
             # A shard is removed only after all that it decided to commit has finished.

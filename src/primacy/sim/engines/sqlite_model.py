@@ -8,6 +8,12 @@ applies all of it. Records are saved, and the fact persisted, before they are tr
 The *tail* is the part of the log that is not applied. A commit is *in doubt* if it is in the log
 but the deadline page no longer allows it. `_pass` lets virtual time go by, during which a fault can
 strike, and `witnesses` are the checks of the invariants.
+
+The async methods implement `Engine`. `files` is the node's disk, whose `log` is numbered from 1 and
+is durable up to `synced`. A `Diverged` is the result of comparing that log with the cluster's
+history, and `parts_at` is the first sequence that they do not share. `_note` durably promises to
+refuse earlier epochs. `pull_source` serves the log to other nodes, and `pull` receives it.
+`trace.sometimes` notes that a rare case was reached.
 """
 
 from collections.abc import Sequence
@@ -84,7 +90,10 @@ class SqliteModel(ModelEngine):
         super().crash()
 
     def write(self, uid: int, reply: Reply) -> bool:
-        """Queue a write. It is refused if the deadline page forbids it or the disk is full."""
+        """Queue a write, and return whether it was accepted.
+
+        It is refused unless this is a writable primary that the deadline page and the disk allow.
+        """
         is_open = not self.is_read_only and self.process.is_up and self.pipeline is not None
         if not is_open or self.disk.is_full or self.refuses_writes or not self.is_permitted():
             return False
@@ -200,6 +209,7 @@ class SqliteModel(ModelEngine):
         if found is None or not found.count:
             return
         await self._note_cut()
+        # Time has passed, in which the server may have been started or its data replaced.
         is_same = not self.process.is_up and files is self.files
         if not is_same or files.applied >= found.parts_at:
             return
@@ -208,7 +218,10 @@ class SqliteModel(ModelEngine):
         files.cut_from(found.parts_at)
 
     async def _note_cut(self) -> None:
-        """Durably give up promotion under rule 5(a), before anything is truncated."""
+        """Durably note that the log will be cut, so that it no longer counts as intact.
+
+        A former primary can then no longer be elected merely because it was the primary.
+        """
         await self._pass(NOTE_S * self.disk.slowness)
         if self.disk.is_full:
             raise Unavailable("the node's state cannot be saved", hint="Free disk space.")
@@ -312,6 +325,10 @@ class SqliteModel(ModelEngine):
     # ---- as a primary
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """Apply the whole log, become the primary, and return the sequence of the epoch row.
+
+        A repeated call for the same epoch only waits for that row again.
+        """
         del primary
         self._require_running()
         if self.pipeline is None:
@@ -331,7 +348,7 @@ class SqliteModel(ModelEngine):
         if not self.is_begun:
             self.is_begun = True
             self.witnesses.on_epoch(self, epoch)
-        # Return the sequence of the epoch row, counting from 1.
+        # Sequences count from 1.
         is_row = ((each.kind, each.epoch) == (Kind.EPOCH_ROW, epoch) for each in self.files.log)
         return 1 + list(is_row).index(True)
 
@@ -377,6 +394,7 @@ class SqliteModel(ModelEngine):
         await self._pass(POLL_S)
         self._require_running()
         pipeline = self._run_primary()
+        # Commits that are waiting would block a marker, so the log's end takes its place.
         if self.commits:
             return len(self.files.log)
         if self.disk.is_full:
@@ -390,6 +408,7 @@ class SqliteModel(ModelEngine):
         self.end_primary_role("demoted")
 
     async def beat(self) -> None:
+        """Queue a heartbeat, unless one is queued already or it could not be committed now."""
         self._require_running()
         self._check_heartbeat()
         pipeline = self._run_primary()

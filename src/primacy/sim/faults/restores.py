@@ -7,6 +7,11 @@ safe, and the restored data is an empty log that names its history.
 
 To *roll forward* is to restore from an archive that is newer than the nodes. That archives nothing,
 so the checks treat all writes that exist after its first step as given up by the operator.
+
+`kinds` are the faults that the injector can choose. Each is given a random node's name. A `Trigger`
+is a step of the protocol at which a crash can be arranged, and `trace.sometimes` notes that a rare
+case was reached. `ledger.durability` has the durability records by epoch, and is empty until the
+first primary has stored one.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,6 +43,7 @@ class RestoreFaults:
     def __init__(self, context: FaultContext) -> None:
         self._context = context
         self._lot = context.world.stream("restores")
+        """The random numbers for the job's own decisions."""
         self._attempts = 0
         self.is_running = False
         self._is_archived = False
@@ -45,6 +51,7 @@ class RestoreFaults:
         self._is_forward = False
         self._archived_epoch = 0
         self._staged: set[str] = set()
+        """The attempts whose data has been staged."""
         self._waits_until_s = 0.0
         """Until then, a job that rolls forward waits for the cluster to lose its primary."""
         self._seen_s = 0.0
@@ -148,6 +155,7 @@ class RestoreFaults:
             if node.is_up:
                 self._staged.add(record.attempt)
                 node.engine.seeds.add(record.attempt)
+        # The switch, which sets `first_epoch`, has not been made yet.
         elif not record.first_epoch:
             await store.txn(protocol.switch_txn(view, record, self._archived_epoch))
 

@@ -5,6 +5,11 @@ Only `MemberFiles` survives a crash.
 `StoreMember` does no I/O: each step takes an event and returns effects. `MemberHost` turns those
 into simulated messages and disk writes, and feeds their results back as events. The `Seen...`
 classes are the real ones with added reports to the `witness`, which checks the invariants.
+
+`world.after` schedules a call in virtual time, which is dropped if its process crashes. Each
+process has a *local* clock that may differ from the world's *true* time. `moments.has_come`
+announces a step at which a fault may be injected, and `trace.sometimes` notes that a rare case was
+reached. A *mutant* is a component with a deliberate bug.
 """
 
 from collections.abc import Callable, Iterable
@@ -145,6 +150,7 @@ class MemberHost:
         self._request_id = 0
         self._replies: dict[int, Callable[[Answer], None]] = {}
         self._received: dict[SnapshotMeta, tuple[bytes, ...]] = {}
+        """The pieces of each snapshot that a peer has sent."""
 
     # ---- lifecycle
 
@@ -279,6 +285,7 @@ class MemberHost:
     # ---- disk and snapshots
 
     def _persist(self, write: Persist) -> None:
+        """Write to the disk. The first callback stores the data, and the second reports that."""
         files, received = self.files, self._received
         self.disk.write(
             lambda: files.persist(write, received), lambda: self.step(Persisted(write.write_id))
@@ -296,6 +303,7 @@ class MemberHost:
     def _compare(
         self, kv: SeenKv, meta: SnapshotMeta, pieces: tuple[bytes, ...], *, term: Term | None
     ) -> None:
+        """Check that a snapshot matches the state from which it was made, or end the run."""
         try:
             kv.compare(meta, pieces, term=term)
         except InvariantBroken as broken:
@@ -358,6 +366,7 @@ class MemberHost:
         if self._wake_due_s == float("inf"):
             return
         true_s = self.process.clock.true_s(self._wake_due_s)
+        # A timer for the future must advance the time, even if rounding says that it is due.
         soonest_s = RESOLUTION_S if self._wake_due_s > self._now_s() else 0.0
         delay_s = max(soonest_s, true_s - self._world.now_s)
         self._world.after(delay_s, self.process, self._wake, self._wake_due_s)

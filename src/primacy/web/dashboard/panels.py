@@ -128,6 +128,7 @@ async def jobs(context: ControlContext) -> list[Table]:
     rows: list[list[Cell]] = []
     for item in sorted(items, key=lambda item: -item.create):
         job = msgspec.json.decode(item.value, type=Job)
+        # `job.fraction` is the progress of the current step.
         fraction = (job.steps_done + (job.fraction or 0)) / max(1, len(job.steps))
         state = Badge(job.state, tones.get(job.state, "neutral"))
         progress = Progress(min(fraction, 1), job.error or job.progress)
@@ -191,7 +192,8 @@ async def backups(context: ControlContext) -> list[Table]:
         is_late = lag_s > ARCHIVE_LATE_S
         health = Badge("behind", "warn") if is_late else Badge("archiving", "ok")
         health = health if state.backups else Badge("no base backup yet", "warn")
-        # Each node records whether it can reach the archive.
+        # These are the nodes' own tests of their access to the archive. `state.proofs`, further
+        # down, are test restores.
         proofs = [each for each in await read_access(context.store) if each.url == state.url]
         errors = [
             f"{p.node}: {p.error}"
@@ -269,6 +271,7 @@ async def copies(context: ControlContext) -> list[Table]:
         return [Table(title="Copies", columns=(), rows=(), empty=empty)]
     statuses = await read_prefix(context.store, NODES_PREFIX, NodeStatus)
     known = {each.node: each.incarnation for each in statuses.values()}
+    # A result counts only for the copy of the data that the node still has.
     summary = as_of_now(summary, {node: known.get(node) for node in context.roster.data_nodes})
     more = summary.unchecked_count - len(summary.unchecked)
     return [

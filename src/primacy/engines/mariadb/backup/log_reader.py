@@ -63,9 +63,10 @@ class LogReader:
     def copy(
         self, after: int, until: int, out: IO[bytes], bytes_max: float, *, is_own: bool = False
     ) -> tuple[int, float | None]:
-        """Write frames, and return the sequence and time of the last. Raises `LogPurged`.
+        """Write frames for the transactions after `after`, up to `until` or about `bytes_max`.
 
-        `is_own` says that this server was the primary when the transactions committed.
+        Returns the sequence and time of the last, or `after` and None if there is none. Raises
+        `LogPurged`. `is_own` says that this server was the primary when the transactions committed.
         """
         files = binary_logs(self._settings.layout.data)
         cursor = self._cursor
@@ -94,6 +95,7 @@ class LogReader:
                         file = stack.enter_context(path.open("rb"))
                         open_path = path
                         number = log_number(path)
+                        # In such a frame, the file's number takes the place of the time.
                         Frame(0, number, len(description), io.BytesIO(description)).write(out)
                     file.seek(span.start)
                     Frame(sequence, time_s, span.end - span.start, file, is_estimate).write(out)
@@ -149,6 +151,8 @@ class LogReader:
         for path in (each for each in files if each >= cursor.path):
             with path.open("rb") as file, suppress(EOFError):
                 log = BinlogFile(file)
+                # The file does not continue the previous one. That is harmless only if all that is
+                # missing comes before the wanted range.
                 if path != cursor.path and (start := self._start(log.previous)) != sequence:
                     if max(start, sequence) > after:
                         raise _purged(sequence)
@@ -184,6 +188,7 @@ class LogReader:
         time_s, is_timely = self._times.reached(path, span.end)
         if is_own and is_timely:
             return time_s, True
+        # The log states whole seconds, and no commit is later than its file's last change.
         return min(time_s, span.time_s + 0.999, path.stat().st_mtime), False
 
 

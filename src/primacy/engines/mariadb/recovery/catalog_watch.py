@@ -14,6 +14,10 @@ crash can leave one without the other. The `Catalog` summarises what they can ch
 The comparison of copies after a crash cannot replace this check. It needs another running node and
 `verify.every_s`, comes after the node may have been promoted, and does not read the rows that a
 `TRUNCATE` has removed.
+
+`seals.notes` is the node's durable state. Its `starts` counts the server's starts, and `led_epoch`
+is the epoch that it leads, or 0. A *doubt* describes a statement that may have taken effect without
+its log entry, or the reverse.
 """
 
 import asyncio
@@ -82,6 +86,7 @@ _RUNNING = (
     " WHERE INFO IS NOT NULL"
 )
 _FIRST_CLIENT_ERROR = 2000
+"""Errors from this number on are taken for failures of the connection, not of the table."""
 _FINDING = "its server crashed during or just after {}, so the data may differ from the log"
 
 
@@ -163,6 +168,7 @@ class CatalogWatch:
                 return
             if finding:
                 self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
+            # This start of the server now counts as examined.
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
 
     def is_unexamined(self) -> bool:
@@ -261,7 +267,12 @@ def _read_catalog(connection: Connection) -> Catalog:
 
 
 def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
+    """Describe the first doubt about the recovered data, or return an empty string.
+
+    A table with a newer ID than any in `before` may have been truncated, if it is empty.
+    """
     rows(connection, "SET SESSION lock_wait_timeout = DEFAULT")
+    # InnoDB names a table "database/table", in the encoding of file names.
     parts = (f"SUBSTRING_INDEX(NAME, '/', {side})" for side in (1, -1))
     names = (f"CONVERT(CONVERT(BINARY {each} USING filename) USING utf8mb4)" for each in parts)
     is_new = f"NOT LOCATE('#', NAME) AND TABLE_ID > {before.last_table_id}"

@@ -11,6 +11,11 @@ crash. A node could then be promoted for a position whose rows it lacks.
 Sealing, salvaging, following, rewinding, beginning an epoch and enabling writes all wait for step
 2. Since nothing writes until then, a restarted agent can repeat the checks from the beginning, and
 skips none.
+
+A start may *truncate* the log, to remove commits that no replica has acknowledged. The record's
+`cut_limits` are the transactions that this must not remove, and `xa_from` is the first log file
+that may have an unfinished XA statement. `next_to_apply` returns the first transaction of the relay
+log that has not been applied.
 """
 
 import asyncio
@@ -115,6 +120,7 @@ class CrashChecks:
             if not self._has_reported:
                 self._damage.report(crash.finding)
                 self._has_reported = True
+            # The finding is cleared once the store has its mark.
             elif crash.is_checked and not self._damage.finding:
                 self._record.remove()
 
@@ -135,6 +141,7 @@ class CrashChecks:
         The same applies to `ALTER SEQUENCE`.
         """
         status = await self._server.status()
+        # This concerns only a replica whose log goes beyond what its applier has recorded.
         if self._seals.notes.led_epoch or status.errant or not status.may_end_falsely:
             return
         last = await asyncio.to_thread(last_logged, self._data)

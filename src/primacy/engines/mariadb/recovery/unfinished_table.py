@@ -7,6 +7,9 @@ the complete transaction or a new copy can make good. A file records that loss u
 The drop is not logged, and comes before the node seals or discards its relay log. An old table
 without rows cannot be told from the new one. If the primary lacks the transaction that would
 replace a lost table, the node is cloned.
+
+A *lost* table is an old one that was dropped in this way. `status.written` has the last GTIDs of
+the server's binary log.
 """
 
 import msgspec
@@ -99,10 +102,12 @@ class UnfinishedTable:
         """
         sample = await self._first_row(creation.table)
         if sample is None:
+            # The table is missing. With OR REPLACE, that is a loss, unless it is recorded already.
             return creation.replaces and self.loss != creation
         return not sample
 
     async def remove(self, creation: Creation) -> None:
+        """Drop the empty table without logging that, after recording any loss of an old one."""
         if creation.replaces:
             await to_its_end(replace_file, self._note, [msgspec.json.encode(creation)])
         await self._drop(creation.table, is_logged=False)
@@ -110,7 +115,8 @@ class UnfinishedTable:
     async def remove_orphans(self, first: Transaction) -> None:
         """Drop the partitions of a `CREATE TABLE` that recovery has undone only in part.
 
-        Recovery finds them through the `.par` file, which a power failure can have taken.
+        `first` is the transaction that the crash may have interrupted. Recovery finds the
+        partitions through the `.par` file, which a power failure can have taken.
         """
         code = first.statement.head() if first.statement else []
         if first.statement is None or [each.keyword for each in code[:2]] != ["CREATE", "TABLE"]:
@@ -119,6 +125,7 @@ class UnfinishedTable:
 
         def drop(connection: Connection) -> None:
             folder, stem = (str(value(connection, _FILE_NAME, each)) for each in table)
+            # With its definition, the table exists, and its partitions are no orphans.
             if (self._settings.layout.data / folder / f"{stem}.frm").exists():
                 return
             rows(connection, "SET SESSION sql_log_bin = 0")

@@ -56,6 +56,12 @@ class Block(NamedTuple):
 
 
 class Record(NamedTuple):
+    """One record, from the LSN `start` to `end`, where the next can begin.
+
+    `manager` is its resource manager, `info` its operation with flags, and `body` all that follows
+    its header.
+    """
+
     start: int
     end: int
     xid: int
@@ -103,7 +109,9 @@ class Record(NamedTuple):
             image_flags = 0
             if flags & _HAS_IMAGE:
                 image_size, hole, image_flags = struct.unpack_from("=HHB", body, at)
+                # A compressed image with a hole also has two bytes for the hole's length.
                 at += 7 if image_flags & _HAS_HOLE and image_flags & _COMPRESSED else 5
+            # The tablespace is skipped. With the flag, the previous block's relation applies.
             if not flags & _SAME_RELATION:
                 database, file = struct.unpack_from("=4xII", body, at)
                 at += 12
@@ -115,6 +123,7 @@ class Record(NamedTuple):
         for page, image_size, hole, image_flags, size in headers:
             image = b"" if image_flags & _COMPRESSED else body[at : at + image_size]
             if image:
+                # `hole` is the offset of the omitted space, which is filled with zeros.
                 image = image[:hole] + bytes(PAGE_BYTES - image_size) + image[hole:]
             at += image_size + size
             blocks.append(Block(*page, image, body[at - size : at]))
@@ -169,7 +178,10 @@ class WalRange:
         return self.data[offset + self._header_bytes(page) : offset + PAGE_BYTES]
 
     def has_foreign_pages(self) -> bool:
-        """Return whether a page belongs to another LSN, as in a recycled segment."""
+        """Return whether a page belongs to another LSN, as in a recycled segment.
+
+        The fourth field of a page's header is its own LSN, which is 0 on a blank page.
+        """
         return any(
             _PAGE.unpack_from(self.data, page - self.start)[3] not in (0, page)
             for page in self._pages(self.start)
@@ -179,6 +191,7 @@ class WalRange:
         return range(lsn - lsn % PAGE_BYTES, self.end - _PAGE.size, PAGE_BYTES)
 
     def _header_bytes(self, lsn: int) -> int:
+        """Return the size of the page header at `lsn`, or 0 if no page begins there."""
         if lsn % PAGE_BYTES:
             return 0
         return _SHORT_HEADER_BYTES if lsn % self.segment_bytes else _LONG_HEADER_BYTES

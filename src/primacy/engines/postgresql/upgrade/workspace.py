@@ -49,7 +49,7 @@ INSTALL_USER_NAME = "postgresql-install-user"
 JOBS_MAX = 8
 DETAIL_CHARS_MAX = 600
 PORTS = ("50431", "50432")
-"""They only name sockets in a private directory."""
+"""The ports of the old and the new server. They only name sockets in a private directory."""
 
 # Settings that keep the servers of an upgrade from listening, waiting for standbys or logging
 # elsewhere.
@@ -62,6 +62,7 @@ _QUIET = {
     "lc_messages": "C",
     "wal_log_hints": True,
 }
+# The scratch server's data is thrown away, and it runs beside the live one.
 _SCRATCH = {"fsync": False, "shared_buffers": "128MB", "huge_pages": "off", "max_wal_size": "256MB"}
 _SESSION = (
     "-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c role=none"
@@ -242,7 +243,10 @@ class Workspace:
 
     @contextmanager
     def _sockets(self) -> Iterator[Path]:
-        """Yield a private directory whose path is short enough for a socket."""
+        """Yield a private directory whose path is short enough for a socket.
+
+        Its link `live` leads to the running server's sockets.
+        """
         with tempfile.TemporaryDirectory(prefix="primacy-", dir=short_path_directory()) as name:
             Path(name, "live").symlink_to(self._settings.layout.sockets)
             if owner := self._settings.owner:
@@ -250,6 +254,7 @@ class Workspace:
             yield Path(name)
 
     def _make_stand_in(self, sockets: Path) -> Path:
+        """Create the directory that `check` passes off as the old server's, and return it."""
         pgdata, stand_in = self._settings.layout.pgdata, self.root / "stand-in"
         folders = [stand_in, *(stand_in / name for name in _STAND_IN.split())]
         for folder in folders:
@@ -266,7 +271,10 @@ class Workspace:
         return stand_in
 
     def _write_configuration(self, for_new: Mapping[str, object]) -> Sequence[str]:
-        """Write the old and the new server's configuration, and return the two file names."""
+        """Write the old and the new server's configuration, and return the two file names.
+
+        `for_new` are further settings for the new server.
+        """
         settings = self._settings
         hba = self.work / "pg_hba.conf"
         write_owned(hba, "local all all trust\n", settings.owner)
@@ -294,6 +302,7 @@ class Workspace:
         lines = [line.strip() for line in output.splitlines()]
         first = next((n for n, line in enumerate(lines) if re.search(r"fatal$|\*failure", line)), 0)
         skipped = re.compile(r"$|-+$|\*failure|Failure, exiting|.* (ok|fatal)$|Performing ")
+        # Keep the last lines from the first failure on, without rules and checks that have passed.
         text = " ".join([line for line in lines[first:] if not skipped.match(line)][-12:])
         for path in sorted(self.pgdata.glob("pg_upgrade_output.d/**/*.*")):
             if str(path) in text and path.is_file() and not path.is_symlink():

@@ -102,11 +102,16 @@ class IdempotencyTable:
         self._has_table = True
 
     def answer_to(self, writer: Writer, run: Run) -> StoredAnswer | None:
-        """Return an earlier attempt's result. After None, run the request and call `keep`."""
+        """Return an earlier attempt's result. After None, run the request and call `keep`.
+
+        Raises `Conflict` if the key was used for other statements, `OutcomeUnknown` if its result
+        may have been deleted, and `Rejected` if its time is too far in the future.
+        """
         rows = writer.execute_own(_FIND, (run.key,)).rows
         if rows:
             return _same(run, rows[0])
         horizon = writer.execute_own(_FIND, ("",)).rows
+        # The horizon is in the column `answer`, the second of the row.
         is_behind = bool(horizon) and run.key < _text(horizon[0][1])
         if is_behind and not self._is_new(writer, created_ms_of(run.key)):
             raise OutcomeUnknown(
@@ -169,6 +174,7 @@ class IdempotencyTable:
 
 
 def _gaps(writer: Writer) -> Gaps:
+    """Return the stored gaps, each as its start and end in milliseconds."""
     for _, raw in writer.execute_own(_FIND, (_GAPS,)).rows:
         return msgspec.msgpack.decode(raw if isinstance(raw, bytes) else b"", type=Gaps)
     return ()
@@ -178,6 +184,8 @@ def _gaps_without(gaps: Gaps, horizon: str, keys: list[str]) -> Gaps:
     """Return the gaps, in milliseconds, that there are once these sorted keys are deleted."""
     newest_ms = int(horizon.partition("-")[0] or 0)
     for created_ms in map(created_ms_of, keys):
+        # A gap that contains a deleted key now begins there. A long jump between two deleted keys
+        # makes a new gap.
         gaps = used_until(gaps, created_ms)
         if created_ms - newest_ms > AHEAD_MAX_MS:
             gaps = with_gap(gaps, newest_ms, created_ms)

@@ -2,6 +2,10 @@
 
 These are the parts of `session.py` that need no state of the session. A `Run` is a request with
 statements, and `is_in` is the kind of transaction that is already open.
+
+A statement's `rows` are its parameters, one row for each execution. A request with `describe` only
+asks about its statement, which then has no rows. `Branch` is the kind of a failure, from which the
+client knows whether to retry.
 """
 
 from primacy.engines.sqlite.server.jobs import Inbox
@@ -27,6 +31,7 @@ def framed(answer: FromServer) -> bytes:
     try:
         return frame_of(answer)
     except Rejected as error:  # A row with several large values can exceed the frame limit.
+        # The number 0 marks an error that ends the connection.
         number = answer.number if isinstance(answer, Done | Failure) else 0
         is_in = isinstance(answer, Done) and answer.is_in_transaction
         return frame_of(
@@ -65,6 +70,7 @@ def check_controls(run: Run, *, is_in_write: bool) -> None:
 
 def check_whole(run: Run) -> None:
     """Raise `Rejected` for an empty request or a malformed describe request."""
+    # A request without statements is valid only if it begins a transaction.
     if not run.statements and not run.begin.value:
         raise Rejected("a request without a statement", hint="Send at least one.")
     if run.describe and [each.rows for each in run.statements] != [[]]:
@@ -88,6 +94,7 @@ def quick_answer(run: Run, readers: Readers, state: ServerState) -> Done | None:
     # A sharded client puts a FENCE directive before its query (see `directives.py`).
     if len(statements) == 2 and readers.fence.passes(run, state.applied):
         statements = statements[1:]
+    # It must be one execution of one statement, and bring no pragmas or client functions.
     if len(statements) != 1 or len(statements[0].rows) != 1 or run.state or run.functions:
         return None
     # The query must see the position `after`, and data no older than `fresh_ms`.

@@ -34,6 +34,8 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
     """
     if is_blank(sql):
         raise Rejected("the SQL text contains no statement", hint="Send one statement of SQL.")
+    # The first statement's text, whether it is read-only or an EXPLAIN, and its columns. apsw calls
+    # `stop` between preparing and running it, and aborts because that returns False.
     prepared: list[tuple[str, bool, bool, tuple[tuple[str, str], ...]]] = []
 
     def stop(cursor: apsw.Cursor, sql: str, _bindings: object) -> bool:
@@ -85,7 +87,8 @@ def describe(connection: apsw.Connection, rules: Authorizer, sql: str) -> Descri
         raise rules.explain(error) from None
     if not is_blank(info.query_remaining or ""):
         raise SeveralStatements
-    unused = parameter_names(sql)  # apsw leaves out the prefixes.
+    # apsw leaves out the prefixes, such as the colon, so find each name in the text again.
+    unused = parameter_names(sql)
     parameters = []
     for bare in info.bindings_names:
         parameters.append(next((each for each in unused if each[1:] == bare), bare))
@@ -109,6 +112,7 @@ def is_bounded(connection: apsw.Connection, sql: str, params: Params, plan: Plan
     opcodes = [row[1] for row in connection.execute(sql, params, explain=1, can_cache=False)]
     return (
         len(opcodes) <= _BOUNDED_OPCODES_MAX
+        # Each loop has one `Next`. Allow one for AUTOINCREMENT and one for RETURNING.
         and opcodes.count("Next") <= plan.is_counting + has_returning
         and opcodes.count("OpenEphemeral") <= has_returning
         and _UNBOUNDED.isdisjoint(opcodes)

@@ -6,6 +6,12 @@ rows.
 For example, with a client's own `f`, `UPDATE t SET a = f(a)` is allowed but is not replayable, and
 `CREATE INDEX i ON t (f(a))` is refused. LIKE counts as such a function while the client has `PRAGMA
 case_sensitive_like` on.
+
+A *replayable* write may be logged as its statement, for the replicas to run again.
+`client.stubs.names` are the client's functions. `facts.actions` are the calls of SQLite's
+authorizer while the statement was prepared. Their `first` and `second` depend on the `code`:
+usually a table and a column, but `second` is the function of a call and the table of an ALTER
+TABLE.
 """
 
 from dataclasses import replace
@@ -34,10 +40,12 @@ def check_definition(sql: str, client: ClientContext) -> None:
     if not used:
         return
     words = words_of(sql)
+    # A trigger or a query is not part of a table's or an index's definition.
     if words[1] == "TRIGGER" or "SELECT" in words or "VALUES" in words:
         return
     if private := used & client.stubs.names:
         raise _refusal(min(private), "a table or an index cannot be defined with it")
+    # Only the ordinary LIKE is used. It must stay marked as deterministic for the schema's sake.
     client.stubs.protect_schema(will_use_like=True)
 
 
@@ -58,6 +66,7 @@ def restricted(plan: Plan, facts: Facts, schema: Schema, client: ClientContext) 
     if client.temporary.is_named_in(facts.sql):
         reason = "it uses a temporary table"
         has_effect = any(each.code in _MAINTAINING for each in facts.actions)
+        # It concerns only the temporary database, so nothing is logged.
         if first_word(facts.sql) in ("ANALYZE", "REINDEX") and not has_effect:
             return Plan(form=Form.DEFINE_TEMPORARY, writes_temporary=True)
     if not reason:

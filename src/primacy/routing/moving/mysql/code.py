@@ -75,6 +75,7 @@ class Reader:
         return b" ".join(self._code.findall(normalised))
 
     def terms(self, code: bytes, *, is_distinct: bool = False) -> list[Term]:
+        """List the terms of the code in order. `is_distinct` leaves repetitions out."""
         found = self._terms.findall(code)
         return [_term(*each) for each in (dict.fromkeys(found) if is_distinct else found)]
 
@@ -92,6 +93,8 @@ class Reader:
             part = _MULTIBYTE[self.charset].sub(REPLACEMENT, part)
         closed = self._closed.match(part)
         end = closed.end() if closed else 0
+        # The part ends inside a comment, a string or a quoted name. Carry its opening over, and a
+        # last byte that may affect the next one: the `*` of `*/`, a backslash, or half a character.
         if rest := part[end:]:
             if rest.startswith((b"/*", b"--", b"#")):
                 return part[:end], rest[:2] + b" " + rest[2:][-1:]

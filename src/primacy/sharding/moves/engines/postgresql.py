@@ -5,6 +5,11 @@ unnests and casts to the column's type. The mover writes with `session_replicati
 so that triggers and foreign keys do not act on rows that only change their shard. It turns row
 security off, so that a policy causes an error instead of hiding rows that would then be left
 behind.
+
+During a move, triggers *capture* the changed rows: they write each one's *identity*, its primary
+key or else its shard key, to a *log* table. A *key list* is a table of the shard keys whose rows a
+shard holds but does not own. The *token* table has one row, which keeps a former mover from
+writing.
 """
 
 from collections.abc import Sequence
@@ -90,12 +95,14 @@ class PostgresRows(TriggerRows):
             ) from error
 
     def _output(self, name: str, _type: str) -> str:
+        """Return the expression that reads a column in the type in which it travels."""
         return f"{name}::{_carrier(_type)}"
 
     def _marks(self, columns: Sequence[Column]) -> str:
         return f"({', '.join(_cast('%s', each) for each in columns)})"
 
     def _values(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        """Return a query that yields these rows, and its parameters: one array for each column."""
         names = [f"c{n}" for n in range(len(columns))]
         arrays = ", ".join(f"pg_catalog.unnest(%s::{_carrier(each.type)}[])" for each in columns)
         casts = ", ".join(map(_cast, names, columns))
@@ -103,6 +110,7 @@ class PostgresRows(TriggerRows):
         return sql, [list(each) for each in zip(*rows, strict=True)]
 
     def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
+        """Return the statements that an administrator must run before the tables can be moved."""
         [(user, bypasses, version)] = self.session.query(qualified(_OWN_ROLE))
         remedies = []
         forced = {name.removeprefix("public.") for (name,) in self.session.query(_FORCED)}
@@ -118,6 +126,10 @@ class PostgresRows(TriggerRows):
         return remedies
 
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
+        """Keep triggers and foreign keys from acting on the mover's writes, or raise `Rejected`.
+
+        The privilege for that is required only if the tables have any. Inheritance is refused.
+        """
         names = {each.name for each in tables}
         for (full_name,) in self.session.query(_INHERITANCE):
             if (name := full_name.removeprefix("public.")) in names:
@@ -163,6 +175,7 @@ class PostgresRows(TriggerRows):
         )
 
     def captures(self, log: str, table: Table) -> bool:
+        """Whether the trigger of `capture` still exists, and is enabled ALWAYS."""
         sql = (
             "SELECT FROM pg_catalog.pg_trigger"
             " WHERE tgname = %s AND tgrelid = %s::regclass AND tgenabled = 'A'"
@@ -171,6 +184,7 @@ class PostgresRows(TriggerRows):
         return bool(self.session.query(qualified(sql), names))
 
     def capture(self, log: str, table: Table, catalog: Catalog) -> list[str]:  # noqa: ARG002 - cascades fire triggers.
+        """Return repeatable statements that make the table `log` collect changed identities."""
         columns = identity(table)
         trigger = log.removeprefix(self.schema)
         old = self._inputs(columns, "OLD.")
@@ -197,6 +211,7 @@ class PostgresRows(TriggerRows):
         ]
 
     def leftovers(self) -> list[str]:
+        """Return the statements that drop all functions and tables of earlier moves."""
         return [sql for (sql,) in self.session.query(_LEFTOVERS)]
 
 

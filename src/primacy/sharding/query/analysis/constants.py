@@ -38,6 +38,7 @@ _HARMLESS_CASTS = {
     "instant": "timestamptz|timestamp with time zone",
 }
 _UNKNOWN = object()
+"""The value of a marker that stands for SQL. Unlike None, it does not mean NULL."""
 
 
 class Constant(NamedTuple):
@@ -66,10 +67,12 @@ def constant_of(text: str, engine: str, key: KeyType | None = None) -> Constant 
     if len(text) < 100 and _NUMBER.fullmatch(text):
         if text.lstrip("+-").isdigit() and -(2**63) <= int(text) < 2**63:
             return Constant(literal=int(text))
+        # SQLite, the engine with dynamic types, has no exact decimals.
         is_float = DIALECTS[engine].has_dynamic_types or "e" in text.lower()
         return Constant(literal=float(text) if is_float else Decimal(text))
     if text.upper() == "NULL":
         return Constant()
+    # A cast to an integer would round a key that can have a fraction.
     if key and not DIALECTS[engine].has_dynamic_types and (key.kind != "number" or key.scale == 0):
         for found in filter(None, (each.fullmatch(text) for each in _CASTS)):
             if re.fullmatch(_HARMLESS_CASTS[key.kind], found["type"].strip().lower()):

@@ -15,6 +15,7 @@ from primacy.sharding.map.model import INTERNAL_PREFIX, Column, Table
 from primacy.sharding.query.sql.lexer import fold_ascii, name_key
 
 Fetch = Callable[[str], Iterable[Sequence[Any]]]
+"""Runs a query on a shard, and returns its rows."""
 
 ROUTINES_TABLE = f"{INTERNAL_PREFIX}routines"
 """The table that has a row for each `RoutineDeclaration`.
@@ -76,7 +77,7 @@ class Relation:
     triggers: dict[str, str] = field(default_factory=dict)
     """The code that each trigger runs."""
     view: str = ""
-    """The query of a view."""
+    """The query of a view. It is empty for a table, and a space if the user may not see it."""
     parent: str = ""
     """The table of which this is a partition."""
     invisible: set[str] = field(default_factory=set)
@@ -107,7 +108,7 @@ class Relation:
 
     @cached_property
     def map_table(self) -> Table:
-        """Use it only once the relation has been read completely."""
+        """The table as the shard map records it. Use it only once it has been read completely."""
         return Table(name=self.name, columns=tuple(self.columns), primary_key=self.primary_key)
 
 
@@ -201,6 +202,7 @@ class Catalog:
         """By table name, the tables that inherit from it or have a referential action on it."""
         children: dict[str, list[Relation]] = {}
         for child in self.relations.values():
+            # Use the catalog's name for each parent, or the key's own spelling if it is unknown.
             parents = (self.find("", k.parent) or k for k in child.foreign_keys if k.has_action)
             names = [each.name if isinstance(each, Relation) else each.parent for each in parents]
             for name in (*child.inherits, *names):
@@ -212,6 +214,7 @@ class Catalog:
         return next((c for c in relation.columns if name_key(c.name, self.engine) == key), None)
 
     def map_tables(self) -> list[Table]:
+        """The tables as the shard map records them, without views and partitions."""
         return [
             each.map_table for each in self.relations.values() if not (each.view or each.parent)
         ]

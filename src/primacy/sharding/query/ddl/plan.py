@@ -6,6 +6,10 @@
 - `SchemaChange` is for DDL. In an explicit PostgreSQL transaction, it becomes part of that
   (`transaction.py`). Otherwise it runs by itself, and is recorded in the store so that it can be
   resumed (`change.py`).
+
+`schema_lock` admits one recorded change at a time, and yields a `changer`. Its `resume` first
+finishes any interrupted change and returns that statement, and its `apply` runs a new one.
+`context.map.job` is set while rows are being moved.
 """
 
 from collections.abc import Sequence
@@ -58,6 +62,12 @@ class Maintenance(Broadcast):
     action = "run on each shard in turn"
 
     def execute(self, run: Run) -> Result:
+        """Run the statement in the first of these ways that applies.
+
+        1. As part of an explicit PostgreSQL transaction.
+        2. As a recorded change, if it is GRANT or REVOKE and can be recorded.
+        3. On one shard after another, without a record.
+        """
         is_privilege = first_word(self.text, run.context.engine) in _PRIVILEGES
         try:
             transaction = _transaction_for(run, self.text, begins=is_privilege)
@@ -74,7 +84,9 @@ class Maintenance(Broadcast):
                 return Result()
         description = None
         rows = list[Row]()
-        # In transactions, all shards accept it or none, and no shard is added meanwhile.
+        # On PostgreSQL, a change of privileges runs in a transaction on each shard, with the map's
+        # version, so that all accept it or none and no shard is added meanwhile. The version 0
+        # means neither a transaction nor that check.
         version = (
             run.context.map.version if is_privilege and run.context.engine == "postgresql" else 0
         )
@@ -83,6 +95,7 @@ class Maintenance(Broadcast):
                 if version:
                     transactions.enter_context(session.transaction())
                 try:
+                    # A request is the shard, the SQL and the parameters.
                     result = session.execute(*run.request(name, self.text)[1:], version=version)
                 except Error as error:
                     name_shard(error, name)
@@ -92,7 +105,10 @@ class Maintenance(Broadcast):
         return Result(description, rows)
 
     def _can_be_recorded(self, context: Context) -> bool:
-        """Nothing can be recorded while rows are being moved, but privileges may still change."""
+        """Whether it is a short GRANT or REVOKE without parameters or a password.
+
+        Nothing can be recorded while rows are being moved, but privileges may still change.
+        """
         is_plain = "\0" not in self.text and "identified" not in self.text.lower()
         is_short = len(self.text.encode()) <= DDL_BYTES_MAX
         is_grant = first_word(self.text, context.engine) in ("GRANT", "REVOKE")
@@ -119,14 +135,18 @@ class SchemaChange(Broadcast):
                 self._check(context, text := with_fixed_defaults(run, self.text))
                 transaction.apply(text, [run.request(s, text) for s in context.map.shards])
             return Result()
+        # A default such as now() is evaluated once, so that all shards fill existing rows alike.
         text = with_fixed_defaults(run, self.text)
         context.is_outdated = True
         with schema_lock(run.shards, context.engine) as changer:
             # If this very statement was interrupted earlier, resuming it is all that is needed.
             if changer.resume(again=self.text) == self.text:
                 return Result()
-            context.map = run.shards.with_store(read_map)  # DDL is not fenced.
+            # No shard checks the map's version for DDL, so read the current map.
+            context.map = run.shards.with_store(read_map)
             self._check(context, text)
+            # This yields a table if the statement renames a rebuilt one to its name. The rows are
+            # then all on the first shard, and have to be distributed.
             with replacing(run, text) as table:
                 changer.apply(text, self.text)
         if table is not None:

@@ -1,4 +1,8 @@
-"""Reads lists, names and calls from SQL tokens, for the work that does not need a syntax tree."""
+"""Reads lists, names and calls from SQL tokens, for the work that does not need a syntax tree.
+
+A `Token` has a `kind`, such as "word", "quoted" or "string", its `text`, and its `keyword`, which
+is a word in upper case. It `is_blank` if the server's parser skips it, as it does a comment.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -47,7 +51,7 @@ def split_list(sql: str, engine: str) -> list[str]:
 
 
 def find(found: Sequence[Token], *phrases: str, start: int = 0) -> int:
-    """The index at which the first of the phrases begins, or the number of tokens."""
+    """The index at which any of the phrases first occurs, or the number of tokens if none does."""
     keywords = [token.keyword for token in found]
     wanted = [phrase.split() for phrase in phrases]
     for index in range(start, len(found)):
@@ -91,6 +95,7 @@ def _unescaped(name: str, escape: str) -> str:
         return match[1] or chr(int(match[2] or match[3] or "", 16))
 
     mark = re.escape(escape)
+    # The empty alternative matches an invalid escape, for which `int` raises `ValueError`.
     pattern = rf"{mark}(?:({mark})|\+([0-9a-fA-F]{{6}})|([0-9a-fA-F]{{4}})|)"
     try:
         text = re.sub(pattern, character, name)
@@ -125,6 +130,7 @@ def calls(sql: str, engine: str) -> set[str]:
     found = set()
     before = ""
     for name, after in pairwise(without_comments(sql, engine)):
+        # After INTO, the parenthesis opens a table's list of columns.
         if after.text == "(" and name.kind in ("word", "quoted") and before != "INTO":
             found.add(identifier(name, engine).lower())
         before = name.keyword
@@ -132,6 +138,7 @@ def calls(sql: str, engine: str) -> set[str]:
 
 
 def fold_ascii(name: str) -> str:
+    """Put only the ASCII letters in lower case, as SQLite does."""
     return name.encode().lower().decode()
 
 

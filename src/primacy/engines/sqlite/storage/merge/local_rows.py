@@ -7,6 +7,10 @@ unique logical time. The input is the tuples that SQLite's preupdate hook has ca
 A column's merge *rule* can store something other than what the client wrote. Under the rule `max`,
 writing 3 over 5 leaves 5. SQLite has changed the row by then, so the right value is kept as a
 pending *correction*, which `correct` writes afterwards.
+
+A row's *instances* are its merge state: one for each insert that is still alive, with the versions
+of its columns. An *edit* tells the other sites more than a column's new value, such as the
+increment of a counter.
 """
 
 from collections.abc import Iterable, Iterator
@@ -66,6 +70,7 @@ def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange
 
 
 def _updates_of(table: LinkedTable, key: Key, old: Values, event: Cell) -> list[RowChange]:
+    """Return the changes of an UPDATE event: one, none, or two if the key has changed."""
     changed, values = event[5:]
     written = table.assigned(changed, values)
     if len(written) < len(changed):  # The key may have changed.
@@ -92,6 +97,7 @@ class LocalRows:
         if written is None:
             self._metadata.save_instances(table.name, key, [])
             return DeleteRow(table.name, key)
+        # The old row still has what the client wrote, so apply the corrections to it.
         if pending and old is not None:
             old.update(pending)
         new = _apply_rules(table, old, written, pending) if table.rules else written
@@ -106,6 +112,8 @@ class LocalRows:
             for column, value in written.items():
                 if edit := state.edit_for(column, table.rules.get(column, ""), value):
                     operation.edits[column] = edit
+            # `computed` are the columns whose merged value may differ from the one in the
+            # operation.
             if computed := state.update(operation, stamp, self._metadata.positions):
                 pending |= _remaining_nulls(state, computed, new)
                 state.compact(computed)

@@ -4,6 +4,11 @@ Both are ordinary writes, so they reach the other sites and merge with what thos
 
 A *withheld* row is one that a merge has kept out of its table (see `visibility.py`). The operator
 names it by the id of its conflict record.
+
+`stamp_own` publishes a change as if a client had made it. The change is a table, a key, the old
+row, and the written columns or None for a delete. `settle` then decides again about the withheld
+rows that it may affect. `enforcement.suspended` turns the named checks and triggers off for a
+block.
 """
 
 from collections import deque
@@ -66,6 +71,7 @@ def discard(writer: LinkedWriter, conflict: int) -> None:
 
 
 def _find(writer: LinkedWriter, conflict: int) -> tuple[LinkedTable, Key]:
+    """Return the table and key of the withheld row with this conflict id, or raise `Rejected`."""
     row = writer.visibility.withheld.row_of(conflict)
     if row is None or (table := writer.metadata.table(row[0])) is None:
         raise Rejected(
@@ -89,6 +95,7 @@ def _try_put_back(writer: LinkedWriter, name: str, key: Key, *, checks_parents: 
 
 @contextmanager
 def _undone_if_refused(metadata: Metadata) -> Iterator[None]:
+    """On `NotRestorable`, roll the block back, and drop the changes that were captured for it."""
     mark = metadata.recording.capture.count
     metadata.execute("SAVEPOINT _primacy_v")
     try:
@@ -130,10 +137,13 @@ def _put_back(
         )
     for each in metadata.references.by_child[table.name] if checks_parents else ():
         parent_key = tuple(map(table.whole(key, new).get, each.columns.values()))
+        # A parent that is still withheld here comes later in the order of rows, and may follow this
+        # one back. It does not count as missing.
         follows = each.is_to_key and visibility.withheld.conflict_of(each.parent, parent_key)
         if not follows and metadata.execute(each.orphan_sql(table), key).fetchall():
             hint = f"Give it another {' and '.join(each.columns.values())} with --set."
             raise _refused(f"its parent in {each.parent} is missing", hint)
+    # Publish only the columns that differ. The types count too, since 1 equals 1.0 in Python.
     written = {it: new[it] for it in new if (new[it], type(new[it])) != (old[it], type(old[it]))}
     visibility.note_return(table, key)
     writer.stamp_own((table, key, old, written))

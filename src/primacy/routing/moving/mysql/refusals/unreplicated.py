@@ -4,6 +4,10 @@ These are writes under `sql_log_bin = 0`, added columns with a volatile default,
 TABLE ... SELECT, and the hazards of `../hazards.py`. The guard holds such a request for a `Review`,
 in which the session may ask the server. If the request may run, the session sets `is_reviewed` and
 offers it again.
+
+A *hazard* is a statement that may have another result on a replica. A `Request` is one command of
+the client, and a `Step` one statement in it, whose `kind` is its first keyword. `LOG_SWITCH` is the
+name `sql_log_bin`.
 """
 
 from dataclasses import dataclass
@@ -50,7 +54,7 @@ _BEFORE_TABLE = ("INTO", "TABLE", "UPDATE", "FROM")
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """A held request, which the router refuses or records unless it turns out to be logged."""
+    """A request that is held until the session has decided whether it may run."""
 
     request: Request
     statement: Statement | None
@@ -71,6 +75,7 @@ class ReplicationGuard:
 
     def lets_pass(self, request: Request) -> bool:
         """Take a request that is about to be sent. It needs a `Review` if this returns False."""
+        # The common case: logging is on, and nothing in the request could be refused.
         if self.is_logged and not request.may_bypass_log and not self._is_in_xa:
             self.is_reviewed = False
             return True
@@ -96,6 +101,7 @@ class ReplicationGuard:
         """Whether the request writes at a point where `sql_log_bin` is not known to be on."""
         is_logged = self.is_logged
         for step in request.steps:
+            # It may change the variable in some other way than by a plain SET.
             if step.assignments is None and LOG_SWITCH in step.effects.settings:
                 is_logged = None
             if _may_write(step) and (step.skips_log or not is_logged):
