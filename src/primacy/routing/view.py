@@ -156,7 +156,7 @@ class RouterView:
         # Every later epoch must have kept all earlier writes, unless an upgrade bridges it.
         between = (each for each in range(epoch + 1, last) if each not in bridged)
         # An epoch that never opened has no history record, and gets the verdict of the next one.
-        # Until the last epoch's record has arrived, a missing verdict therefore proves no loss.
+        # Until the last epoch's record has arrived, a missing verdict does not count as a loss.
         is_pending = last not in self.lossless and last not in bridged
         if not all(self.lossless.get(Epoch(each), is_pending) for each in between):
             return False
