@@ -131,6 +131,8 @@ def _why_refused(key: str, before: Config, after: Config) -> str:
             "cannot be changed this way on a running cluster. Start from the current file and use"
             " `primacy node`"
         )
+    if key == PRELOAD_KEY:
+        return _OF_LIBRARIES + ON_EACH_HOST
     if ".settings." in key or key in _SERVER_PATHS:
         return ON_EACH_HOST
     if key.startswith("notify."):
@@ -158,9 +160,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
     problems += [
-        Problem(
-            each.key, each.after, (_OF_LIBRARIES if each.key == PRELOAD_KEY else "") + ON_EACH_HOST
-        )
+        Problem(each.key, each.after, ON_EACH_HOST)
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]

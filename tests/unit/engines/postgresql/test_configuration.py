@@ -75,6 +75,12 @@ def test_parameters_that_run_code_are_not_distributed(name):
     assert refusals(parsed()[0], parsed(settings={name: "x"})[0])
 
 
+def test_refused_library_names_those_that_can_be_applied():
+    after = parsed(settings={"shared_preload_libraries": "pg_cron"})[0]
+    (problem,) = refusals(parsed()[0], after)
+    assert problem.rule.startswith("only auto_explain, pg_prewarm, pg_stat_statements can be")
+
+
 def test_missing_programs_give_the_install_command():
     (problem,) = PostgresAdapter().program_problems(parsed(bin_dir="missing")[0])
     assert "apt-get install" in problem.rule
