@@ -290,7 +290,7 @@ class View:
     error_for_s: float = 0.0
     """How long replication has shown an error."""
     blocked_for_s: float = 0.0
-    """How long some commit has been waiting for acknowledgements."""
+    """How long a commit has waited for acknowledgements, or a promotion for enabling writes."""
     waited_for_row_s: float = 0.0
     """How long ago a new primary recorded its epoch row, or 0 once its promotion is complete."""
     missed_s: float = math.inf
