@@ -1,8 +1,12 @@
 """The gate on PostgreSQL is a lock on an empty table, which a trigger takes for each commit row.
 
-Locking the table of decisions itself would also wait for autovacuum, and need more privileges.
-`base.py` says what a gate is for. The triggers' locks do not conflict with each other, but all
-conflict with the one that `lock` takes.
+A transaction on several shards is decided by its *commit row* in one shard's table of decisions.
+A reader locks the gates of all shards to hold those rows back while it takes snapshots that agree.
+Each reading of a gate also has the shard's *fence*, the lowest version of the map that it serves.
+
+The triggers' locks do not conflict with each other, but all conflict with the one that `lock`
+takes. Locking the table of decisions itself would also wait for autovacuum, and need more
+privileges.
 
 The trigger also stores the time as the *stamp*, so a reader that sees the same stamp twice knows
 that no commit row has passed in between. It is kept in a sequence, which is not transactional.
@@ -90,6 +94,10 @@ class PostgresGate(Gate):
         return Reading(*session.query(_PEEK)[0])
 
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
+        """Take a snapshot, and return the prepared transactions whose changes it may lack.
+
+        With `is_block`, it serves several statements that must not write, and otherwise one.
+        """
         statements = [
             _PREPARED,
             f"BEGIN ISOLATION LEVEL REPEATABLE READ{' READ ONLY' if is_block else ''}",
@@ -105,6 +113,7 @@ class PostgresGate(Gate):
         return branches_named(name for (name,) in rows)
 
     def close_snapshot(self, session: ShardSession) -> bool:
+        """End the snapshot. Return False if it has read a table that was rewritten meanwhile."""
         if session.is_failed:  # Its statement has reported the error.
             return True
         rewritten = session.query(f"{_REWRITTEN}; COMMIT")
