@@ -79,7 +79,7 @@ def bootstrap_sql(settings: MariaDbSettings, further: Sequence[str] = ()) -> str
     lines = [
         "FLUSH PRIVILEGES;",
         *(f"{statement};" for statement in (*DEFINITIONS, *FIRST_ROWS)),
-        *_accounts(settings),
+        *_account_lines(settings),
         *(f"{statement};" for statement in further),
         "DELETE FROM mysql.global_priv WHERE User = '' OR (User = 'mysql' AND Host = 'localhost');",
         "FLUSH PRIVILEGES;",
@@ -93,7 +93,7 @@ def start_sql(settings: MariaDbSettings) -> str:
     It is not logged, because each server runs its own.
     """
     statements = ["SET SESSION sql_log_bin = 0", *cleanup_statements(settings)]
-    return "\n".join([*(f"{each};" for each in statements), *_accounts(settings)]) + "\n"
+    return "\n".join([*(f"{each};" for each in statements), *_account_lines(settings)]) + "\n"
 
 
 def cleanup_statements(settings: MariaDbSettings) -> list[str]:
@@ -123,32 +123,33 @@ def configured_start_sql(settings: MariaDbSettings) -> bytes:
         ) from error
 
 
-def _accounts(settings: MariaDbSettings) -> list[str]:
+def _account_lines(settings: MariaDbSettings) -> list[str]:
     return [f"{statement};" for statement in account_statements(settings)]
 
 
 def account_statements(settings: MariaDbSettings) -> list[str]:
     """Return idempotent statements that create or repair every account.
 
-    A node's account stays locked if it is, because the agent excludes a node in that way.
+    They do not unlock a replication account, because the agent locks it to exclude its node.
     """
     lines = []
-    for name in (MAINTENANCE, ADMIN):  # The first may need its own privileges back to go on.
-        lines += _create(settings, name, 1, "localhost", "NONE", " ACCOUNT UNLOCK")
+    # MAINTENANCE comes first: it runs the repair, and may need its own privileges back to go on.
+    for name in (MAINTENANCE, ADMIN):
+        lines += _creation(settings, name, 1, "localhost", "NONE", " ACCOUNT UNLOCK")
         lines.append(f"GRANT ALL ON *.* TO '{name}'@'localhost' WITH GRANT OPTION")
-    required = "X509" if settings.network.requires_tls else "NONE"
+    tls_rule = "X509" if settings.network.requires_tls else "NONE"
     version = password_versions(settings.state_dir)[0]
     for name in map(replication_account, sorted(settings.peers)):
         lines += [
-            *_create(settings, name, version, "%", required, ""),
+            *_creation(settings, name, version, "%", tls_rule, ""),
             f"GRANT REPLICATION SLAVE, {settings.dialect.connection_admin} ON *.* TO '{name}'@'%'",
             f"GRANT SELECT ON primacy.* TO '{name}'@'%'",
         ]
     if settings.dialect.engine != "mariadb":
         return lines
     strict = "strict_password_validation"  # With a validation plugin, it refuses every hash.
-    relaxed = [f"SET @was_strict = @@global.{strict}", f"SET GLOBAL {strict} = 0"]
-    return [*relaxed, *lines, RESTORE_VALIDATION]
+    relax_validation = [f"SET @was_strict = @@global.{strict}", f"SET GLOBAL {strict} = 0"]
+    return [*relax_validation, *lines, RESTORE_VALIDATION]
 
 
 def write_secrets(folder: Path, cluster_secret: bytes, node: NodeId, version: int = 1) -> None:
@@ -175,12 +176,12 @@ def agent_user() -> str:
     return getpass.getuser()
 
 
-def _create(
-    settings: MariaDbSettings, name: str, version: int, host: str, required: str, lock: str
+def _creation(
+    settings: MariaDbSettings, name: str, version: int, host: str, tls_rule: str, lock: str
 ) -> list[str]:
     """Return the statements that create an account, or reset an existing one.
 
-    `version` is that of its password, `required` its REQUIRE clause, and `lock` any ACCOUNT clause.
+    `version` is that of its password, `tls_rule` its REQUIRE clause, and `lock` any ACCOUNT clause.
     """
     password = login(settings.cluster_secret, name, version).password
     account = f"'{name}'@'{host}' {settings.dialect.credentials(password)}"
@@ -190,5 +191,5 @@ def _create(
     )
     return [
         f"CREATE USER IF NOT EXISTS {account}",
-        f"ALTER USER {account} REQUIRE {required} WITH {limits} PASSWORD EXPIRE NEVER{lock}",
+        f"ALTER USER {account} REQUIRE {tls_rule} WITH {limits} PASSWORD EXPIRE NEVER{lock}",
     ]

@@ -1,9 +1,10 @@
 """Makes sure that a name belongs to a table, and not to a view, before primacy uses it.
 
 A view can call a user's function, which then has the rights of primacy's account and can raise any
-error. MariaDB calls some of them as soon as it describes the view, also for `information_schema`:
-for COLUMNS, for IS_UPDATABLE in VIEWS, and for the columns of TABLES that need an open table, such
-as DATA_LENGTH. The user can put a view in a table's place at any time, so the name stays locked.
+error. MariaDB calls some functions even if the view is only described. That happens in queries of
+`information_schema`: of COLUMNS, of IS_UPDATABLE in VIEWS, and of the columns of TABLES that need
+an open table, such as DATA_LENGTH. A user can replace a table with a view at any time, so the name
+stays locked for as long as it is used.
 """
 
 from collections.abc import Iterator
@@ -19,9 +20,10 @@ _NO_HANDLER, _NO_DATABASE, _NO_COLUMN, _NO_TABLE, _IS_VIEW = 1031, 1049, 1054, 1
 
 @contextmanager
 def held_table(connection: Connection, quoted_name: str) -> Iterator[bool]:
-    """Yield whether the name is a table's, and keep it so. The block may only read.
+    """Yield whether the name belongs to a table, and keep DDL away from it until the block ends.
 
-    It uses the connection's transaction if there is one. The errors are those of the driver.
+    The block may only read. It runs in the connection's transaction if one is open, and otherwise
+    in a read-only one. Errors are raised as the driver's exceptions.
     """
     rows(connection, "DO 0")  # The reply tells the driver whether a transaction is open.
     # PyMySQL keeps the status flags in an attribute that its type stubs omit.
@@ -29,7 +31,7 @@ def held_table(connection: Connection, quoted_name: str) -> Iterator[bool]:
     if not is_nested:
         rows(connection, "START TRANSACTION READ ONLY")
     try:
-        yield _hold(connection, quoted_name)
+        yield _lock_and_test_table(connection, quoted_name)
     finally:
         if not is_nested:
             with suppress(pymysql.MySQLError):
@@ -53,11 +55,11 @@ def lock_names(connection: Connection, *quoted_names: str) -> bool:
     return True
 
 
-def _hold(connection: Connection, quoted_name: str) -> bool:
+def _lock_and_test_table(connection: Connection, quoted_name: str) -> bool:
     """Lock a name, and return whether it is a table's.
 
-    HANDLER makes the test, since it refuses a view. Its own lock would not do, because it gives
-    that up as soon as somebody waits for it.
+    The test is `HANDLER ... OPEN`, which fails for a view. That statement's own lock is not enough,
+    because the server releases it as soon as another session waits for it.
     """
     if not lock_names(connection, quoted_name):
         return False
@@ -67,7 +69,7 @@ def _hold(connection: Connection, quoted_name: str) -> bool:
     except pymysql.MySQLError as error:
         if error.args[0] == _IS_VIEW:
             return False
-        if error.args[0] != _NO_HANDLER:
+        if error.args[0] != _NO_HANDLER:  # It is a table, but its engine does not support HANDLER.
             raise
     return True
 

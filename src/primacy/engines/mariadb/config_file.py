@@ -57,6 +57,7 @@ def final_options(settings: MariaDbSettings) -> list[Option]:
     """Return the configured variables, and the options that override them."""
     options = operator_options(settings.further)
     options.append((STRICT_MODE, "OFF", "appliers accept what the primary did; a primary sets it"))
+    # While either of these marker files exists, the server must not expire its binary logs.
     if settings.layout.log_hold.exists():
         options.append(("binlog_expire_logs_seconds", "0", "logs are purged once archived"))
     elif settings.layout.copy_hold.exists():
@@ -66,7 +67,7 @@ def final_options(settings: MariaDbSettings) -> list[Option]:
 
 def server_config(settings: MariaDbSettings) -> str:
     """Return the text of the option file."""
-    sections = [common_options(settings), _mariadb_only(settings), tls_options(settings)]
+    sections = [common_options(settings), _mariadb_options(settings), tls_options(settings)]
     return option_file("mariadbd", [*sections, final_options(settings)])
 
 
@@ -78,15 +79,15 @@ def option_file(group: str, sections: list[list[Option]]) -> str:
 
 def common_options(settings: MariaDbSettings) -> list[Option]:
     """Return the options that are the same for MariaDB and MySQL."""
-    return [*_identity(settings), *_log(settings), *_rest(settings)]
+    return [*_identity_options(settings), *_log_options(settings), *_resource_options(settings)]
 
 
-def _identity(settings: MariaDbSettings) -> list[Option]:
+def _identity_options(settings: MariaDbSettings) -> list[Option]:
     layout = settings.layout
-    own = settings.peers[settings.node]
+    own_address = settings.peers[settings.node]
     # The host's last known IP address replaces its name, but only if there is exactly one,
     # because MariaDB and MySQL differ in how they bind several.
-    kept = known(settings.bind_host).addresses
+    bind_addresses = known(settings.bind_host).addresses
     return [
         ("datadir", str(layout.data), ""),
         ("socket", str(layout.socket), "used by the agent"),
@@ -98,10 +99,10 @@ def _identity(settings: MariaDbSettings) -> list[Option]:
         ),
         ("tmpdir", str(layout.temporary), "private: a starting server empties it"),
         ("log_error", str(layout.server_log), ""),
-        ("bind_address", kept[0] if len(kept) == 1 else settings.bind_host, ""),
+        ("bind_address", bind_addresses[0] if len(bind_addresses) == 1 else settings.bind_host, ""),
         ("port", str(settings.port), "applications and replicas"),
-        ("report_host", own.host, "shown by SHOW SLAVE HOSTS"),
-        ("report_port", str(own.port), ""),
+        ("report_host", own_address.host, "shown by SHOW SLAVE HOSTS"),
+        ("report_port", str(own_address.port), ""),
         (
             "server_id",
             str(settings.server_id_of_start(0)),
@@ -111,7 +112,7 @@ def _identity(settings: MariaDbSettings) -> list[Option]:
     ]
 
 
-def _log(settings: MariaDbSettings) -> list[Option]:
+def _log_options(settings: MariaDbSettings) -> list[Option]:
     return [
         ("log_bin", "binlog", ""),
         ("binlog_row_image", "FULL", "diverged rows can be saved and undone"),
@@ -127,7 +128,7 @@ def _log(settings: MariaDbSettings) -> list[Option]:
     ]
 
 
-def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
+def _mariadb_options(settings: MariaDbSettings) -> list[Option]:
     return [
         ("proxy_protocol_networks", ",".join(settings.proxy_networks), "the router on this host"),
         ("gtid_domain_id", "0", "one primary, one domain: sequences order the log"),
@@ -155,7 +156,7 @@ def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
     ]
 
 
-def _rest(settings: MariaDbSettings) -> list[Option]:
+def _resource_options(settings: MariaDbSettings) -> list[Option]:
     connections = connections_max(settings)
     kept_free = reserved_connections(settings)
     return [

@@ -76,20 +76,20 @@ def open_socket(target: Target) -> socket.socket:
     try:
         with ExitStack() as on_failure:
             if isinstance(where, Path):
-                opened = on_failure.enter_context(socket.socket(socket.AF_UNIX))
-                opened.settimeout(target.connect_s)
-                opened.connect(str(where))
+                sock = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+                sock.settimeout(target.connect_s)
+                sock.connect(str(where))
             else:
-                opened = create_connection(where.host, where.port, target.connect_s)
-                on_failure.enter_context(opened)
-                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                set_keepalive(opened, keepalive_within(PATIENT_SILENT_S, limits_sending=True))
+                sock = create_connection(where.host, where.port, target.connect_s)
+                on_failure.enter_context(sock)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                set_keepalive(sock, keepalive_within(PATIENT_SILENT_S, limits_sending=True))
             on_failure.pop_all()
     except OSError as error:
         raise Unavailable(
             f"no server answers at {where}: {error.strerror or error}", hint="Try again."
         ) from error
-    return opened
+    return sock
 
 
 def connect(target: Target, opened: socket.socket) -> Connection:
@@ -112,7 +112,8 @@ def connect(target: Target, opened: socket.socket) -> Connection:
     vars(connection)["_secure"] = isinstance(target.where, Path)
     connection.connect(opened)
     accept_any_text(connection)
-    if target.tls is not None and opened.fileno() >= 0:  # TLS takes the descriptor over.
+    # TLS takes the descriptor over from the plain socket. If that still has it, TLS is not in use.
+    if target.tls is not None and opened.fileno() >= 0:
         connection.close()
         raise Unavailable(f"{target.where} does not offer TLS", hint="Restart that database.")
     if is_own_account(target.login.user):
@@ -131,8 +132,8 @@ def is_mariadb(connection: Connection) -> bool:
 
 def _ignore_global_defaults(connection: Connection, user: str) -> None:
     """Override the session variables with which `SET GLOBAL` could break the agent's statements."""
-    own = _MARIADB_SESSION if is_mariadb(connection) else _MYSQL_SESSION
-    rows(connection, f"SET SESSION {_SESSION}, {own}")
+    engine_variables = _MARIADB_SESSION if is_mariadb(connection) else _MYSQL_SESSION
+    rows(connection, f"SET SESSION {_SESSION}, {engine_variables}")
     rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ WRITE")
     # The rest concerns only the two privileged accounts, and not those for replication.
     if user not in (ADMIN, MAINTENANCE):
@@ -141,7 +142,8 @@ def _ignore_global_defaults(connection: Connection, user: str) -> None:
         rows(connection, "SET ROLE NONE")
     else:  # Unlike MySQL, MariaDB would log the password in CHANGE MASTER.
         rows(connection, "SET SESSION sql_log_off = 1, SESSION slow_query_log = 0")
-    # This fails without PROCESS. The process list would silently leave out the replicas instead.
+    # This statement only tests for the PROCESS privilege, and fails without it. The process list
+    # would give no error, but silently leave out the replicas.
     rows(connection, "SHOW ENGINE CSV STATUS")
 
 
@@ -165,14 +167,14 @@ def changed_count(connection: Connection, sql: str) -> int:
 
 def value(connection: Connection, sql: str, *arguments: object) -> object:
     """Return the first column of the first row, or None if there is no row."""
-    found = rows(connection, sql, *arguments)
-    return next(iter(found[0].values())) if found else None
+    result = rows(connection, sql, *arguments)
+    return next(iter(result[0].values())) if result else None
 
 
 def integer(connection: Connection, sql: str, *arguments: object) -> int:
     """Like `value`, but return an integer. NULL and an empty result count as 0."""
-    found = value(connection, sql, *arguments)
-    return 0 if found is None else int(str(found))
+    result = value(connection, sql, *arguments)
+    return 0 if result is None else int(str(result))
 
 
 class Session:
@@ -255,22 +257,22 @@ class _Worker:
         self._connection: Connection | None = None
         self._socket: socket.socket | None = None
         self._is_retired = False
-        # The jobs finished and the jobs queued. Each count is written by one thread only.
-        self._served_count = 0
-        self._given_count = 0
+        # Each count is written by one thread only, so they need no lock.
+        self._finished_count = 0
+        self._queued_count = 0
         self._thread = threading.Thread(target=self._serve, name=f"mariadb-{purpose}", daemon=True)
         self._thread.start()
 
     @property
     def is_busy(self) -> bool:
-        return self._served_count < self._given_count
+        return self._finished_count < self._queued_count
 
     def ask(self, ask: Query[T], loop: asyncio.AbstractEventLoop) -> "asyncio.Future[T]":
         answer: asyncio.Future[object] = loop.create_future()
         # This retrieves the exception, so that asyncio does not log it as unhandled. The caller of
         # `begin` may fail before it waits, for example because the server has died.
         answer.add_done_callback(lambda it: it.cancelled() or it.exception())
-        self._given_count += 1
+        self._queued_count += 1
         self._jobs.put(_Job(ask, answer, loop))
         return cast("asyncio.Future[T]", answer)  # `ask` returns T, and nothing else sets it.
 
@@ -278,17 +280,17 @@ class _Worker:
         """Tell the thread to exit, shutting its socket down if it is blocked."""
         self._is_retired = True
         self._jobs.put(None)
-        opened = self._socket
-        if self.is_busy and opened is not None:
+        sock = self._socket
+        if self.is_busy and sock is not None:
             try:
-                opened.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
             except OSError:
                 return  # The socket is not connected, so it cannot block the thread.
 
     def _serve(self) -> None:
         while (job := self._jobs.get()) is not None:
             outcome, error = self._attempt(job.ask)
-            self._served_count += 1  # Before the result, so that the caller sees an idle worker.
+            self._finished_count += 1  # Before the result, so that the caller sees an idle worker.
             try:
                 job.loop.call_soon_threadsafe(_settle, job.answer, outcome, error)
             except RuntimeError:
@@ -334,16 +336,16 @@ class _Worker:
                 return  # The connection was already lost.
 
 
-def _has_ended(opened: socket.socket) -> bool:
+def _has_ended(sock: socket.socket) -> bool:
     """Return whether the server has closed an idle connection, which makes it readable.
 
     The server does so after `wait_timeout`, usually eight hours, and that must not fail the first
     command of a failover.
     """
-    if opened.fileno() < 0:
+    if sock.fileno() < 0:
         return False  # Closed locally, so there is no connection to check.
     poller = select.poll()
-    poller.register(opened, select.POLLIN)
+    poller.register(sock, select.POLLIN)
     return bool(poller.poll(0))
 
 

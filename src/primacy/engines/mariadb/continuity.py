@@ -35,15 +35,16 @@ class Continuity:
         self._source = source
         self._notices = notices
         self._kill = kill
-        self._furthest: Status | None = None
+        self._last_believed: Status | None = None
         """The last reading that was believed."""
         self._run: tuple[object, ...] = ()
-        """Identifies the data, the server's start and its role. Only one run is compared."""
-        self._is_suspect = False
+        """Identifies the data, the server's start and its role. Readings are compared with each
+        other only while this stays the same."""
+        self._has_gone_back_once = False
 
     @property
     def log_end(self) -> int:
-        return 0 if self._furthest is None else self._furthest.applied_sequence
+        return 0 if self._last_believed is None else self._last_believed.applied_sequence
 
     async def check(self, status: Status) -> bool:
         """Return whether the reading can be believed. If not, the server may have been killed.
@@ -57,23 +58,24 @@ class Continuity:
         """
         notes = self._seals.notes
         run = notes.incarnation, notes.starts, notes.led_epoch, notes.following_epoch
+        # In each of these cases the agent itself may be taking the log back, so comparing restarts.
         if run != self._run or notes.is_torn or status.errant or not notes.sealed_epoch:
             self._run = run
-            self._furthest = None  # The agent itself may be taking the log back.
+            self._last_believed = None
         if notes.is_torn:
             return True
         if filters := self._filters(status):
             await self._give_up(f"a replication filter was set ({filters}), so it may lack writes")
             return False
-        before = self._furthest
-        if before is None or status.applied_sequence >= before.applied_sequence:
-            self._furthest = status
-            self._is_suspect = False
+        previous = self._last_believed
+        if previous is None or status.applied_sequence >= previous.applied_sequence:
+            self._last_believed = status
+            self._has_gone_back_once = False
             return True
-        if not self._is_suspect:  # Health checks that overlap can finish out of order.
-            self._is_suspect = True
-        elif notes.led_epoch and not before.sends_semi_sync and not before.is_read_only:
-            await self._source.skip_past(before)
+        if not self._has_gone_back_once:  # Health checks that overlap can finish out of order.
+            self._has_gone_back_once = True
+        elif notes.led_epoch and not previous.sends_semi_sync and not previous.is_read_only:
+            await self._source.skip_past(previous)
             self._notices.add_event(
                 "log-reset",
                 "its binary log was reset. The replicas are copied again",

@@ -206,10 +206,10 @@ class Directory(DataDirectory[ServerMark]):
         """Record that the data is at `base` and that the log begins after it."""
         mark = self.mark()
         if mark is not None:
-            new = msgspec.structs.replace(
+            new_mark = msgspec.structs.replace(
                 mark, pending_gtid="", base_epoch=base.epoch, base_sequence=base.sequence
             )
-            self.replace_mark(new)
+            self.replace_mark(new_mark)
 
     def last_output(self) -> str:
         """Return the last errors in the server's log."""
@@ -301,14 +301,14 @@ def _run_while_it_progresses(argv: list[str], script: str) -> tuple[int, str]:
     with subprocess.Popen(
         argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, errors="replace"
     ) as process:
-        given: str | None = script
+        pending_input: str | None = script
         while True:
-            before = activity(process.pid)
+            earlier_activity = activity(process.pid)
             try:
-                output, _ = process.communicate(given, timeout=INSTALL_S)
+                output, _ = process.communicate(pending_input, timeout=INSTALL_S)
             except subprocess.TimeoutExpired as error:
-                given = None
-                if not activity(process.pid).has_advanced(before):
+                pending_input = None  # `communicate` accepts input only in its first call.
+                if not activity(process.pid).has_advanced(earlier_activity):
                     process.kill()
                     raise Unavailable(
                         f"{argv[0]} has made no progress for {INSTALL_S:.0f} s",

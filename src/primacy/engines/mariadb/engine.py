@@ -76,13 +76,14 @@ class MariaDbEngine(BinlogEngine):
         )
         self._lifecycle.before_launch = self._checks.before_launch
         self._other_domains: set[Gtid] | None = None
+        """The GTIDs outside domain 0 at the last health check, or None before the first."""
 
     async def attach(self) -> bool:
         """Take over a running server, and report known damage. Returns whether one runs."""
-        is_found = await super().attach()
+        is_running = await super().attach()
         self._checks.report_finding()
         self.damage.report(self.catalog.finding or await self.damage.check_definitions())
-        return is_found
+        return is_running
 
     def _background(self) -> list[Coroutine[None, None, None]]:
         syncing = keep_synced(self._settings.layout.data, self._server.clock, self._events)
@@ -96,6 +97,7 @@ class MariaDbEngine(BinlogEngine):
         return self._with_loss(await super().seal(epoch))
 
     def _with_loss(self, seen: Observation) -> Observation:
+        """Add the lost table, if there is one, and a finding about it to an observation."""
         if (loss := self._loss()) is None:
             return seen
         finding = Finding(
@@ -110,6 +112,7 @@ class MariaDbEngine(BinlogEngine):
         return replace(seen, lost_table=str(loss.table), findings=(finding, *seen.findings))
 
     def _loss(self) -> Creation | None:
+        """Return the unfinished statement that has cost this node a table, or None."""
         with suppress(Corrupt, OSError), self.damage.reading_own_files():
             return self._unfinished.loss
         return None
@@ -130,7 +133,7 @@ class MariaDbEngine(BinlogEngine):
             history = await self._follower.history_of(primary)
             if history.begins(epoch) is None:
                 raise Unavailable(f"{primary} has not begun epoch {epoch} yet", hint="Try again.")
-            # The primary's log has the start of an epoch where that transaction would be.
+            # If an epoch row has that transaction's sequence, the primary cannot have it.
             if any(row.sequence == sequence_of(loss.gtid) for row in history.epochs):
                 self._seals.note(is_torn=True)
                 raise Conflict(
@@ -158,11 +161,11 @@ class MariaDbEngine(BinlogEngine):
     async def start(self, *, as_primary: bool) -> None:
         """Start the server, and then repair and check what a crash may have left incomplete."""
         await super().start(as_primary=as_primary)
-        unreadable = ""
-        if stems := await to_its_end(incomplete_tables, self._settings.layout.data):
-            unreadable = await self._unfinished.run(partial(reunite_partitions, stems))
+        partition_damage = ""
+        if table_stems := await to_its_end(incomplete_tables, self._settings.layout.data):
+            partition_damage = await self._unfinished.run(partial(reunite_partitions, table_stems))
         # An empty text means that there is no damage to report.
-        self.damage.report(unreadable or await self.damage.check_definitions())
+        self.damage.report(partition_damage or await self.damage.check_definitions())
         await self._finish_links()
         await self._checks.run()
 
@@ -220,9 +223,9 @@ class MariaDbEngine(BinlogEngine):
 
     def _report_other_domains(self, status: Status) -> None:
         """Report a primary's new writes outside GTID domain 0, which positions do not count."""
-        others = {each for each in status.written if each.domain != DOMAIN}
-        before, self._other_domains = self._other_domains, others
-        if before is None or status.is_read_only or not (added := others - before):
+        gtids = {each for each in status.written if each.domain != DOMAIN}
+        previous, self._other_domains = self._other_domains, gtids
+        if previous is None or status.is_read_only or not (added := gtids - previous):
             return
         if read_identity(self._settings.layout.data) is None:  # A site has a domain of its own.
             self._notices.add_event(

@@ -3,10 +3,10 @@
 Each new primary writes an *epoch row* with its epoch, its name and the row's own sequence. These
 rows tell to which epoch any sequence belongs.
 
-Positions depend on `primacy.epochs`, which an administrator can lock, drop or overwrite with a
-dump. So the rows are also kept in a file, and the table can only add the row of an epoch for which
-this node has *sealed*, that is, whose election it has joined by refusing all earlier epochs. Only a
-new copy of the data is believed as a whole.
+The rows are in the table `primacy.epochs`, which an administrator can lock, drop or overwrite with
+a dump. They are therefore also kept in a file. A further row from the table is accepted only if its
+epoch is not above the node's sealed epoch. The whole table is trusted only for a new copy of the
+data, or while no rows are known.
 """
 
 from collections.abc import Callable
@@ -31,6 +31,7 @@ class EpochHistory:
         self._is_new_copy = is_new_copy
         self._incarnation: str | None = None
         self._saved: tuple[EpochRow, ...] = ()
+        """The rows as last written to the file."""
         self.rows: tuple[EpochRow, ...] = ()
         """The known rows, oldest first."""
 
@@ -39,25 +40,22 @@ class EpochHistory:
 
         `may_shrink` says that the log's end is reliable, so that rows beyond it were truncated.
         """
-        notes, end = self._notes.notes, status.log_end
+        notes, log_end = self._notes.notes, status.log_end
         if notes.incarnation != self._incarnation:
             self._incarnation, self.rows = notes.incarnation, self._load(notes, status)
-        accepted_rows = [row for row in self.rows if row.sequence <= end or not may_shrink]
+        accepted_rows = [row for row in self.rows if row.sequence <= log_end or not may_shrink]
         trusts_all_rows = not accepted_rows or self._is_new_copy()
         for row in status.epochs:
             is_expected = trusts_all_rows or row.epoch <= notes.sealed_epoch
-            if (
-                is_expected
-                and row.sequence <= end
-                and (not accepted_rows or _precedes(accepted_rows[-1], row))
-            ):
+            is_in_order = not accepted_rows or _precedes(accepted_rows[-1], row)
+            if is_expected and row.sequence <= log_end and is_in_order:
                 accepted_rows.append(row)
         self.rows = tuple(accepted_rows)
         if self.rows != self._saved:
             with suppress(OSError):  # If the disk is full, the next reading tries again.
                 replace_durably(self._path, msgspec.json.encode(self.rows))
                 self._saved = self.rows
-        return tuple(row for row in accepted_rows if row.sequence <= end)
+        return tuple(row for row in accepted_rows if row.sequence <= log_end)
 
     def _load(self, notes: NodeState, status: Status) -> tuple[EpochRow, ...]:
         """Return the saved rows, or else rebuild them from the table and the node's state.
@@ -66,12 +64,12 @@ class EpochHistory:
         """
         if notes.row is None:
             return ()
-        noted = EpochRow(notes.row.epoch, notes.row.node, notes.row.first_sequence)
+        noted_row = EpochRow(notes.row.epoch, notes.row.node, notes.row.first_sequence)
         with suppress(OSError, msgspec.DecodeError, UnicodeError):
-            saved = msgspec.json.decode(self._path.read_bytes(), type=tuple[EpochRow, ...])
-            if noted in saved:
-                return saved
-        return (*(row for row in status.epochs if _precedes(row, noted)), noted)
+            saved_rows = msgspec.json.decode(self._path.read_bytes(), type=tuple[EpochRow, ...])
+            if noted_row in saved_rows:
+                return saved_rows
+        return (*(row for row in status.epochs if _precedes(row, noted_row)), noted_row)
 
 
 def _precedes(row: EpochRow, later: EpochRow) -> bool:

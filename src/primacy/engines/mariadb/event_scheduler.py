@@ -44,7 +44,8 @@ _CONTEXTS = (
     " DEFAULT_COLLATION_NAME AS inherited FROM information_schema.EVENTS"
     " JOIN information_schema.SCHEMATA ON BINARY SCHEMA_NAME = BINARY EVENT_SCHEMA"
 )
-"""Each event's character set and collations, with the present default of its database."""
+"""Each event's character set and collations. `own` is the database's collation as stored with the
+event, and `inherited` is the one that the database has at present."""
 _RESTORE = (
     "UPDATE mysql.event SET character_set_client = %s, db_collation = %s"
     " WHERE db = %s AND name = %s"
@@ -77,18 +78,19 @@ class Scheduler:
         if not events or read_identity(self._settings.layout.data):
             return
         states = await previous_states(self._settings, events, record)
-        # A primary of version 0.1 keeps no record, and that version enabled every event. Without
-        # an earlier primary, the data is that of an outside replica, on which no event ran.
+        # `default` says whether to enable an event whose state is unknown. A primary of version 0.1
+        # keeps no record, and that version enabled every event. Without an earlier primary, the
+        # data is that of an outside replica, on which no event ran.
         default = record is None and await self._run(_has_earlier_epoch)
-        if unknown := [".".join(each.key) for each in events if each.key not in states]:
+        if unknown_names := [".".join(each.key) for each in events if each.key not in states]:
             self._notices.add_event(
                 "event-state-unknown",
                 f"these events were {'enabled' if default else 'disabled'} because their state on"
-                f" the previous primary is unknown: {', '.join(unknown)}",
+                f" the previous primary is unknown: {', '.join(unknown_names)}",
                 remedy="Check them, and use ALTER EVENT to enable or disable each.",
             )
-        wanted = {each: states.get(each.key, default) for each in events}
-        await self._run(lambda connection: set_states(connection, wanted))
+        target_states = {each: states.get(each.key, default) for each in events}
+        await self._run(lambda connection: set_states(connection, target_states))
 
     async def repair(self) -> None:
         """Convert two tables back to Aria if loading a full dump recreated them in InnoDB.
@@ -96,11 +98,11 @@ class Scheduler:
         Otherwise the server, even a replica, crashes with signal 11 when it updates `mysql.event`,
         and a dump in one transaction cannot read `mysql.proc`.
         """
-        for table, after_s in (("event", -math.inf), ("proc", LOADED_AFTER_S)):
+        for table, unchanged_for_s in (("event", -math.inf), ("proc", LOADED_AFTER_S)):
             path = self._settings.layout.data / "mysql" / f"{table}.ibd"
             # A dump can lock the table or replace the accounts. The next call tries again.
             with suppress(FileNotFoundError, Unavailable, OutcomeUnknown, Rejected):
-                if SystemClock().wall_s() - path.stat().st_mtime >= after_s:
+                if SystemClock().wall_s() - path.stat().st_mtime >= unchanged_for_s:
                     await self._run(partial(_repair_table, table=table))
 
     async def stop(self) -> bool:

@@ -36,6 +36,7 @@ class FailedChanges:
         self._unlogged_count: int | None = None
         """The attempts that had left no log entry at the last comparison. None before the first."""
         self._sample = (0, 0)
+        """The numbers of attempts and of running statements at the last reading."""
         self._due_s = 0.0
 
     async def have_grown(self, now_s: float, logged_count: int, *, is_primary: bool) -> bool:
@@ -56,14 +57,14 @@ class FailedChanges:
             return False
         is_quiet = not running and sample == self._sample
         self._sample = sample
-        if (earlier := self._unlogged_count) is None or is_quiet:
+        if (earlier_count := self._unlogged_count) is None or is_quiet:
             self._unlogged_count = attempts - running - logged_count
-        return earlier is not None and is_quiet and attempts - logged_count > earlier
+        return earlier_count is not None and is_quiet and attempts - logged_count > earlier_count
 
 
 def _sample(connection: Connection) -> tuple[int, int]:
     """Return how many such statements have begun, and how many are running."""
     attempts = sum(int(str(row["Value"])) for row in rows(connection, _ATTEMPTS))
     texts = (str(row["head"]) for row in rows(connection, _RUNNING))
-    codes = ([it for it in tokens(each, "mariadb") if not it.is_blank] for each in texts)
-    return attempts, sum(map(is_counted, codes))
+    token_lists = ([it for it in tokens(each, "mariadb") if not it.is_blank] for each in texts)
+    return attempts, sum(map(is_counted, token_lists))

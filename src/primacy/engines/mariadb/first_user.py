@@ -18,14 +18,15 @@ def creations(settings: MariaDbSettings) -> list[str]:
     account = f"'{user.name}'@'%'"
     pattern = user.name.replace("_", r"\\_")  # In GRANT, an underscore is a wildcard.
     statements = [f"SET @is_known = EXISTS (SELECT 1 FROM mysql.db WHERE User = '{user.name}')"]
-    if settings.dialect.engine == "mariadb":  # With a validation plugin, it refuses every hash.
+    # With a password validation plugin, MariaDB's strict mode refuses a password given as a hash.
+    if settings.dialect.engine == "mariadb":
         statements.append("SET GLOBAL strict_password_validation = 0")
     # A script has no IF statement, so each step prepares either its statement or `DO 0`.
-    for each in (
+    for statement in (
         f"CREATE DATABASE IF NOT EXISTS `{user.name}`",
         f"CREATE USER IF NOT EXISTS {account} {settings.dialect.hash_clause} '{user.verifier}'",
         f"GRANT ALL ON `{pattern}`.* TO {account}",
     ):
-        choice = f"""SET @step = IF(@is_known, 'DO 0', "{each}")"""
+        choice = f"""SET @step = IF(@is_known, 'DO 0', "{statement}")"""
         statements += [choice, "PREPARE step FROM @step", "EXECUTE step"]
     return statements

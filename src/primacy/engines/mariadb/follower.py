@@ -92,12 +92,12 @@ class History:
 
     def end_of(self, epoch: Epoch) -> int:
         """Return the last sequence of `epoch`. Epoch 0 covers what precedes the first epoch row."""
-        later = [row.sequence for row in self.epochs if row.epoch > epoch]
-        return min(later) - 1 if later else self.end
+        later_starts = [row.sequence for row in self.epochs if row.epoch > epoch]
+        return min(later_starts) - 1 if later_starts else self.end
 
     def position(self, sequence: int) -> Position:
-        before = [row.epoch for row in self.epochs if row.sequence <= sequence]
-        return Position(max(before, default=Epoch(0)), sequence)
+        begun_epochs = [row.epoch for row in self.epochs if row.sequence <= sequence]
+        return Position(max(begun_epochs, default=Epoch(0)), sequence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +112,13 @@ class Attached:
     def still_published(self, published: Position) -> Position:
         """Limit the position that this node has published to the primary's history.
 
-        The rest is no longer needed. The node must reach the result again before it seals.
+        What lies beyond the end of its epoch on the primary is no longer needed. The node must have
+        reached the returned position again before it may seal.
         """
-        later = [row.sequence for row in self.theirs.epochs if row.epoch > published.epoch]
-        if not later:  # The primary may just not have applied the rest yet.
+        later_starts = [row.sequence for row in self.theirs.epochs if row.epoch > published.epoch]
+        if not later_starts:  # The primary may just not have applied the rest yet.
             return published
-        end = min(published.sequence, min(later) - 1)
+        end = min(published.sequence, min(later_starts) - 1)
         return min(published, self.theirs.position(end))
 
 
@@ -151,7 +152,7 @@ class Follower:
         self._server = server
         self._receiver = receiver
         self.relay_watch = RelayWatch(settings, self._relay, server, notices, self._log_in)
-        self._accepted: dict[NodeId, int] = {}
+        self._accepted_versions: dict[NodeId, int] = {}
         """The version of the password with which this node last logged in to each peer."""
         self.refusal: Refusal | None = None
         """Why the last `attach` was refused, or None."""
@@ -204,21 +205,21 @@ class Follower:
                     await self._catch_up(primary)
                 await self._switch_acknowledging(source, status, acknowledge=acknowledge)
             return Attached(status.position_of(status.received_sequence), History((), 0))
-        _check_closed(status)
-        self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
+        _require_writes_ended(status)
+        self._refuse_errant(primary, status)  # Nothing can be applied after an errant transaction.
         await self._receiver.settle()
         status = await self._server.exact_status()
         if status.position_of(status.applied_sequence).epoch < epoch:
             # Repair damaged tables of the `primacy` database. A node that is already in the epoch
             # gets that repair from its primary, through the log.
             await self._server.restore_tables(status)
-        theirs = await self._check(primary, status, epoch)
+        primary_history = await self._check(primary, status, epoch)
         if source != primary:
-            await self._check_relaying(source, status)
+            await self._wait_for_upstream_replica(source, status)
         await self._point(source, status, acknowledge=acknowledge)
         if is_attached and acknowledge:
             await self._acknowledge_received(source, status)
-        return Attached(status.position_of(status.received_sequence), theirs)
+        return Attached(status.position_of(status.received_sequence), primary_history)
 
     async def _catch_up(self, primary: NodeId) -> None:
         """Receive the backlog before the receiver slows down to a sync for each event."""
@@ -228,7 +229,7 @@ class Follower:
                 while (await self._server.status()).received_sequence < end:
                     await self._server.clock.sleep(UNTIL_POLL_S / 5)
 
-    async def _check_relaying(self, replica: NodeId, status: Status) -> None:
+    async def _wait_for_upstream_replica(self, replica: NodeId, status: Status) -> None:
         """Wait until `replica` has all that this node has: it would refuse a node that is ahead."""
         try:
             async with asyncio.timeout(self._settings.timing.peer_s):
@@ -244,17 +245,17 @@ class Follower:
         """Replicate up to exactly `gtid` without acknowledging, and leave both threads stopped."""
         self.refusal = None
         clock = self._server.clock
-        wanted = sequence_of(gtid)
+        target = sequence_of(gtid)
         deadline_s = clock.now_s() + self._settings.timing.drain_s
         await self._wait_for_admission(primary, deadline_s)
         status = await self._server.status()
         await self._check(primary, status)
         await self._point(primary, status, acknowledge=False, until=gtid)
         while True:
-            before, status = status, await self._server.status()
-            if status.applied_sequence > before.applied_sequence:
+            previous, status = status, await self._server.status()
+            if status.applied_sequence > previous.applied_sequence:
                 deadline_s = clock.now_s() + self._settings.timing.drain_s
-            if sequence_of(status.replicated_text) >= wanted and are_threads_down(status.upstream):
+            if sequence_of(status.replicated_text) >= target and are_threads_down(status.upstream):
                 return
             upstream = status.upstream
             if upstream is not None and upstream.sql_error_code:
@@ -274,7 +275,10 @@ class Follower:
             await clock.sleep(UNTIL_POLL_S)
 
     async def _wait_for_admission(self, primary: NodeId, deadline_s: float) -> None:
-        """Wait until a login works. A former member is locked out until it reports no error."""
+        """Wait until a login works, because the primary may have locked this node's account.
+
+        A former member of the sync set stays locked out until it reports no error.
+        """
         while True:
             try:
                 await self.history_of(primary)
@@ -298,18 +302,18 @@ class Follower:
 
     def _version_for(self, peer: NodeId) -> int:
         """Return the version of the replication password to try first with `peer`."""
-        return self._accepted.get(peer) or password_versions(self._settings.state_dir)[0]
+        return self._accepted_versions.get(peer) or password_versions(self._settings.state_dir)[0]
 
     def _login(self, version: int) -> Login:
         account = replication_account(self._settings.node)
         return login(self._settings.cluster_secret, account, version)
 
     async def _history_of(self, primary: NodeId, version: int) -> History:
-        history = await self._ask(primary, version, "history", self._read_history)
-        self._accepted[primary] = version
-        return history
+        peer_history = await self._query_peer(primary, version, "history", self._read_history)
+        self._accepted_versions[primary] = version
+        return peer_history
 
-    async def _ask(
+    async def _query_peer(
         self,
         primary: NodeId,
         version: int,
@@ -334,25 +338,25 @@ class Follower:
         host = self._settings.peer(primary).host
         other_hosts = {each.host for each in self._settings.peers.values()} - {host}
 
-        def checked(connection: Connection) -> T:
+        def query_if_right_host(connection: Connection) -> T:
             """Run `query`, unless another node's server has answered.
 
             A cached IP address may be another node's by now, and there may be no certificate
             to show that.
             """
-            found = host if is_literal(host) else value(connection, "SELECT @@global.report_host")
-            if found in other_hosts:
-                raise Unavailable(f"{found} answers at the address of {host}", hint="Try again.")
+            actual = host if is_literal(host) else value(connection, "SELECT @@global.report_host")
+            if actual in other_hosts:
+                raise Unavailable(f"{actual} answers at the address of {host}", hint="Try again.")
             return query(connection)
 
         try:
-            return await session.run(checked, within_s=timing.peer_s)
+            return await session.run(query_if_right_host, within_s=timing.peer_s)
         finally:
             session.reset()
 
     async def _check(self, primary: NodeId, status: Status, epoch: Epoch | None = None) -> History:
         """Return the primary's history, or raise if this node's log is not a prefix of it."""
-        self._check_own(primary, status)
+        self._refuse_errant(primary, status)
         theirs = await self.history_of(primary)
         if status.position_of(status.applied_sequence).epoch == epoch:
             # The logs are equal up to this epoch's row, whatever the primary's table says.
@@ -409,7 +413,7 @@ class Follower:
 
     async def _log_in(self, peer: NodeId, via: Address | None) -> None:
         """Raise unless a login to `peer` works. `bool` serves as a query that does nothing."""
-        await self._ask(peer, self._version_for(peer), "relay", bool, via=via)
+        await self._query_peer(peer, self._version_for(peer), "relay", bool, via=via)
 
     def _connection_clauses(self, upstream: NodeId, address: Address) -> str:
         prefix = self._settings.dialect.source.upper()
@@ -430,7 +434,7 @@ class Follower:
         del upstream
         return ""
 
-    def _check_own(self, primary: NodeId, status: Status) -> None:
+    def _refuse_errant(self, primary: NodeId, status: Status) -> None:
         """Raise `Conflict` if this node has an errant transaction."""
         if status.errant:
             reason = status.errant_message
@@ -444,13 +448,13 @@ class Follower:
 
         With a GTID in `until`, they stop once they have reached it.
         """
-        is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
+        has_logged_more = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
         address = await self._route_to(primary)
         # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
         statements += ensuring_table(self._settings)
         # A former primary has logged more than it has replicated, and continues from its log's end.
-        if is_own_ahead:
+        if has_logged_more:
             statements.append(f"SET GLOBAL gtid_slave_pos = '{status.logged_text}'")
         if status.sends_semi_sync:
             statements.append("SET GLOBAL rpl_semi_sync_master_enabled = 0")
@@ -486,13 +490,13 @@ class Follower:
         return [switch, f"SET GLOBAL sync_relay_log = {CATCH_UP_SYNC_EVENTS}"]
 
     async def _switch_acknowledging(
-        self, source: NodeId, before: Status, *, acknowledge: bool
+        self, source: NodeId, earlier_status: Status, *, acknowledge: bool
     ) -> None:
         """Restart the receiver, which reads the switch when it starts. The applier keeps running,
         and reading the status syncs what was received so far."""
         await self._receiver.stop_receiving()
         await self._server.finish_health_check()  # It might report "receiving and acknowledging".
-        address = before.upstream.address if before.upstream else None
+        address = earlier_status.upstream.address if earlier_status.upstream else None
         await self._server.execute(*self._acknowledging(address, is_on=acknowledge))
         status = await self._server.status()
         if are_threads_down(status.upstream):
@@ -517,7 +521,7 @@ class Follower:
             server_id=self._acknowledging_id(),
         )
         with suppress(PrimacyError):  # A primary whose commits then stay blocked steps down.
-            await self._ask(source, self._version_for(source), "acknowledgement", query)
+            await self._query_peer(source, self._version_for(source), "acknowledgement", query)
 
     def _acknowledging_id(self) -> int:
         """Return the server ID for the connection that sends a late acknowledgement.
@@ -528,7 +532,7 @@ class Follower:
         return 0
 
 
-def _check_closed(status: Status) -> None:
+def _require_writes_ended(status: Status) -> None:
     """Raise `Conflict` unless writes are disabled and no commit is waiting.
 
     With semi-synchronous replication off, a new commit would be confirmed and then lost. A waiting

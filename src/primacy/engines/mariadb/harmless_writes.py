@@ -45,9 +45,15 @@ class HarmlessWrites:
         self._is_errant = False
         """The verdict that the replica's own writes cannot be removed."""
         self._last: Status | None = None
+        """The last status that was read while no examination was running."""
 
     async def status(self) -> tuple[Status, bool]:
-        """Run a health check. Also return whether a verdict on the replica is still pending."""
+        """Run a health check. Also return whether a verdict on the replica is still pending.
+
+        If the replica has writes of its own and no verdict yet, this starts their examination and
+        waits briefly for it. While that runs, the status with the higher position is returned: this
+        one, or the last one before the examination.
+        """
         was_running = self._is_running()
         status = await self._server.health()
         if was_running or self._is_running():
@@ -68,9 +74,10 @@ class HarmlessWrites:
 
     async def _repair(self) -> None:
         async with self._server.changing:
-            await self._remove()
+            await self._remove_if_harmless()
 
-    async def _remove(self) -> None:
+    async def _remove_if_harmless(self) -> None:
+        """Restart the log if all own writes are harmless. Otherwise set `_is_errant`."""
         try:
             status = await self._server.status_for_clone()
             if not status.errant or self._is_errant:
@@ -94,12 +101,12 @@ class HarmlessWrites:
         """Whether the log shows all of the replica's own writes, and none of them changed data."""
         if status.newest_row is None or any(each.domain != DOMAIN for each in status.written):
             return False
-        first = max(self._clean_sequence, status.newest_row.sequence) + 1
-        reading = await read_from(self._settings, first, has_rows=False)
+        first_sequence = max(self._clean_sequence, status.newest_row.sequence) + 1
+        reading = await read_from(self._settings, first_sequence, has_rows=False)
         is_idle_by_gtid: dict[Gtid, bool] = {
             each.gtid: each.is_idle
             for each in reading.changes
-            if each.gtid.sequence >= first and status.author.wrote(each.gtid)
+            if each.gtid.sequence >= first_sequence and status.author.wrote(each.gtid)
         }
         return (
             reading.is_whole

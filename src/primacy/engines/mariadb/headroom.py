@@ -15,7 +15,7 @@ class Headroom:
 
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
-        self._wanted = self._set = 0
+        self._base_limit = self._adjusted_limit = 0
         """The limit that the operator chose, and the one that was last set here."""
         self.exhausted_limit = 0
         """The operator's limit while clients are refused because of it, and otherwise 0."""
@@ -26,12 +26,12 @@ class Headroom:
         counter = rows(connection, "SHOW GLOBAL STATUS LIKE 'Threads_connected'")
         open_count = int(str(counter[0]["Value"]))
         # A limit that was not set here comes from the configuration or from an operator.
-        if limit != self._set:
-            self._wanted = limit
+        if limit != self._adjusted_limit:
+            self._base_limit = limit
         settings = self._settings
         # Never exceed the configured limit by more than the connections that primacy needs.
-        ceiling = max(self._wanted, connections_max(settings)) + reserved_connections(settings)
-        self._set = max(self._wanted, min(open_count, ceiling))
-        self.exhausted_limit = self._wanted if open_count >= self._wanted else 0
-        if self._set != limit:
-            rows(connection, "SET GLOBAL max_connections = %s", self._set)
+        ceiling = max(self._base_limit, connections_max(settings)) + reserved_connections(settings)
+        self._adjusted_limit = max(self._base_limit, min(open_count, ceiling))
+        self.exhausted_limit = self._base_limit if open_count >= self._base_limit else 0
+        if self._adjusted_limit != limit:
+            rows(connection, "SET GLOBAL max_connections = %s", self._adjusted_limit)

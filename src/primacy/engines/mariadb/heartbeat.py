@@ -45,10 +45,10 @@ class Heartbeat:
         self._within_s = settings.timing.health_s
         self._server = server
         self._notices = notices
-        self._count = 0
+        self._beat_count = 0
         self._damage: Damage = {}
         self._damaged_since_s = 0.0
-        self._repaired: Damage = {}
+        self._unreported_repair: Damage = {}
         self._has_event_record = False
         self.sequences = Recorder(catalog_of(settings.layout.data))
 
@@ -58,8 +58,8 @@ class Heartbeat:
         await self._server.heartbeat_session.run(
             lambda c: self._beat(c, history), within_s=self._within_s
         )
-        if repaired := self._repaired:
-            self._repaired = {}
+        if repaired := self._unreported_repair:
+            self._unreported_repair = {}
             text = f"the agent repaired its own database, in which {describe(repaired)}"
             self._notices.add_event("own-tables-repaired", text, remedy=_LEAVE_ALONE)
         if self._damage:
@@ -78,8 +78,13 @@ class Heartbeat:
             await self._server.heartbeat_session.run(query, within_s=self._within_s)
 
     def _beat(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:
-        self._count += 1
-        if self._damage or self._count % INSPECTED_EVERY == 0:
+        """Write one heartbeat, unless the database is damaged. This runs in the session's thread.
+
+        A failed update leads to an inspection. A server error is raised again if it cannot come
+        from damage, or if the inspection finds none.
+        """
+        self._beat_count += 1
+        if self._damage or self._beat_count % INSPECTED_EVERY == 0:
             self._inspect(connection, history)
         if self._damage:
             return
@@ -96,6 +101,7 @@ class Heartbeat:
     def _update(self, connection: Connection, history: tuple[EpochRow, ...]) -> bool:
         """Write the heartbeat. Return whether the tables had the expected rows."""
         # This selects the row format, in which a diverged heartbeat can be recognised in the log.
+        # It returns whether the cluster is a site.
         is_site = begin_own_writes(connection)
         if history and read_epochs(connection) != history:
             return False
@@ -103,7 +109,8 @@ class Heartbeat:
             write_numbered(connection, BEAT)
         elif not changed_count(connection, BEAT):
             return False
-        # A record that has just vanished is probably being loaded from a dump.
+        # A record of events that has just vanished is not recreated at once, because a dump is
+        # probably loading it.
         self._has_event_record = record_events(connection, may_create=not self._has_event_record)
         if is_mariadb(connection) and not is_site:
             self.sequences.record(connection)
@@ -120,7 +127,7 @@ class Heartbeat:
         elif damage and now_s - self._damaged_since_s >= RESTORED_AFTER_S:
             restore_tables(connection, damage, history, is_logged=not begin_own_writes(connection))
             self._damage = {}
-            self._repaired = damage
+            self._unreported_repair = damage
 
 
 def _may_be_damage(error: pymysql.MySQLError) -> bool:

@@ -35,16 +35,16 @@ class DeletedFiles:
     """Finds out from the messages of `mariadb-backup` which files it has deleted."""
 
     def __init__(self) -> None:
-        self._spaces: dict[str, str] = {}
+        self._space_id_by_file: dict[str, str] = {}
         self._deleted: set[str] = set()
 
     def feed(self, messages: str) -> None:
-        for verb, space, name in _TRACKED.findall(messages):
-            if verb != "delete":
-                self._spaces[name] = space
+        for action, space_id, name in _TRACKED.findall(messages):
+            if action != "delete":
+                self._space_id_by_file[name] = space_id
                 self._deleted.discard(name)
             # A deletion does not count if another tablespace has taken the name.
-            elif self._spaces.pop(name, space) == space:
+            elif self._space_id_by_file.pop(name, space_id) == space_id:
                 self._deleted.add(name)
 
     def check(self, data: Path) -> None:

@@ -35,10 +35,10 @@ _WITH_CASCADE = f"""{_VERSIONED.format("")} AND NAME IN (
 
 
 def of_versioning(connection: Connection) -> list[Finding]:
-    return _of_transaction_ids(connection) + _of_cascades(connection)
+    return _transaction_id_findings(connection) + _cascade_findings(connection)
 
 
-def _of_cascades(connection: Connection) -> list[Finding]:
+def _cascade_findings(connection: Connection) -> list[Finding]:
     """Warn of versioned tables with cascading foreign keys.
 
     A cascade is not logged. Each replica repeats it, with a time that lacks the fraction.
@@ -53,7 +53,7 @@ def _of_cascades(connection: Connection) -> list[Finding]:
     return [Finding("writers", "warning", message, remedy)]
 
 
-def _of_transaction_ids(connection: Connection) -> list[Finding]:
+def _transaction_id_findings(connection: Connection) -> list[Finding]:
     if not (names := _first_names(tables_where(connection, _BY_TRANSACTION))):
         return []
     message = (
@@ -73,8 +73,8 @@ def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
     """
     rows(connection, "SET SESSION lock_wait_timeout = 1")
     indexed = {each.sequence for each in catalog.columns(connection) if each.is_quick_to_search}
-    others = sorted(set(catalog.sequences(connection)) - indexed)
-    states = read_states(connection, others)
+    unindexed = sorted(set(catalog.sequences(connection)) - indexed)
+    states = read_states(connection, unindexed)
     if not (names := _first_names(name for name, it in states.items() if it.cache > 1)):
         return []
     message = (

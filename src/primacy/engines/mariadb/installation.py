@@ -37,8 +37,8 @@ def server_version(program: str, owner: Owner = None) -> Version | None:
 
 def parse_version(text: str) -> Version | None:
     """Parse the beginning of a version such as `10.11.19-MariaDB`."""
-    found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
-    return (int(found[1]), int(found[2]), int(found[3])) if found else None
+    match = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
+    return (int(match[1]), int(match[2]), int(match[3])) if match else None
 
 
 def version_problem(version: Version | None) -> str:
@@ -47,13 +47,13 @@ def version_problem(version: Version | None) -> str:
         return ""
     if version[0] in (8, 9):  # MariaDB has skipped these numbers.
         return "this is MySQL's program. Install MariaDB, or use the engine mysql"
-    first = FIRST_SAFE.get(version[:2])
-    if first is not None and version[2] >= first:
+    first_safe_patch = FIRST_SAFE.get(version[:2])
+    if first_safe_patch is not None and version[2] >= first_safe_patch:
         return ""
-    wanted = "10.11.9" if version < (11, 0, 0) else "11.4.3" if version < (11, 5, 0) else "11.8"
+    advised = "10.11.9" if version < (11, 0, 0) else "11.4.3" if version < (11, 5, 0) else "11.8"
     return (
         f"MariaDB {'.'.join(map(str, version))} is not supported: a crashed primary may keep"
-        f" transactions that no replica acknowledged. Upgrade to {wanted} or later; on a running"
+        f" transactions that no replica acknowledged. Upgrade to {advised} or later; on a running"
         " cluster, install the packages and run `primacy upgrade`"
     )
 
@@ -74,9 +74,10 @@ def rejected_options(
             os.chown(file, *owner)
             os.chown(folder, *owner)
         options = (f"--defaults-file={file}", f"--datadir={folder}", *check_arguments)
-        done = _run(program, *options, owner=owner)
-    found = _OPTION_ERROR.findall(done.stderr)
-    return [error or warning for error, warning in found if warning or done.returncode]
+        result = _run(program, *options, owner=owner)
+    complaints = _OPTION_ERROR.findall(result.stderr)
+    # A warning always counts, and an error only if the program has failed.
+    return [error or warning for error, warning in complaints if warning or result.returncode]
 
 
 def check_access(program: str, directory: Path, owner: Owner, *, advised: Path) -> None:
@@ -92,8 +93,8 @@ def check_access(program: str, directory: Path, owner: Owner, *, advised: Path) 
             os.fchown(file.fileno(), *owner)
         if _run("cat", file.name, owner=owner).returncode != 0:
             return  # The file modes are in the way, which is reported elsewhere.
-        done = _run(program, f"--defaults-file={file.name}", "--print-defaults", owner=owner)
-    if done.returncode != 0:
+        result = _run(program, f"--defaults-file={file.name}", "--print-defaults", owner=owner)
+    if result.returncode != 0:
         rules = "".join(f"\n  {rule}" for rule in profile.rules(advised))
         raise Rejected(
             f"the AppArmor profile {profile.name} keeps the server out of {advised}",

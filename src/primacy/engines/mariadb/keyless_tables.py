@@ -31,11 +31,11 @@ _OWN_SCHEMAS = ("mysql", "sys", "performance_schema", "primacy")
 
 
 class KeylessTables:
-    """What was last found on a primary."""
+    """Watches a primary for schema changes, and keeps the finding about tables without a key."""
 
     def __init__(self) -> None:
         self.findings: list[Finding] = []
-        self._count = -1
+        self._change_count = -1
         """The schema changes that the server has counted. -1 makes the first look count as a
         change."""
         self._changes_s: tuple[float, float] | None = None
@@ -43,8 +43,8 @@ class KeylessTables:
 
     def note_changes(self, connection: Connection, now_s: float) -> None:
         count = sum(int(str(row["Value"])) for row in rows(connection, _CHANGES))
-        if count != self._count:
-            self._count = count
+        if count != self._change_count:
+            self._change_count = count
             self._changes_s = (self._changes_s[0] if self._changes_s else now_s, now_s)
 
     def list_if_due(self, connection: Connection, now_s: float) -> None:
@@ -52,11 +52,11 @@ class KeylessTables:
             return
         first_s, last_s = self._changes_s
         if now_s - last_s >= QUIET_S or now_s - first_s >= WAIT_MAX_S:
-            names = [str(it) for it in _tables(connection) if it.schema not in _OWN_SCHEMAS]
+            names = [str(it) for it in _keyless_tables(connection) if it.schema not in _OWN_SCHEMAS]
             self.findings, self._changes_s = [_finding(names)] if names else [], None
 
 
-def _tables(connection: Connection) -> Iterator[TableName]:
+def _keyless_tables(connection: Connection) -> Iterator[TableName]:
     if is_mariadb(connection):
         return tables_where(connection, _OF_MARIADB)
     return (TableName(str(row["db"]), str(row["tbl"])) for row in rows(connection, _OF_MYSQL))

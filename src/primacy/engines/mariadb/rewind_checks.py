@@ -59,13 +59,13 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
             return f"{each.gtid} is {each.obstacle}"
         if not each.tables and not each.is_idle:
             return f"{each.gtid} changed no row that the log shows"
-    touched = {table for each in lost for table in each.tables}
-    if len(touched) > TABLES_MAX:
-        return f"{len(touched)} tables, at most {TABLES_MAX} are compared afterwards"
+    changed_tables = {table for each in lost for table in each.tables}
+    if len(changed_tables) > TABLES_MAX:
+        return f"{len(changed_tables)} tables, at most {TABLES_MAX} are compared afterwards"
     # `reading.columns` has the width of each table's row images, or 0 if they are partial.
-    partial = sorted(table for table in touched if reading.columns.get(table, 0) == 0)
-    if partial:
-        return f"the log lacks some columns of {', '.join(partial)}"
+    partial_tables = sorted(table for table in changed_tables if reading.columns.get(table, 0) == 0)
+    if partial_tables:
+        return f"the log lacks some columns of {', '.join(partial_tables)}"
     return ""
 
 
@@ -75,19 +75,19 @@ def check_tables(connection: Connection, tables: Collection[str], reading: Readi
     for table in sorted(tables):
         schema, name = parts_of(table)
         if value(connection, _PROPERTY.format("ENGINE"), schema, name) != "InnoDB":
-            raise _cannot(f"{table} is no longer an InnoDB table")
+            raise _irreversible(f"{table} is no longer an InnoDB table")
         total_bytes += integer(
             connection, _PROPERTY.format("DATA_LENGTH + INDEX_LENGTH"), schema, name
         )
         columns = integer(connection, _COLUMNS, schema, name)
         if reading.columns.get(table) != columns or integer(connection, _GENERATED, schema, name):
-            raise _cannot(
+            raise _irreversible(
                 f"{table} has {columns} columns, but its rows in the log have a different number"
             )
         if integer(connection, _CASCADES, schema, name):
-            raise _cannot(f"foreign keys change other tables when {table} changes")
+            raise _irreversible(f"foreign keys change other tables when {table} changes")
     if total_bytes > TABLE_BYTES_MAX:
-        raise _cannot(
+        raise _irreversible(
             f"the affected tables have {total_bytes >> 20} MB, which is too much to compare"
         )
 
@@ -111,13 +111,13 @@ def reset_to(connection: Connection, gtid: str) -> None:
 
 def checksums(connection: Connection, tables: Collection[str]) -> dict[str, int]:
     """Checksum whole tables in the current transaction. Raises `Conflict` if one is missing."""
-    found: dict[str, int] = {}
+    checksum_by_table: dict[str, int] = {}
     for table in sorted(tables):
         row = rows(connection, f"CHECKSUM TABLE {table}")[0]
         if row["Checksum"] is None:
-            raise _cannot(f"{table} cannot be read")
-        found[table] = int(str(row["Checksum"]))
-    return found
+            raise _irreversible(f"{table} cannot be read")
+        checksum_by_table[table] = int(str(row["Checksum"]))
+    return checksum_by_table
 
 
 def checksums_at_once(
@@ -127,20 +127,20 @@ def checksums_at_once(
     rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     rows(connection, "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")
     try:
-        at = {
+        snapshot = {
             str(row["Variable_name"]).lower(): str(row["Value"])
             for row in rows(connection, "SHOW STATUS LIKE 'binlog_snapshot_%'")
         }
         gtid = value(
             connection,
             "SELECT BINLOG_GTID_POS(%s, %s)",
-            at["binlog_snapshot_file"],
-            int(at["binlog_snapshot_position"]),
+            snapshot["binlog_snapshot_file"],
+            int(snapshot["binlog_snapshot_position"]),
         )
         return str(gtid or ""), checksums(connection, tables)
     finally:
         rows(connection, "ROLLBACK")
 
 
-def _cannot(reason: str) -> Conflict:
+def _irreversible(reason: str) -> Conflict:
     return Conflict(f"these transactions cannot be reversed: {reason}", hint="Clone the node.")

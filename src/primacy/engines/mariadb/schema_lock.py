@@ -62,12 +62,13 @@ def _protect(connection: Connection, *, is_primary: bool) -> list[str]:
     """Hold the lock on a primary. Return the users whose statement was cancelled."""
     # A user variable records the lock, because both end with the connection.
     is_held = bool(value(connection, "SELECT @holds_schema_lock"))
-    waiting = rows(connection, _WAITING) if is_held else []
-    dropping = [each for each in waiting if _DROP.search(str(each["INFO"]))]
-    for each in dropping:
+    waiting_sessions = rows(connection, _WAITING) if is_held else []
+    dropping_sessions = [each for each in waiting_sessions if _DROP.search(str(each["INFO"]))]
+    for each in dropping_sessions:
         kill(connection, each["ID"], only_query=True)
-    is_wanted = is_primary and not any(TABLE in str(each["INFO"]) for each in waiting)
-    if is_wanted != is_held and not dropping:
-        rows(connection, f"BACKUP LOCK mysql.{TABLE}" if is_wanted else "BACKUP UNLOCK")
-        rows(connection, "SET @holds_schema_lock = %s", is_wanted)
-    return [str(each["USER"]) for each in dropping]
+    should_hold = is_primary and not any(TABLE in str(each["INFO"]) for each in waiting_sessions)
+    # The lock stays for this round after a cancellation, in case that DROP is still waiting.
+    if should_hold != is_held and not dropping_sessions:
+        rows(connection, f"BACKUP LOCK mysql.{TABLE}" if should_hold else "BACKUP UNLOCK")
+        rows(connection, "SET @holds_schema_lock = %s", should_hold)
+    return [str(each["USER"]) for each in dropping_sessions]

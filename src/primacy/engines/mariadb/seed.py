@@ -41,11 +41,12 @@ def check_contents(source: Path, variables: Mapping[str, str], *, is_restored: b
 
     A restored backup is accepted, because it may be the only copy that is left.
     """
-    found = [*obstacles(source, variables), *outside_mysql(source)]
-    found += [RESERVED_NAME] if has_reserved_name(source) else []
-    if not is_restored or any(source.glob("*/*.isl")):  # Such a link leads to the original's file.
-        refuse(found, f"{source} cannot be imported")
-    return [f"{each.problem}. {each.remedy}" for each in found]
+    all_obstacles = [*obstacles(source, variables), *outside_mysql(source)]
+    all_obstacles += [RESERVED_NAME] if has_reserved_name(source) else []
+    # A `.isl` file is refused even in a backup, because it links to the original server's table.
+    if not is_restored or any(source.glob("*/*.isl")):
+        refuse(all_obstacles, f"{source} cannot be imported")
+    return [f"{each.problem}. {each.remedy}" for each in all_obstacles]
 
 
 def remove_history(directory: Path) -> None:

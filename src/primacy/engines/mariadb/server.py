@@ -125,12 +125,12 @@ class LocalServer:
             status = await self._observer_session.run(query, within_s=self._timing.health_s)
             if is_write_due:
                 self._wrote_at_s = self.clock.now_s()
-            return self._completed(status)
+            return self._with_remembered_state(status)
 
     async def status(self) -> Status:
         """Read the status on the command connection, in order with the commands."""
         status = await self._command_session.run(self._read, within_s=self._timing.command_s)
-        return self._completed(status)
+        return self._with_remembered_state(status)
 
     async def exact_status(self) -> Status:
         """Like `status`, but wait for locked tables instead of using what is remembered of them.
@@ -139,20 +139,20 @@ class LocalServer:
         call it before the log continues from there.
         """
         status = await self.run(lambda connection: self._read(connection, waits=True))
-        return self._completed(status, may_shrink=True)
+        return self._with_remembered_state(status, may_shrink=True)
 
     async def status_for_clone(self) -> Status:
         """Read the status on the clone server's connection, so as not to interrupt a command."""
         async with self._clone_status_lock:
             status = await self._clone_session.run(self._read, within_s=self._timing.command_s)
-        return self._completed(status)
+        return self._with_remembered_state(status)
 
     async def finish_health_check(self) -> None:
         """Wait for a check in progress, so that it does not mix earlier and later changes."""
         async with self._health_lock:
             return
 
-    def _completed(self, status: Status, *, may_shrink: bool = False) -> Status:
+    def _with_remembered_state(self, status: Status, *, may_shrink: bool = False) -> Status:
         """Replace what the tables say, or failed to say, with what the agent knows.
 
         That concerns the epoch rows, the last heartbeat and the excluded nodes. `may_shrink` says

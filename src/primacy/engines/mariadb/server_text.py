@@ -36,6 +36,7 @@ def readable(text: bytes) -> str:
 
 
 def _as_hexadecimal(quoted: re.Match[bytes]) -> bytes:
+    """Replace a string literal that is not UTF-8 with `x'...'`. Keep any other match as it is."""
     content = quoted[1] or b""
     if content.decode(errors="ignore").encode() == content:
         return quoted[0]

@@ -230,13 +230,13 @@ class MariaDbSettings:
 
     def programs_in(self, bin_dir: str) -> ChosenPrograms:
         """Find the programs in `bin_dir`, or in the `bin`, `sbin` and `scripts` beside it."""
-        given = Path(bin_dir)
-        places = [given, *(given.parent / name for name in ("bin", "sbin", "scripts"))]
-        found = {
-            key: str(next((p / name for p in places if (p / name).exists()), given / name))
+        given_dir = Path(bin_dir)
+        places = [given_dir, *(given_dir.parent / name for name in ("bin", "sbin", "scripts"))]
+        paths = {
+            key: str(next((p / name for p in places if (p / name).exists()), given_dir / name))
             for key, name in asdict(self.program_names).items()
         }
-        return ChosenPrograms(**found, bin_dir=bin_dir)
+        return ChosenPrograms(**paths, bin_dir=bin_dir)
 
     @property
     def runs_events(self) -> bool:
@@ -268,9 +268,10 @@ class MariaDbSettings:
         The lowest byte is the node's number, because it becomes the highest byte of `UUID_SHORT()`.
         Below 128, those values also fit a signed BIGINT.
         """
-        lowest = self.server_id * SERVER_IDS_PER_NODE
-        first = lowest + (self.server_id % 128 - lowest) % 256
-        return first + 256 * (starts % (SERVER_IDS_PER_NODE // 256))
+        range_start = self.server_id * SERVER_IDS_PER_NODE
+        # The first ID in the node's range that has this lowest byte. Steps of 256 keep that byte.
+        first_id = range_start + (self.server_id % 128 - range_start) % 256
+        return first_id + 256 * (starts % (SERVER_IDS_PER_NODE // 256))
 
     @property
     def page(self) -> Path:

@@ -37,8 +37,9 @@ class StalledReceiver:
         self._connections = connections
         self._clock = clock
         self._events = events
-        self._handling = ""
-        """The position in the primary's log at which the receiver was last in state `HANDLING`."""
+        self._handled_position = ""
+        """The place in the primary's log of the event that the receiver has been handling since
+        `_since_s`. It is empty unless an acknowledging receiver is in the state `HANDLING`."""
         self._since_s = 0.0
 
     async def wake(self, status: Status) -> None:
@@ -48,23 +49,23 @@ class StalledReceiver:
         # MySQL says "source" where MariaDB says "master".
         state = upstream.io_state.replace("source", "master") if upstream else ""
         if upstream is None or state != HANDLING or not status.acknowledges:
-            self._handling = ""
-        elif upstream.read_to != self._handling:
-            self._handling = upstream.read_to
+            self._handled_position = ""
+        elif upstream.read_to != self._handled_position:
+            self._handled_position = upstream.read_to
             self._since_s = now_s
         elif now_s - self._since_s >= TIMEOUT_S:
             self._since_s = now_s
             await self._cut(upstream.address)
 
     async def _cut(self, upstream: Address) -> None:
-        names: dict[str, Value] = {"node": self._node, "upstream": str(upstream)}
+        fields: dict[str, Value] = {"node": self._node, "upstream": str(upstream)}
         try:
             count = await asyncio.to_thread(
                 self._connections.cut_outgoing, upstream, only_undelivered=True
             )
         except OSError as error:
             reason = error.strerror or str(error)
-            self._events(Event("receiver-not-cut", {**names, "reason": reason}))
+            self._events(Event("receiver-not-cut", {**fields, "reason": reason}))
             return
         if count:
-            self._events(Event("receiver-cut", names))
+            self._events(Event("receiver-cut", fields))

@@ -31,12 +31,12 @@ def missing_tables(connection: Connection, settings: MariaDbSettings) -> list[st
 
 def save_definitions(connection: Connection, settings: MariaDbSettings) -> None:
     """Save the definitions to a file if they have changed. No table may be missing. Blocks."""
-    found = {
+    definitions = {
         name: str(rows(connection, f"SHOW CREATE TABLE mysql.{name}")[0]["Create Table"])
         for name in _NAMES[settings.dialect.engine]
     }
-    if found != _saved(settings):
-        replace_durably(settings.layout.system_tables, msgspec.json.encode(found))
+    if definitions != _saved_definitions(settings):
+        replace_durably(settings.layout.system_tables, msgspec.json.encode(definitions))
 
 
 def recreating_statements(settings: MariaDbSettings) -> list[str]:
@@ -47,12 +47,12 @@ def recreating_statements(settings: MariaDbSettings) -> list[str]:
         f"SET SESSION sql_log_bin = 0{relaxed}",
         *(
             " ".join(definition.split("\n")).replace("TABLE ", "TABLE IF NOT EXISTS mysql.", 1)
-            for definition in _saved(settings).values()
+            for definition in _saved_definitions(settings).values()
         ),
     ]
 
 
-def _saved(settings: MariaDbSettings) -> dict[str, str]:
+def _saved_definitions(settings: MariaDbSettings) -> dict[str, str]:
     with suppress(OSError, msgspec.DecodeError, UnicodeError):
         return msgspec.json.decode(settings.layout.system_tables.read_bytes(), type=dict[str, str])
     return {}

@@ -90,15 +90,15 @@ def _fault(
         if _shape(str(actual)) != _shape(definition):
             return "altered"
         if name == "epochs":
-            is_whole = not history or set(read_epochs(connection)) == set(history)
+            has_right_rows = not history or set(read_epochs(connection)) == set(history)
         else:
             query = f"SELECT id FROM primacy.{name} WHERE id = 1"
-            is_whole = name not in TABLES or bool(rows(connection, query))
+            has_right_rows = name not in TABLES or bool(rows(connection, query))
     except pymysql.MySQLError as error:
         if not is_about_an_object(error) or code_of(error) in LOCKED:
             raise
         return "missing" if code_of(error) in {NO_SUCH_TABLE, NO_SUCH_DATABASE} else "altered"
-    return None if is_whole else "overwritten"
+    return None if has_right_rows else "overwritten"
 
 
 def _shape(definition: str) -> tuple[object, ...]:
@@ -108,6 +108,7 @@ def _shape(definition: str) -> tuple[object, ...]:
 
 
 def describe(damage: Damage) -> str:
+    """Put the damage into words, such as `primacy.epochs is missing, primacy is read-only`."""
     return ", ".join(f"{f'primacy.{name}'.rstrip('.')} is {it}" for name, it in damage.items())
 
 
@@ -156,7 +157,7 @@ def _restore_history(connection: Connection, history: Collection[EpochRow]) -> N
     """
     if history:
         values = [value for row in history for value in (row.epoch, row.node, row.sequence)]
-        places = ", ".join(["(%s, %s, %s)"] * len(history))
-        rows(connection, f"REPLACE INTO primacy.epochs VALUES {places}", *values)
+        placeholders = ", ".join(["(%s, %s, %s)"] * len(history))
+        rows(connection, f"REPLACE INTO primacy.epochs VALUES {placeholders}", *values)
         epochs = [row.epoch for row in history]
         rows(connection, "DELETE FROM primacy.epochs WHERE epoch NOT IN %s", epochs)

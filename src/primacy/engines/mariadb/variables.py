@@ -89,16 +89,16 @@ def unquoted(text: str) -> str:
 
 def trusted(values: Mapping[str, str]) -> dict[str, str]:
     """Keep only what may be taken from an archive, whatever it contains."""
-    kept = {name: text for name, text in values.items() if name in RECORDED and "\0" not in text}
-    if not _DATA_FILES.fullmatch(kept.get("innodb_data_file_path", "")):
-        kept.pop("innodb_data_file_path", None)
-    return kept
+    allowed = {name: text for name, text in values.items() if name in RECORDED and "\0" not in text}
+    if not _DATA_FILES.fullmatch(allowed.get("innodb_data_file_path", "")):
+        allowed.pop("innodb_data_file_path", None)
+    return allowed
 
 
 def prepare_options(values: Mapping[str, str]) -> list[str]:
     """What `mariadb-backup --prepare` must be told, since `--no-defaults` hides it."""
-    known = trusted({bare(name): unquoted(text) for name, text in values.items()})
-    return [f"--{name}={known[name]}" for name in _PREPARED_WITH if name in known]
+    trusted_values = trusted({bare(name): unquoted(text) for name, text in values.items()})
+    return [f"--{name}={trusted_values[name]}" for name in _PREPARED_WITH if name in trusted_values]
 
 
 def environment(values: Mapping[str, str]) -> dict[str, str]:

@@ -63,8 +63,8 @@ def check_tables(sql: Connection, report: Report) -> Checked:
         if _DAMAGED_PAGES.search(reasons):
             raise Corrupt(message, hint="Check the node from which the backup was taken.")
         repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
-        if index := _WRONG_INDEX.search("\n".join(complaints)):
-            faults.append(Fault((name, quoted(index[1])), message, repair))
+        if index_match := _WRONG_INDEX.search("\n".join(complaints)):
+            faults.append(Fault((name, quoted(index_match[1])), message, repair))
         elif NEEDS_PLUGIN.search(reasons) or _LOCKED in reasons:
             skipped.append(f"{name}: {complaints[0]}")
         else:
@@ -85,6 +85,7 @@ def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:
 
 
 def _presence(sql: Connection, table: str, index: str = "") -> Presence:
+    """Check the live table or index of one fault. Raises `Unavailable` if the table is locked."""
     if index:
         return _count_entries(sql, table, index)
     with frozen_name(sql, table) if is_mariadb(sql) else nullcontext():

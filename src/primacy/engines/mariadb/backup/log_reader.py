@@ -52,7 +52,7 @@ class LogReader:
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
         # Where `copy` and `sequence_at` have stopped.
-        self._cursor: _Cursor | None = None
+        self._copy_cursor: _Cursor | None = None
         self._committed = _Cursor(0, Path(), 0)
         self._times = commit_times(settings.layout.data)
 
@@ -69,27 +69,27 @@ class LogReader:
         `LogPurged`. `is_own` says that this server was the primary when the transactions committed.
         """
         files = binary_logs(self._settings.layout.data)
-        cursor = self._cursor
+        cursor = self._copy_cursor
         if cursor is None or cursor.sequence != after or cursor.path not in files:
             cursor = self.locate(after)
-        last = after
+        last_sequence = after
         time_s = None
-        size = 0
+        copied_bytes = 0
         file = None
         open_path = None
         with ExitStack() as stack:
             for sequence, entries in self._transactions(cursor, files, after):
                 if sequence <= after:
                     continue
-                if sequence > until or size >= bytes_max:
+                if sequence > until or copied_bytes >= bytes_max:
                     break
-                last = sequence
+                last_sequence = sequence
                 for entry in entries:
                     path, description, span = entry
                     # A restore of MySQL can only end with a transaction that has a sequence.
-                    timed = entry if span.kind == MARIADB_GTID else entries[-1]
-                    time_s, is_exact = self._time(timed.path, timed.span, is_own=is_own)
-                    is_estimate = not is_exact or timed is not entry
+                    timed_entry = entry if span.kind == MARIADB_GTID else entries[-1]
+                    time_s, is_exact = self._time(timed_entry.path, timed_entry.span, is_own=is_own)
+                    is_estimate = not is_exact or timed_entry is not entry
                     if file is None or path != open_path:
                         stack.close()
                         file = stack.enter_context(path.open("rb"))
@@ -99,10 +99,10 @@ class LogReader:
                         Frame(0, number, len(description), io.BytesIO(description)).write(out)
                     file.seek(span.start)
                     Frame(sequence, time_s, span.end - span.start, file, is_estimate).write(out)
-                    size += span.end - span.start
+                    copied_bytes += span.end - span.start
                     cursor = _Cursor(sequence, path, span.end)
-        self._cursor = cursor
-        return last, time_s
+        self._copy_cursor = cursor
+        return last_sequence, time_s
 
     def sequence_at(self, path: Path, offset: int) -> int:
         """Return the last transaction that ends by `offset`.
@@ -128,16 +128,16 @@ class LogReader:
 
         That is the file that contains `after`, since it can end with foreign transactions.
         """
-        found = None
+        cursor = None
         for path in reversed(binary_logs(self._settings.layout.data)):
             with path.open("rb") as file, suppress(EOFError):
                 if (start := self._start(BinlogFile(file).previous)) <= after:
-                    found = _Cursor(start, path, len(MAGIC))
+                    cursor = _Cursor(start, path, len(MAGIC))
                 if start < after:
                     break
-        if found is None:
+        if cursor is None:
             raise _purged(after)
-        return found
+        return cursor
 
     def _transactions(
         self, cursor: _Cursor, files: list[Path], after: int

@@ -19,8 +19,8 @@ _LIBRARIES = (
 
 
 def values_of(sql: Connection) -> dict[str, str]:
-    found = rows(sql, "SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", tuple(RECORDED))
-    return {str(each["Variable_name"]): str(each["Value"] or "") for each in found}
+    variables = rows(sql, "SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", tuple(RECORDED))
+    return {str(each["Variable_name"]): str(each["Value"] or "") for each in variables}
 
 
 def read_settings(sql: Connection, configured: Mapping[str, str]) -> Settings:
@@ -30,11 +30,11 @@ def read_settings(sql: Connection, configured: Mapping[str, str]) -> Settings:
     The libraries that primacy loads itself are left out.
     """
     values = values_of(sql)
-    _, is_named, zone = str(Path("/etc/localtime").resolve()).partition("/zoneinfo/")
+    _, has_zone_name, zone = str(Path("/etc/localtime").resolve()).partition("/zoneinfo/")
     libraries = (str(each["name"]) for each in rows(sql, _LIBRARIES))
-    chosen = set(map(bare, configured))
+    configured_names = set(map(bare, configured))
     return Settings(
-        values=values | ({ZONE: zone} if is_named else {}),
-        configured=tuple(sorted(chosen & values.keys())),
+        values=values | ({ZONE: zone} if has_zone_name else {}),
+        configured=tuple(sorted(configured_names & values.keys())),
         libraries=tuple(each for each in libraries if each not in OWN_LIBRARIES),
     )

@@ -5,11 +5,11 @@ statement's SQL if the log has it, and otherwise a line such as `UPDATE orders (
 Passwords are hidden, and primacy's own writes are left out. `has_only_heartbeats` tells the
 archiver that a chunk has no write of an application.
 
-The input consists of frames (`frames.py`). In table map and row events, the first six bytes are the
-table's id, and in a table map the names begin at byte 8.
+The input consists of *frames* (`frames.py`), each with the events of one transaction. A frame with
+sequence 0 holds the format description event instead, which says whether events end in a checksum.
 
-A *frame* holds the events of one transaction. One with sequence 0 holds the format description
-event instead, which says whether events end in a checksum.
+In table map and row events, the first six bytes are the table's id. In a table map, the names of
+the database and the table begin at byte 8, each with a length byte before it and a zero after it.
 """
 
 import re
@@ -51,22 +51,22 @@ _PASSWORD = re.compile(r"(\bIDENTIFIED\s+(?:BY|VIA|WITH)|^SET\s+PASSWORD)\b.*", 
 
 def transactions(chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
     for chunk in chunks:
-        before, checksum_bytes = chunk.after, 0
-        previous = before
+        position_before, checksum_bytes = chunk.after, 0
+        previous = position_before
         for frame in read_frames(chunk.data, chunk.last.sequence):
             if not frame.sequence:
                 checksum_bytes = events.checksum_bytes(frame.read(frame.remaining))
                 continue
-            # `before` is the position to which a restore must go to leave this transaction out.
+            # A restore to `position_before` leaves this transaction out.
             # Transactions of other GTID domains share the sequence of the next one.
             if frame.sequence > previous.sequence:
-                before, previous = previous, Position(chunk.last.epoch, frame.sequence)
+                position_before, previous = (previous, Position(chunk.last.epoch, frame.sequence))
             distinct_statements: dict[str, None] = {}
             for text in _statements(frame, checksum_bytes):
                 if len(distinct_statements) < STATEMENTS_MAX and not _OMITTED.match(text):
                     distinct_statements[text] = None
             if distinct_statements:
-                yield LoggedTransaction(before, frame.time_s, tuple(distinct_statements))
+                yield LoggedTransaction(position_before, frame.time_s, tuple(distinct_statements))
 
 
 def has_only_heartbeats(chunk: Chunk) -> bool:
@@ -101,7 +101,8 @@ def _statements(frame: Frame, checksum_bytes: int) -> Iterator[str]:
             yield _readable(body[1:] if kind == events.MYSQL_ROWS_QUERY else body)
         elif kind == events.COMPRESSED_QUERY:
             text = events.query_text(body)
-            text = text[1 + (text[0] & 7) :]  # It begins with the length of the plain text.
+            # Skip the length of the plain text, whose own size is in the first byte.
+            text = text[1 + (text[0] & 7) :]
             yield _readable(zlib.decompressobj().decompress(text, events.QUERY_BYTES_MAX))
         elif kind == events.TABLE_MAP:
             schema, table, _ = body[8:].split(b"\0", 2)
@@ -123,6 +124,7 @@ def _events(frame: Frame, checksum_bytes: int) -> Iterator[tuple[int, bytes]]:
         if kind == events.COMPRESSED_TRANSACTION:
             payload = Frame(frame.sequence, frame.time_s, size - checksum_bytes, frame.stream)
             yield from _events(_decompressed(payload), checksum_bytes=0)
+            # `payload` has read from the same stream. Account for that, and skip what it has left.
             frame.remaining -= size - checksum_bytes - payload.remaining
             frame.copy(None, payload.remaining + checksum_bytes)
             continue

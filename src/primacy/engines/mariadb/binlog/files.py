@@ -34,7 +34,7 @@ class RelayLogSyncer:
         self._lock = threading.Lock()
         self._synced: dict[Path, tuple[int, int, int]] = {}
         """The inode, size and modification time of each file at its last sync."""
-        self._failed_at: int | None = None
+        self._failed_at_sequence: int | None = None
         self.stop_server: Callable[[str], None] = lambda _reason: None
         """Is called at once if a sync fails."""
 
@@ -49,8 +49,8 @@ class RelayLogSyncer:
             self._synced = {path: self._synced[path] for path in paths if path in self._synced}
             for path in paths:
                 with suppress(FileNotFoundError):  # It has been applied and purged.
-                    found = path.stat()
-                    version = found.st_ino, found.st_size, found.st_mtime_ns
+                    stat = path.stat()
+                    version = stat.st_ino, stat.st_size, stat.st_mtime_ns
                     if self._synced.get(path) != version:
                         self._sync_file(path)
                         self._synced[path] = version
@@ -61,8 +61,8 @@ class RelayLogSyncer:
         `received` is its position. A second failure there is left to the planner, which copies the
         node.
         """
-        if self._failed_at != received:
-            self._failed_at = received
+        if self._failed_at_sequence != received:
+            self._failed_at_sequence = received
             self._stop("it could not write or sync its relay log")
 
     def _stop(self, cause: str) -> NoReturn:

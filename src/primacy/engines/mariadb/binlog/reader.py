@@ -100,15 +100,15 @@ async def ends_before(program: str, path: Path) -> int:
                 gtid_list += line
             if gtid_list.endswith(b"]"):
                 break
-    found = [parse(each.decode()) for each in _GTID.findall(gtid_list)]
-    return max((each.sequence for each in found if each.domain == DOMAIN), default=0)
+    gtids = [parse(each.decode()) for each in _GTID.findall(gtid_list)]
+    return max((each.sequence for each in gtids if each.domain == DOMAIN), default=0)
 
 
 async def files_from(program: str, files: list[Path], first_sequence: int) -> list[Path]:
     """Return the shortest suffix of the ordered `files` that covers `first_sequence` onwards."""
-    for place in range(len(files) - 1, 0, -1):
-        if await ends_before(program, files[place]) < first_sequence:
-            return files[place:]
+    for index in range(len(files) - 1, 0, -1):
+        if await ends_before(program, files[index]) < first_sequence:
+            return files[index:]
     return files
 
 
@@ -123,6 +123,7 @@ async def save_logs(
 async def _read(
     argv: list[str], owner: Owner, raw: BinaryIO | None, plain: BinaryIO | None
 ) -> Reading:
+    """Run the program and parse its output. `raw` gets a copy, and `plain` a readable form."""
     scan = Scan()
     text = BinlogText()
     size = 0
@@ -146,9 +147,9 @@ async def undo(program: str, files: list[Path], *, start: str, into: list[str]) 
 
     Nothing is written to the binary log. Raises `Unavailable` if either program fails.
     """
-    reading = _binlog(program, files, start, ["--flashback"])
+    flashback_argv = _binlog(program, files, start, ["--flashback"])
     async with (
-        running(reading, has_output=True, owner=_owner(files)) as source,
+        running(flashback_argv, has_output=True, owner=_owner(files)) as source,
         running(into, has_input=True, owner=_owner(files)) as sink,
     ):
         await sink.write(NO_BINARY_LOG)
@@ -162,12 +163,12 @@ async def lines_of(source: Program) -> AsyncIterator[bytes]:
     pieces: list[bytes] = []
     """The pieces of the incomplete line. A column value is one line and can be megabytes long."""
     while chunk := await source.read(CHUNK_BYTES):
-        *whole, rest = chunk.split(b"\n")
-        if whole:
-            pieces.append(whole[0])
+        *complete_lines, rest = chunk.split(b"\n")
+        if complete_lines:
+            pieces.append(complete_lines[0])
             yield b"".join(pieces)
             pieces.clear()
-            for line in whole[1:]:
+            for line in complete_lines[1:]:
                 yield line
         pieces.append(rest)
     if any(pieces):

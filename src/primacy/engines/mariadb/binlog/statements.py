@@ -82,22 +82,24 @@ class LoggedStatement:
     def schema_changes(self) -> list[SchemaChange]:
         """Return the objects that the statement names, or all if its names cannot be read.
 
-        The server writes some statements itself, in UTF-8 whatever the client's character set is.
+        The text is decoded both in the client's character set and as UTF-8, because the server
+        writes some statements itself, in UTF-8 whatever the client's character set is.
         """
         text = self.text[:CHANGE_BYTES_MAX]
-        readings = [text.decode(errors="replace")]
-        is_readable = text.isascii()
+        decodings = [text.decode(errors="replace")]
+        has_known_encoding = text.isascii()
         with suppress(LookupError):
             codec = charset_by_id(self.collation % _NO_PAD).encoding
-            readings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
-            is_readable = True
-        is_readable = (is_readable or "\ufffd" not in readings[-1]) and text == self.text
+            decodings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
+            has_known_encoding = True
+        is_valid_utf8 = "\ufffd" not in decodings[-1]
+        is_readable = (has_known_encoding or is_valid_utf8) and text == self.text  # Not cut off.
         # The event's second field is the statement's duration in whole seconds.
         (whole_s,) = struct.unpack_from("<4xI", self.prefix)
         changes = []
-        for sql in reversed(
-            dict.fromkeys(readings)
-        ):  # Of two with the same name, the later counts.
+        # The client's character set comes last, because of two changes with the same name the
+        # later one counts.
+        for sql in reversed(dict.fromkeys(decodings)):
             code = [each for each in tokens(sql, self.syntax) if not each.is_blank]
             names: list[Named | None] = [*named_objects(code, self.schema)]
             if not is_readable and is_schema_change(code):
@@ -130,8 +132,8 @@ def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:
         backslash_escapes=not mode & _NO_BACKSLASH_ESCAPES,
         ansi_quotes=bool(mode & _ANSI_QUOTES),
     )
-    pairs = _DOUBLE_BYTE.get(collation % _NO_PAD)
+    double_byte_pattern = _DOUBLE_BYTE.get(collation % _NO_PAD)
     (schema_size,) = struct.unpack_from("<8xB", body)
     schema = prefix[-1 - schema_size : -1].decode(errors="replace")
-    plain = pairs.sub(b"__", text) if pairs else text
+    plain = double_byte_pattern.sub(b"__", text) if double_byte_pattern else text
     return LoggedStatement(prefix, text, plain, rules, schema, collation)

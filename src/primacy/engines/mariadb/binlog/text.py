@@ -29,8 +29,8 @@ class BinlogText:
 
     def feed(self, line: bytes) -> list[bytes]:
         """Return the text for one line. `#Q>` marks a client's statement, and `###` a row."""
-        if (found := _GTID.match(line)) is not None:
-            year, month, day, time, server, gtid = found.groups()
+        if (match := _GTID.match(line)) is not None:
+            year, month, day, time, server, gtid = match.groups()
             self._is_query = False
             head = [] if self._has_begun else [HEAD]
             self._has_begun = True

@@ -170,5 +170,5 @@ class CrashChecks:
             )
 
     async def _complete_xa(self) -> None:
-        if (first := self._crash().xa_from) and (count := await self._xa.repair(first)):
+        if (first_log := self._crash().xa_from) and (count := await self._xa.repair(first_log)):
             self._notices.events(Event("xa-recovered", {"node": self._node, "count": count}))

@@ -46,20 +46,25 @@ def remove_placeholders(copy: Path) -> None:
 
 async def keep_synced(data: Path, clock: Clock, events: Sink) -> None:
     """Run until cancelled. While the files cannot be watched, all are synced once a second."""
-    failure = ""
+    last_error = ""
     while True:
         try:
             await _sync_changes(data)
         except OSError as error:
-            if failure != str(error):
-                failure = str(error)
-                events(Event("definitions-not-watched", {"reason": failure}))
+            if last_error != str(error):
+                last_error = str(error)
+                events(Event("definitions-not-watched", {"reason": last_error}))
         with suppress(OSError):
             await to_its_end(_sync, (it for each in _databases(data) for it in _definitions(each)))
         await clock.sleep(RETRY_EVERY_S)
 
 
 async def _sync_changes(data: Path) -> None:
+    """Sync each definition file as it changes, and watch each new database. It never returns.
+
+    `changed` has the paths that inotify has reported. If it contains `data`, as it does at first,
+    all databases are watched and synced.
+    """
     with closing(DirectoryWatch()) as watch:
         watch.add(data.parent)  # A new copy of the data arrives by a rename.
         changed = {data}

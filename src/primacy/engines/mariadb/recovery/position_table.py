@@ -53,19 +53,23 @@ def changes_only_table(transaction: Transaction) -> bool:
         return False
     code = statement.head()
     words = [each.keyword or each.text for each in code]
+    # A RENAME, or a DROP with a list of names, may concern another table as well.
     if "TABLE" not in words[:4] or "RENAME" in words or (words[0] == "DROP" and "," in words):
         return False
     return leading_name(code[words.index("TABLE") + 1 :]).within(statement.schema) == POSITION_TABLE
 
 
 def ensuring_table(settings: MariaDbSettings) -> list[str]:
-    """Return what must precede the start of an applier, or a change of its position."""
+    """Return the statements that create or empty the table, if it is missing or was replaced.
+
+    They must run before an applier starts, and before its position is changed.
+    """
     is_replaced = is_missing(settings) or _new_definition(settings.layout)
     return [*EMPTYING_TABLE] if is_replaced else []
 
 
 def is_missing(settings: MariaDbSettings) -> bool:
-    """A server that starts without the table cannot replicate until it starts again."""
+    """Whether MariaDB lacks the table. If it starts so, it cannot replicate until it restarts."""
     is_needed = settings.dialect.engine == "mariadb"
     return is_needed and not (settings.layout.data / _DEFINITION).exists()
 

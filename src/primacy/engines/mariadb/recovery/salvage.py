@@ -109,19 +109,23 @@ class Salvage:
         )
 
     def _write_relay_log(self, unapplied: Iterable[Transaction]) -> None:
-        """The server deletes each file that it has applied, which makes room for its own log."""
+        """Copy the complete transactions into the relay log of `CHANNEL`, and write its index.
+
+        A new file begins when one is full or the format description changes. The server deletes
+        each file that it has applied, which makes room for its own log.
+        """
         with self._create("index") as index, ExitStack() as stack:
-            file, description, count = None, b"", 0
+            file, description, file_number = None, b"", 0
             for each in unapplied:
                 if not each.is_complete:
                     break
                 is_full = file is not None and file.tell() >= RELAY_LOG_BYTES_MAX
                 if file is None or is_full or each.description != description:
                     stack.close()
-                    description, count = each.description, count + 1
-                    file = stack.enter_context(self._create(f"{count:06}"))
+                    description, file_number = each.description, file_number + 1
+                    file = stack.enter_context(self._create(f"{file_number:06}"))
                     file.write(MAGIC + description + _rotation(each))
-                    index.write(f"./{_STEM}.{count:06}\n".encode())
+                    index.write(f"./{_STEM}.{file_number:06}\n".encode())
                 file.writelines(_emptied(each) if changes_only_table(each) else each.chunks())
 
     def _create(self, suffix: str) -> IO[bytes]:
@@ -144,18 +148,18 @@ def forget_channels(data: Path, prefix: str, owner: Owner) -> None:
     """
     channels = data / _LIST_OF_CHANNELS
     lines = channels.read_bytes().splitlines(keepends=True) if channels.exists() else []
-    others = [line for line in lines if not line.startswith((prefix.encode(), b"\0"))]
-    if others != lines:
-        replace_file(channels, others, owner=owner)
+    kept_lines = [line for line in lines if not line.startswith((prefix.encode(), b"\0"))]
+    if kept_lines != lines:
+        replace_file(channels, kept_lines, owner=owner)
 
 
 def _failure(applier: Upstream | None) -> Unavailable:
     hint = "Remove the cause. The relay log is kept."
     if applier is None or not applier.sql_error_code:
         return Unavailable("the applier was stopped", hint=hint)
-    kind = AlreadyChanged if applier.sql_error_code in ALREADY_CHANGED else Unavailable
+    error_class = AlreadyChanged if applier.sql_error_code in ALREADY_CHANGED else Unavailable
     error = f"ERROR {applier.sql_error_code} ({applier.sql_error})"
-    return kind(f"the applier stopped: {error}", hint=hint)
+    return error_class(f"the applier stopped: {error}", hint=hint)
 
 
 def _rotation(first: Transaction) -> bytes:

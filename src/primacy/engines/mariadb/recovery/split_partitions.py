@@ -55,7 +55,8 @@ def incomplete_tables(data: Path) -> list[Path]:
     _put_back(data)
     partitions = _partitions_by_stem(data)
     stems = (each.with_suffix("") for each in sorted(data.glob("*/[!#]*.frm")))
-    # A complete table has a list that is not empty, and a file for each partition in it.
+    # A complete table has a list that is not empty, and a file for each partition in it. The
+    # comparison of sets tests both.
     return [it for it in filter(_is_partitioned, stems) if not set() < listed(it) <= partitions[it]]
 
 
@@ -87,35 +88,37 @@ def _reunite(connection: Connection, table: TableName, stem: Path) -> None:
     """Take the steps of the module's introduction, or stop if the stray files are ambiguous."""
     data = stem.parent.parent
     partitions = _partitions_by_stem(data)
-    definition, listing = stem.with_suffix(".frm"), stem.with_suffix(".par")
+    definition, list_file = stem.with_suffix(".frm"), stem.with_suffix(".par")
     written_s = definition.stat().st_mtime
-    lists = [
+    # Step 1: recover the table's list of partitions.
+    stray_lists = [
         each
         for each in data.glob("*/*.par")
         if _is_orphan(each) and abs(each.stat().st_mtime - written_s) < WRITTEN_TOGETHER_S
     ]
-    if len(lists) == 1 and not listing.exists():
-        lists[0].rename(listing)
+    if len(stray_lists) == 1 and not list_file.exists():
+        stray_lists[0].rename(list_file)
         sync_directory(stem.parent)
     missing = listed(stem) - partitions[stem]
-    # A stem that still has a list is the remnant of another statement.
+    # Step 2: find the missing ones. A stem that still has a list is left from another statement.
     orphans = (each for each in partitions if _is_orphan(each) and not listed(each))
     sources = [each for each in orphans if partitions[each] == missing]
     if not missing or len(sources) != 1:
         return
     source = sources[0]
-    former = _table_at(connection, source)
+    stray = _table_at(connection, source)
     stand_ins = {".par": list_of(missing), ".frm": definition.read_bytes()}
     rows(connection, f"FLUSH LOCAL TABLES {table.quoted}")  # The server has cached its definition.
+    # Steps 3 and 4: have the server rename that stem while the table's own files are set aside.
     try:
-        for path in (listing, definition):
+        for path in (list_file, definition):
             path.rename(f"{path}{_ASIDE}")
         for suffix, content in stand_ins.items():
             replace_file(source.with_suffix(suffix), [content], mode=0o644)
         with suppress(pymysql.OperationalError, pymysql.InternalError):  # It stays unreadable.
             rows(
                 connection,
-                f"SET STATEMENT sql_log_bin = 0 FOR RENAME TABLE {former.quoted} TO {table.quoted}",
+                f"SET STATEMENT sql_log_bin = 0 FOR RENAME TABLE {stray.quoted} TO {table.quoted}",
             )
     finally:
         for suffix in stand_ins:

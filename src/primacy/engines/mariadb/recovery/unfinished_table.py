@@ -77,39 +77,39 @@ def creation_in(transaction: Transaction | None) -> Creation | None:
 class UnfinishedTable:
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
-        self._note = settings.layout.data / NOTE_NAME
+        self._loss_file = settings.layout.data / NOTE_NAME
 
     @property
     def loss(self) -> Creation | None:
         """The transaction that has dropped a table here without replacing it."""
         try:
-            return msgspec.json.decode(self._note.read_bytes(), type=Creation)
+            return msgspec.json.decode(self._loss_file.read_bytes(), type=Creation)
         except FileNotFoundError:
             return None
         except msgspec.DecodeError as error:
             raise Corrupt(
-                f"{self._note} cannot be read: {error}", hint="The node needs a new copy."
+                f"{self._loss_file} cannot be read: {error}", hint="The node needs a new copy."
             ) from error
 
     def forget_loss(self) -> None:
-        self._note.unlink(missing_ok=True)
-        sync_directory(self._note.parent)
+        self._loss_file.unlink(missing_ok=True)
+        sync_directory(self._loss_file.parent)
 
     async def has_begun(self, creation: Creation) -> bool:
         """Whether there is something to `remove`. A table with rows can only be the old one.
 
         The applier must be stopped, and `creation` must be its next transaction.
         """
-        sample = await self._first_row(creation.table)
-        if sample is None:
+        first_row = await self._first_row(creation.table)
+        if first_row is None:
             # The table is missing. With OR REPLACE, that is a loss, unless it is recorded already.
             return creation.replaces and self.loss != creation
-        return not sample
+        return not first_row
 
     async def remove(self, creation: Creation) -> None:
         """Drop the empty table without logging that, after recording any loss of an old one."""
         if creation.replaces:
-            await to_its_end(replace_file, self._note, [msgspec.json.encode(creation)])
+            await to_its_end(replace_file, self._loss_file, [msgspec.json.encode(creation)])
         await self._drop(creation.table, is_logged=False)
 
     async def remove_orphans(self, first: Transaction) -> None:
@@ -162,12 +162,12 @@ class UnfinishedTable:
         within_s = self._settings.timing.start_s
         session = maintenance_session(self._settings, "unfinished table", read_s=within_s)
 
-        def waiting(connection: Connection) -> T:
+        def query_with_long_waits(connection: Connection) -> T:
             waits = "lock_wait_timeout = %s, innodb_lock_wait_timeout = %s"
             rows(connection, f"SET SESSION {waits}", int(within_s), int(within_s))
             return query(connection)
 
         try:
-            return await session.run(waiting, within_s=within_s)
+            return await session.run(query_with_long_waits, within_s=within_s)
         finally:
             session.reset()

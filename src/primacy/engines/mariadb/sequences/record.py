@@ -39,24 +39,24 @@ class Reservation(NamedTuple):
 
 
 def read_record(connection: Connection) -> dict[TableName, Reservation]:
-    found = (row.values() for row in unless_missing(lambda: rows(connection, _READ)) or [])
+    row_values = (row.values() for row in unless_missing(lambda: rows(connection, _READ)) or [])
     return {
         TableName(str(schema), str(name)): Reservation(*(int(str(each)) for each in numbers))
-        for schema, name, *numbers in found
+        for schema, name, *numbers in row_values
     }
 
 
 class Recorder:
-    """Its methods block, and need a connection that logs its writes as rows."""
+    """Keeps the record current. Its methods block, and need a connection that logs rows."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._last: Mapping[TableName, State] = {}
+        self._last_states: Mapping[TableName, State] = {}
         self._had_record = False
 
     def begin_epoch(self) -> None:
         """Forget the last reading, so that the time as a replica is not taken for one interval."""
-        self._last = {}
+        self._last_states = {}
 
     def record(self, connection: Connection, *, is_final: bool = False) -> None:
         """Write the reservations that have changed. A database without sequences gets no table."""
@@ -68,8 +68,8 @@ class Recorder:
             return
         if states and not stored and not _has_table(connection):
             rows(connection, SEQUENCES_TABLE)
-        if dropped := [tuple(name) for name in stored.keys() - set(names)]:
-            rows(connection, "DELETE FROM primacy.sequences WHERE (db, name) IN %s", dropped)
+        if dropped_names := [tuple(name) for name in stored.keys() - set(names)]:
+            rows(connection, "DELETE FROM primacy.sequences WHERE (db, name) IN %s", dropped_names)
         final_at = _log_end(connection) + 1 if is_final else 0
         current = {
             name: Reservation(
@@ -77,14 +77,14 @@ class Recorder:
             )
             for name, state in states.items()
         }
-        if changed := [(*name, *it) for name, it in current.items() if it != stored.get(name)]:
-            places = ", ".join(["%s"] * len(changed))
-            rows(connection, f"REPLACE INTO primacy.sequences VALUES {places}", *changed)
-        self._last = states
+        if changed_rows := [(*name, *it) for name, it in current.items() if it != stored.get(name)]:
+            placeholders = ", ".join(["%s"] * len(changed_rows))
+            rows(connection, f"REPLACE INTO primacy.sequences VALUES {placeholders}", *changed_rows)
+        self._last_states = states
 
     def _steps(self, name: TableName, state: State, stored: Reservation | None) -> int:
         """Return the new `Reservation.steps`: the stored one, or the latest advance if larger."""
-        last = self._last.get(name, state)
+        last = self._last_states.get(name, state)
         steps = last.steps_to(state.reserved) if last.cycles == state.cycles else 0
         if steps < 0 or stored is None:  # It was restarted or created.
             return 0

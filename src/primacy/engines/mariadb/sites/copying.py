@@ -31,16 +31,16 @@ def copy_site(settings: MariaDbSettings, target: Path, number: int) -> None:
         data = scratch / "data"
         data.mkdir(mode=0o700)
         replace_file(options, [client_file(account, socket=layout.socket, data=layout.data)])
-        copying = [program, f"--defaults-file={options}", "--backup", f"--target-dir={data}"]
+        backup_argv = [program, f"--defaults-file={options}", "--backup", f"--target-dir={data}"]
         # `owner` is the server's user, who has the directory meanwhile, or None to run as this one.
         with lent(settings.owner, program_path(program), scratch) as owner:
-            output = run_blocking(copying, scratch, owner=owner)
-            if (found := re.search(r"GTID of the last change '([\d,-]+)'", output)) is None:
+            output = run_blocking(backup_argv, scratch, owner=owner)
+            if (match := re.search(r"GTID of the last change '([\d,-]+)'", output)) is None:
                 hint = "Check that it has the same version as the server."
                 raise Unavailable("mariadb-backup did not report its position", hint=hint)
-            preparing = [program, "--no-defaults", "--prepare", *prepare_options(settings.further)]
-            run_blocking([*preparing, f"--target-dir={data if owner else '.'}"], data, owner=owner)
+            prepare = [program, "--no-defaults", "--prepare", *prepare_options(settings.further)]
+            run_blocking([*prepare, f"--target-dir={data if owner else '.'}"], data, owner=owner)
         remove_history(data)
-        write_identity(data, Identity(number=number, copied_at=shared_part(found[1])))
+        write_identity(data, Identity(number=number, copied_at=shared_part(match[1])))
         sync_tree(data)
         data.rename(target)

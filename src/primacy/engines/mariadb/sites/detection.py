@@ -36,7 +36,7 @@ def begin(sql: Connection, link: str) -> None:
 
     A link that already has a position keeps it.
     """
-    if _checked(sql, link) is None:
+    if _checked_position(sql, link) is None:
         _set_checked(sql, link, catalog.positions(sql))
 
 
@@ -50,7 +50,7 @@ def check(own: Server, peer: Server, link: str) -> bool:
     In each other site's domain, it compares the transactions that both servers have and that have
     not been checked, up to `TRANSACTIONS_PER_CHECK` of them.
     """
-    if (checked := _checked(own.sql, link)) is None:
+    if (checked := _checked_position(own.sql, link)) is None:
         return True
     peer_positions = catalog.positions(peer.sql)
     is_complete = True
@@ -58,11 +58,11 @@ def check(own: Server, peer: Server, link: str) -> bool:
     with row_versions(own) as versions:
         for domain, applied in channels.applied(own.sql).items():
             after = checked.get(domain, 0)
-            common = min(applied.sequence, peer_positions.get(domain, 0))
-            if common <= after:
+            last_common = min(applied.sequence, peer_positions.get(domain, 0))
+            if last_common <= after:
                 continue
-            checked[domain] = until = min(common, after + TRANSACTIONS_PER_CHECK)
-            is_complete &= until == common
+            checked[domain] = until = min(last_common, after + TRANSACTIONS_PER_CHECK)
+            is_complete &= until == last_common
             with suppress(LogPurged):  # Other links brought these while this one was down.
                 new_conflicts = _compare(own, peer, versions, domain, range(after + 1, until + 1))
                 conflicts.record(own.sql, versions, new_conflicts)
@@ -73,9 +73,9 @@ def check(own: Server, peer: Server, link: str) -> bool:
     return is_complete
 
 
-def _checked(sql: Connection, link: str) -> dict[int, int] | None:
-    found = value(sql, f"SELECT position FROM {_OF_LINK}", link)
-    return None if found is None else position_from(str(found))
+def _checked_position(sql: Connection, link: str) -> dict[int, int] | None:
+    text = value(sql, f"SELECT position FROM {_OF_LINK}", link)
+    return None if text is None else position_from(str(text))
 
 
 def _set_checked(sql: Connection, link: str, position: Mapping[int, int]) -> None:
@@ -86,7 +86,16 @@ def _set_checked(sql: Connection, link: str, position: Mapping[int, int]) -> Non
 def _compare(
     own: Server, peer: Server, versions: Versions, domain: int, sequences: range
 ) -> Iterator[RowConflict]:
-    """Read one domain's transactions from both logs side by side, and yield the conflicts."""
+    """Read one domain's transactions from both logs side by side, and yield the conflicts.
+
+    For each transaction of the peer, one of these applies:
+
+    - This site has not logged it, so it changed nothing here. Its rows conflict, except displaced
+      ones.
+    - It is a repair. The writes that it has replaced without knowing of them conflict.
+    - Both logs have its whole rows, and they differ. The rows that differ conflict.
+    - Otherwise there is no conflict.
+    """
     own_log = own.log_of(domain, sequences.start - 1)
     place = None
     logged = next(own_log, None)
@@ -132,6 +141,7 @@ def _differences(
     follows_displaced = False
     for row_id, change in logged.items():
         expected = sent.get(row_id)
+        # A change conflicts if the peer did not make it, or if it found another version here.
         if (
             expected is None
             or follows_displaced
@@ -165,13 +175,15 @@ def _overwritten_by_repair(
     for row_id, change in changes.items():
         if change.is_displaced:
             yield RowConflict(row_id, gtid.domain, gtid.sequence, repair.place, change)
+    # For each row and domain, the place and the result of the last write that the repair missed.
     last_writes = {
         (row_id, unknown.gtid.domain): (unknown.place, step.after)
         for unknown in takewhile(lambda each: each.place < repair.place, own.log_after(known))
         for row_id, step in versions.steps(unknown)
         if row_id in changes
     }
-    # Of several records for one row the last is kept, and it must name the earliest place.
+    # Sort by place, newest first. Of several conflicts for one row the last one is stored, and it
+    # must name the earliest place.
     newest_first = sorted(last_writes.items(), key=lambda it: it[1][0], reverse=True)
     for (row_id, _), (place, written) in newest_first:
         change = changes[row_id]._replace(before=written)

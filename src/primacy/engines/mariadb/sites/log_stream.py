@@ -125,6 +125,7 @@ class Server:
     def writer(self, session: Connection) -> RowWriter:
         """Return a writer of row events for `session`, in the format of the present log file."""
         events = self._events(Place(self.log_end().file))
+        # Byte 4 of an event is its type.
         return RowWriter(session, next(it for it in events if it[4] == FORMAT_DESCRIPTION))
 
     def _events(self, place: Place, state: str | None = None) -> Iterator[bytes]:
@@ -150,15 +151,16 @@ class Server:
 
 
 def _transactions(events: Iterator[bytes]) -> Iterator[Transaction]:
+    """Group raw events into transactions. All of them share one buffer, which is reused."""
     file = ""
-    trailer_bytes = 0
+    checksum_size = 0
     current = None
     with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX, dir=str(large_files_directory())) as buffer:
         for event in events:
             _, kind, server_id, size, end, _ = HEADER.unpack_from(event)
-            body = event[HEADER.size : len(event) - trailer_bytes]
+            body = event[HEADER.size : len(event) - checksum_size]
             if kind == FORMAT_DESCRIPTION:
-                trailer_bytes = checksum_bytes(event)
+                checksum_size = checksum_bytes(event)
             elif kind == ROTATE:
                 file = body[8:].decode()
             elif kind == MARIADB_GTID:

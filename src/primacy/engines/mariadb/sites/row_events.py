@@ -146,12 +146,12 @@ class RowWriter:
         """Send a row event with its table map to the server, in one BINLOG statement."""
         table = event.table
         names = (each.encode() for each in (table.database, table.name))
-        mapping = b"".join(bytes([len(each)]) + each + b"\0" for each in names) + table.columns
+        table_map = b"".join(bytes([len(each)]) + each + b"\0" for each in names) + table.columns
         # The number of columns is copied in its encoded form, of one byte or three.
-        width = table.columns[: 1 if table.width < 251 else 3]
-        present = b"\xff" * ((table.width + 7) // 8) * (2 if event.kind == UPDATE else 1)
-        data = self._framed(TABLE_MAP, 1, mapping) + self._framed(
-            event.kind, event.flags | _ENDS_STATEMENT, width + present + event.images
+        encoded_width = table.columns[: 1 if table.width < 251 else 3]
+        column_bitmaps = b"\xff" * ((table.width + 7) // 8) * (2 if event.kind == UPDATE else 1)
+        data = self._framed(TABLE_MAP, 1, table_map) + self._framed(
+            event.kind, event.flags | _ENDS_STATEMENT, encoded_width + column_bitmaps + event.images
         )
         rows(self._sql, "BINLOG %s", b64encode(data).decode())
 
@@ -186,14 +186,14 @@ def _size(kind: int, metadata: BytesIO) -> _Size:
     """Return the size of a column's values, and consume its 0 to 2 bytes of `metadata`."""
     if kind in _FIXED_BYTES:
         return _Size(_FIXED_BYTES[kind])
-    first = metadata.read(1)[0]
-    if kind in _WHOLE_SECONDS_BYTES:
-        return _Size(_WHOLE_SECONDS_BYTES[kind] + (first + 1) // 2)
+    first_byte = metadata.read(1)[0]
+    if kind in _WHOLE_SECONDS_BYTES:  # The metadata counts fractional digits, two to a byte.
+        return _Size(_WHOLE_SECONDS_BYTES[kind] + (first_byte + 1) // 2)
     if kind in (TYPE.FLOAT, TYPE.DOUBLE):
-        return _Size(first)
+        return _Size(first_byte)
     if kind in (TYPE.BLOB, TYPE.GEOMETRY, _COMPRESSED_BLOB):
-        return _Size(prefix=first)
-    return _size_from_pair(kind, first, metadata.read(1)[0])
+        return _Size(prefix=first_byte)
+    return _size_from_pair(kind, first_byte, metadata.read(1)[0])
 
 
 def _size_from_pair(kind: int, first: int, second: int) -> _Size:

@@ -133,7 +133,7 @@ class Versions:
                 (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch")
         except pymysql.MySQLError:  # The table has been altered since.
             row = {f"@{at}": each for at, each in enumerate(image, 1)}
-        return {name: _plain(each) for name, each in row.items()}
+        return {name: _json_value(each) for name, each in row.items()}
 
     @contextmanager
     def collisions(
@@ -181,9 +181,9 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
     key = [at for at in stored if columns[at]["is_key"]]
     if not key:
         return None
-    indexed = {each["name"]: each["length"] for each in rows(sql, _KEY_PREFIXES, *names)}
+    indexed_lengths = {each["name"]: each["length"] for each in rows(sql, _KEY_PREFIXES, *names)}
     weights = {
-        at: _weight_query(columns[at], prefix_bytes, indexed.get(columns[at]["name"]))
+        at: _weight_query(columns[at], prefix_bytes, indexed_lengths.get(columns[at]["name"]))
         for at, prefix_bytes in enumerate(length_prefixes(table))
         # Strings are the values that begin with their length.
         if prefix_bytes and at in key
@@ -206,7 +206,7 @@ def _weight_query(column: Row, prefix_bytes: int, indexed_length: object) -> str
     return f"SELECT WEIGHT_STRING({text})"
 
 
-def _plain(cell: object) -> object:
+def _json_value(cell: object) -> object:
     if isinstance(cell, bytes):
         return {"hex": cell.hex()}
     return cell if isinstance(cell, int | float | None) else str(cell)
