@@ -101,17 +101,17 @@ class MySqlCloneServer(CloneServer):
 def require_space(settings: MariaDbSettings) -> None:
     """Raise unless a copy would be complete and would fit into the temporary directory."""
     require_copyable(settings)
-    needed = data_size(settings.layout.data) + RESERVE_BYTES
+    needed_bytes = data_size(settings.layout.data) + RESERVE_BYTES
     folder = settings.layout.temporary
-    if free_bytes(folder) < needed:
+    if free_bytes(folder) < needed_bytes:
         raise Unavailable(
-            f"a copy needs {needed >> 20} MB of free space in {folder}",
+            f"a copy needs {needed_bytes >> 20} MB of free space in {folder}",
             hint="Free some space, or mount another disk there.",
         )
 
 
 def _stop_cloning(connection: Connection) -> bool:
-    found = rows(connection, _CLONING)
-    for row in found:
+    sessions = rows(connection, _CLONING)
+    for row in sessions:
         kill(connection, row["ID"])
-    return bool(found)
+    return bool(sessions)

@@ -35,18 +35,20 @@ def parse_set(text: object) -> GtidSet:
 
     A tag becomes a source of its own, `uuid:tag`.
     """
-    found: dict[str, list[Interval]] = {}
+    intervals: dict[str, list[Interval]] = {}
     server = source = ""
     for part in re.findall(r"[^\s,:]+", str(text or "")):
         if _UUID.fullmatch(part):
             server = source = part
         elif server and (numbers := _INTERVAL.fullmatch(part)):
-            found.setdefault(source, []).append((int(numbers[1]), int(numbers[2] or numbers[1])))
+            intervals.setdefault(source, []).append(
+                (int(numbers[1]), int(numbers[2] or numbers[1]))
+            )
         elif server and _TAG.fullmatch(part):
             source = f"{server}:{part}"
         else:
             raise Corrupt(f"{part!r} is not part of a GTID set", hint="Check the server's version.")
-    return GtidSet.of(found)
+    return GtidSet.of(intervals)
 
 
 def written_by(gtids: GtidSet, prefix: str = UUID_PREFIX) -> GtidSet:

@@ -53,25 +53,34 @@ class LogText:
         self.is_whole = True
         self._is_in_previous = False
         self._line_before = b""
-        self._open: Transaction | None = None
+        self._open_transaction: Transaction | None = None
 
     def feed(self, line: bytes) -> None:
+        """Take one line of output. The cases, in order:
+
+        - A row change adds its table to the open transaction.
+        - A line of the Previous-GTIDs event adds to `previous`.
+        - `GTID_NEXT` opens a transaction.
+        - A preamble, or a line outside a transaction, may announce the Previous-GTIDs event.
+        - `BEGIN` or `XA START` makes the transaction a group.
+        - A single statement, or the end of a group, completes the transaction.
+        """
         if line.startswith(b"###"):
             self._rows.feed(line)
-            if self._open is not None and (table := ROWS_OF.match(line)):
-                self._open.tables.add(table[2].decode(errors="replace"))
+            if self._open_transaction is not None and (table := ROWS_OF.match(line)):
+                self._open_transaction.tables.add(table[2].decode(errors="replace"))
         elif self._is_in_previous and re.match(rb"# [0-9a-f]{8}-", line):
             self.previous |= parse_set(line[2:].decode())
-        elif found := _NEXT.match(line):
-            self._open = Transaction(Gtid(found[1].decode(), int(found[2])))
-        elif self._open is None or _is_preamble(line):
+        elif gtid_match := _NEXT.match(line):
+            self._open_transaction = Transaction(Gtid(gtid_match[1].decode(), int(gtid_match[2])))
+        elif self._open_transaction is None or _is_preamble(line):
             self._is_in_previous = line.endswith(b"\tPrevious-GTIDs")
         elif line.startswith((b"BEGIN", b"XA START")):
-            self._open.is_group = True
-        elif not self._open.is_group or ends_group(line, self._line_before):
-            self._open.is_idle = IDLE.match(line) is not None
-            self.transactions.append(self._open)
-            self._open = None
+            self._open_transaction.is_group = True
+        elif not self._open_transaction.is_group or ends_group(line, self._line_before):
+            self._open_transaction.is_idle = IDLE.match(line) is not None
+            self.transactions.append(self._open_transaction)
+            self._open_transaction = None
         self._line_before = line
 
 

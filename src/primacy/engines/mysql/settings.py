@@ -62,7 +62,7 @@ def replica_format(settings: MariaDbSettings) -> str:
 
 def server_config(settings: MariaDbSettings) -> str:
     """Return the text of the option file. Each option has a name, a value and a comment."""
-    own = [
+    mysql_options = [
         ("plugin_load_add", PLUGINS, ""),
         *((name, "FORCE_PLUS_PERMANENT", "cannot be uninstalled") for name in PERMANENT_PLUGINS),
         *(
@@ -90,5 +90,5 @@ def server_config(settings: MariaDbSettings) -> str:
         ("sql_mode", SQL_MODE, "a disabled engine is replaced by InnoDB"),
         ("max_connect_errors", "4294967295", "all clients have the router's address"),
     ]
-    sections = [shared.common_options(settings), own, tls_options(settings)]
+    sections = [shared.common_options(settings), mysql_options, tls_options(settings)]
     return shared.option_file("mysqld", [*sections, shared.final_options(settings)])

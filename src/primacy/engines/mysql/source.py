@@ -38,10 +38,10 @@ class MySqlSource(Source):
 
         The GTIDs of `before`, and many more of this server's own, are declared as purged.
         """
-        known = parse_set(before.logged_text)
-        own = GtidNotes.load(self._settings.layout).uuid
-        last = written_by(known, own).count + SKIPPED_AFTER_RESET
-        skipped = str(known | parse_set(f"{own}:1-{last}"))
+        earlier_gtids = parse_set(before.logged_text)
+        own_uuid = GtidNotes.load(self._settings.layout).uuid
+        last_number = written_by(earlier_gtids, own_uuid).count + SKIPPED_AFTER_RESET
+        skipped = str(earlier_gtids | parse_set(f"{own_uuid}:1-{last_number}"))
 
         def query(connection: Connection) -> None:
             rows(connection, "SET SESSION lock_wait_timeout = 1")

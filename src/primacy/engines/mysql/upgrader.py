@@ -25,14 +25,16 @@ class MySqlUpgrader(BinlogUpgrader):
 
     def _of_versions(self, connection: Connection, running: Series, version: str) -> Iterator[str]:
         """Yield the reasons against an upgrade. A series is a tuple such as (8, 4)."""
-        wanted = series_of(version)
-        if running[0] < wanted[0] - 1 and running[0] < _LACKS_NATIVE_PASSWORDS[0]:
+        target = series_of(version)
+        # Below version 9, an upgrade may raise the major number by one at most.
+        if running[0] < target[0] - 1 and running[0] < _LACKS_NATIVE_PASSWORDS[0]:
             yield f"MySQL cannot skip version {running[0] + 1}. Upgrade to that first."
-        if running < _LAST_NUMBERED < (_FIRST_YEAR,) <= wanted:
+        # The versions that are named after years can be reached only from 9.7.
+        if running < _LAST_NUMBERED < (_FIRST_YEAR,) <= target:
             yield "only MySQL 9.7 can be upgraded to a later version. Upgrade to that first."
-        if running < wanted and rows(connection, "XA RECOVER"):
+        if running < target and rows(connection, "XA RECOVER"):
             yield "XA transactions are prepared. End those that XA RECOVER lists."
-        is_dropped = running < _LACKS_NATIVE_PASSWORDS <= wanted
+        is_dropped = running < _LACKS_NATIVE_PASSWORDS <= target
         if is_dropped and (names := [str(row["name"]) for row in rows(connection, _NATIVE)]):
             yield (
                 f"the new version has no mysql_native_password, which {', '.join(names)} use."
