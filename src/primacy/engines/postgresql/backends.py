@@ -25,14 +25,15 @@ _WITHOUT_CLIENT = re.compile(
 def find_backends(settings: PostgresSettings) -> list[ProcessName]:
     """Return this node's server processes, by their title and their user."""
     title = f"postgres: {settings.tag}: ".encode()
-    found = []
+    backends = []
     for entry in os.scandir("/proc"):
         with suppress(OSError):
             pid = int(entry.name) if entry.name.isdigit() else 0
             has_title = pid and read_proc_file(pid, "cmdline").startswith(title)
+            # The server runs as its owner, a pair of user and group ID, or else as this user.
             if has_title and entry.stat().st_uid == (settings.owner or (os.geteuid(),))[0]:
-                found.append(ProcessName(pid, process_start_time(pid) or 0))
-    return found
+                backends.append(ProcessName(pid, process_start_time(pid) or 0))
+    return backends
 
 
 async def kill_backends(settings: PostgresSettings) -> None:
@@ -48,7 +49,7 @@ def signal_child(parent: int, pid: int, number: int) -> None:
     if pid and (process := watch(pid)):
         with closing(process):
             # The slice is the parent's ID, or empty if the process has exited.
-            if _status(pid)[1:2] == [b"%d" % parent]:
+            if _stat_fields(pid)[1:2] == [b"%d" % parent]:
                 process.kill(number)
 
 
@@ -80,15 +81,15 @@ def _title(pid: int) -> bytes:
 
 
 def is_suspended(pid: int) -> bool:
-    return _status(pid)[:1] == [b"T"]
+    return _stat_fields(pid)[:1] == [b"T"]
 
 
 def is_sleeping(pid: int) -> bool:
     """Whether a process waits for something other than the disk, or runs at this instant."""
-    return _status(pid)[:1] in ([b"S"], [b"R"])
+    return _stat_fields(pid)[:1] in ([b"S"], [b"R"])
 
 
-def _status(pid: int) -> list[bytes]:
+def _stat_fields(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat, beginning with the state and the parent's id."""
     try:
         return read_proc_file(pid, "stat").rpartition(b")")[2].split()

@@ -47,11 +47,12 @@ async def check_commit_log(wal: Wal, programs: Programs, control: Mapping[str, s
             continue
         # IDs are compared modulo 2^32. The commit log need not have one that precedes oldestXID.
         is_frozen = (xid - int(control["Latest checkpoint's oldestXID"])) % 2**32 >= 2**31
-        per_file = int(control["Database block size"]) * _PAGES_PER_FILE * _STATES_PER_BYTE
-        path = pgdata / "pg_xact" / f"{xid // per_file:04X}"
-        if is_frozen or await asyncio.to_thread(_is_committed, path, xid % per_file):
+        xids_per_file = int(control["Database block size"]) * _PAGES_PER_FILE * _STATES_PER_BYTE
+        path = pgdata / "pg_xact" / f"{xid // xids_per_file:04X}"
+        if is_frozen or await asyncio.to_thread(_is_committed, path, xid % xids_per_file):
             return
-        # The name of a prepared transaction can imitate a line, but does not appear in statistics.
+        # Confirm the commit from pg_waldump's statistics. The name of a prepared transaction could
+        # have imitated a COMMIT line in the listing, but it does not appear there.
         if "Transaction/COMMIT " in await _dump(programs, f"--xid={xid}", "--stats=record", *part):
             raise Corrupt(
                 f"the commit log {path} is an older or damaged copy: it lacks transaction {xid},"
@@ -62,12 +63,13 @@ async def check_commit_log(wal: Wal, programs: Programs, control: Mapping[str, s
 
 def _parts_before_redo(wal: Wal, control: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
     """Yield the arguments with which pg_waldump reads each part, the latest first."""
-    size = int(control["Bytes per WAL segment"])
+    segment_bytes = int(control["Bytes per WAL segment"])
     end = parse_lsn(control["Latest checkpoint's REDO location"])
     history = wal.history()
     for most_bytes in LOOK_BACK_BYTES:
-        start = max(end - most_bytes, (end - 1) // size * size)
-        path = wal.directory / segment_name(history.timeline_at(end), start, size)
+        # A part never reaches back beyond the start of the segment in which it ends.
+        start = max(end - most_bytes, (end - 1) // segment_bytes * segment_bytes)
+        path = wal.directory / segment_name(history.timeline_at(end), start, segment_bytes)
         if not path.exists():
             return
         yield "--start", format_lsn(start), "--end", format_lsn(end), str(path)

@@ -216,11 +216,11 @@ class AgentPool(Pool):
             self.close()
         except psycopg.Error as error:
             # A broken connection makes `Pool._run` call `close`, which changes the generation.
-            is_ended = had_idle and generation != self._generation
+            was_stale_connection = had_idle and generation != self._generation
             is_cancelled = isinstance(
                 error, psycopg.errors.QueryCanceled | psycopg.errors.SerializationFailure
             )
-            if not (is_ended or is_cancelled) or self._waits_for_standbys(statement):
+            if not (was_stale_connection or is_cancelled) or self._waits_for_standbys(statement):
                 raise
         return await super()._run(statement, values)
 
@@ -390,7 +390,7 @@ async def _interruptible(
         task.add_done_callback(discard)
         with (
             suppress(OSError, psycopg.Error),
-            socket.socket(fileno=os.dup(connection.fileno())) as s,
+            socket.socket(fileno=os.dup(connection.fileno())) as sock,
         ):
-            s.shutdown(socket.SHUT_RDWR)
+            sock.shutdown(socket.SHUT_RDWR)
         raise

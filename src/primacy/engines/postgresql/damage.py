@@ -33,7 +33,7 @@ class PageDamage(NodeDamage):
     def __init__(self, server: Server, events: Sink) -> None:
         super().__init__(server.layout, self._new_failures, server.clock, events)
         self._server = server
-        self._seen = ""
+        self._failures = ""
 
     async def look(self) -> None:
         """Report any checksum failures since the last look. The engine calls this regularly."""
@@ -41,8 +41,8 @@ class PageDamage(NodeDamage):
 
     async def _new_failures(self) -> str:
         """Describe the failures since the server started, or return "" if nothing has changed."""
-        before, self._seen = self._seen, str(await self._server.sql.value(_FAILURES))
-        return self._seen if self._seen != before else ""
+        previous, self._failures = (self._failures, str(await self._server.sql.value(_FAILURES)))
+        return self._failures if self._failures != previous else ""
 
     @contextmanager
     def starting(self) -> Iterator[None]:

@@ -105,7 +105,7 @@ class PostgresEngine(ReleasedNames):
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], every_s: float) -> None:
         """Run a step regularly while the server is up. A repeated error is reported only once."""
-        reported = ""
+        last_error = ""
         while True:
             await self.server.clock.sleep(every_s)
             try:
@@ -113,12 +113,12 @@ class PostgresEngine(ReleasedNames):
                 if self.server.process.is_alive() and not is_changing:
                     await step()
             except (PrimacyError, OSError) as error:
-                if str(error) != reported:
-                    reported = str(error)
-                    self._events(Event("postgresql-upkeep-failed", {"reason": reported}))
+                if str(error) != last_error:
+                    last_error = str(error)
+                    self._events(Event("postgresql-upkeep-failed", {"reason": last_error}))
             except Exception as error:  # noqa: BLE001 - the next round may meet other data.
-                if repr(error) != reported:
-                    reported = repr(error)
+                if repr(error) != last_error:
+                    last_error = repr(error)
                     self._events(task_failed(step.__qualname__, error))
 
     async def _repair_standby(self) -> None:
@@ -260,8 +260,8 @@ class PostgresEngine(ReleasedNames):
             await self.start(as_primary=True)
         # `target` is the upstream that the standby was last told to follow. `later_files` are the
         # files of timelines beyond the one on which its WAL ends.
-        is_new = self._standby.target is None or self._standby.target.epoch != epoch
-        if is_new and self.server.wal.later_files(await self._standby.detach()):
+        is_new_epoch = self._standby.target is None or self._standby.target.epoch != epoch
+        if is_new_epoch and self.server.wal.later_files(await self._standby.detach()):
             await self.server.kill()  # It targets a timeline that may have been abandoned.
             await self.start(as_primary=True)
         await to_its_end(self._seals.follow, epoch)

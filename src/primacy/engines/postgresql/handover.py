@@ -73,6 +73,7 @@ class Handover:
             return server.clock.now_s()
 
         task = self._checkpoint
+        # Start a checkpoint, unless an earlier call's is still running or has only just ended.
         if task is None or (
             task.done() and server.clock.now_s() - task.result() > CHECKPOINT_WAIT_S
         ):

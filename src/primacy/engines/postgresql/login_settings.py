@@ -34,14 +34,14 @@ _EDIT_BY_HAND = (
 async def check_login_settings(server: Server) -> list[Finding]:
     """Check the server's settings, and on a primary also the defaults of roles and databases."""
     # `overrides` returns the settings that ALTER SYSTEM has made.
-    altered = await asyncio.to_thread(overrides, server.layout.pgdata)
-    values = {**altered, **server.settings.parameters}
+    system_overrides = await asyncio.to_thread(overrides, server.layout.pgdata)
+    values = {**system_overrides, **server.settings.parameters}
     findings = []
     for name in _LIBRARIES:
         if not (error := await _load_error(server, name, str(values.get(name, "")))):
             continue
         message = f"nobody can log in because of {name}: {error}"
-        if name not in altered:
+        if name not in system_overrides:
             findings.append(
                 Finding(
                     "database",
@@ -68,15 +68,15 @@ async def check_login_settings(server: Server) -> list[Finding]:
                 "database",
                 "critical" if server.role.is_primary else "warning",
                 f"{_READ_ONLY} is on, so clients cannot write while this node is the primary",
-                remedy if _READ_ONLY in altered else _APPLY_PREVIOUS,
+                remedy if _READ_ONLY in system_overrides else _APPLY_PREVIOUS,
                 is_problem=server.role.is_primary,
                 code=FindingCode.READ_ONLY_DEFAULT,
             )
         )
-    return findings + (await _of_role_defaults(server) if server.role.is_primary else [])
+    return findings + (await _check_role_defaults(server) if server.role.is_primary else [])
 
 
-async def _of_role_defaults(server: Server) -> list[Finding]:
+async def _check_role_defaults(server: Server) -> list[Finding]:
     """Report the first default of a role or database that names a library which cannot load."""
     for statement, setting in await server.sql.value(_LIBRARY_DEFAULTS) or ():
         name, _, libraries = setting.partition("=")
@@ -100,9 +100,9 @@ async def _load_error(server: Server, name: str, libraries: str) -> str:
     """Return why a library in the list cannot be loaded, or an empty string."""
     for library in filter(None, (each.strip(' "') for each in libraries.split(","))):
         # The server looks for `local_preload_libraries` in its folder of plugins.
-        is_plugin = name == _LIBRARIES[1] and "/" not in library
+        is_plugin = name == "local_preload_libraries" and "/" not in library
         path = (f"$libdir/plugins/{library}" if is_plugin else library).replace("'", "''")
-        try:  # The library stays in the session, so that must not be one of the agent's usual ones.
+        try:  # A loaded library stays in its session, so this uses a temporary connection.
             with peer_pool(server.settings, server.settings.node) as sql:
                 await sql.value(f"LOAD '{path}'")
         except Unavailable as error:

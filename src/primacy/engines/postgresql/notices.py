@@ -43,7 +43,7 @@ class Notices(RecentFindings):
     def current(self) -> tuple[Finding, ...]:
         """Return the findings to show now: the conditions, and then the recent notices."""
         recent = sorted(super().current(), key=lambda each: each.message)
-        return (*(each for found in self.conditions.values() for each in found), *recent)
+        return (*(each for findings in self.conditions.values() for each in findings), *recent)
 
     def _next_to_drop(self) -> Finding:
         """Notices last for different times here, so drop the one that ends first."""

@@ -41,7 +41,7 @@ CASE WHEN owner.rolsuper THEN ''
   WHEN relrowsecurity AND relforcerowsecurity THEN {_NAME} || '{BYPASSING}' ELSE {_NAME} END"""
 """The role that reads a table, or an empty string for a superuser."""
 
-_IN_ORDER = f"""
+_USABLE = f"""
 SELECT reader.rolname FROM pg_authid reader
   JOIN pg_auth_members ON member = reader.oid JOIN pg_authid owner ON owner.oid = roleid
 WHERE reader.rolname = {_NAME} || CASE WHEN reader.rolbypassrls THEN '{BYPASSING}' ELSE '' END
@@ -51,16 +51,16 @@ WHERE reader.rolname = {_NAME} || CASE WHEN reader.rolbypassrls THEN '{BYPASSING
     WHERE m.member IN (reader.oid, to_regrole('"{READERS}"')) AND m.roleid <> owner.oid
   ) = ARRAY[to_regrole('"{READERS}"')::oid]"""
 """The readers that can log in, and have the rights of their owner and no others."""
-IN_ORDER = f"{_IN_ORDER} AND reader.rolname = %s"
+IN_ORDER = f"{_USABLE} AND reader.rolname = %s"
 """Returns a row if the reader with the given name is usable."""
 MISSING = f"""
 SELECT * FROM (SELECT DISTINCT {READER} AS name, owner.oid::int8 FROM pg_class JOIN {OWNER}
   WHERE relkind IN ('r', 'm') AND relpersistence = 'p' AND NOT owner.rolsuper) AS needed
-WHERE name NOT IN ({_IN_ORDER})"""
+WHERE name NOT IN ({_USABLE})"""
 """The readers that the current database needs and lacks, each with its owner."""
 UNUSABLE = f"""
 SELECT rolname FROM pg_authid WHERE rolname ~ '^{READER_PREFIX}[0-9a-f]{{16}}({BYPASSING})?$'
-  AND rolname NOT IN ({_IN_ORDER})"""
+  AND rolname NOT IN ({_USABLE})"""
 """The readers that must be dropped, because their owner is gone or their rights have changed."""
 EXPOSED_TABLE = """
 SELECT c.oid::regclass::text FROM pg_class c, pg_authid owner

@@ -37,27 +37,27 @@ def of_weak_defaults(statements: Iterable[str]) -> list[Finding]:
 
     `statements` are the rows of `WEAK_DEFAULTS`.
     """
-    if not (found := sorted(statements)):
+    if not (ordered := sorted(statements)):
         return []
     return [
         Finding(
             "writers",
             "warning",
             "a default for synchronous_commit lets a failover lose the commits of "
-            + listed(each.removeprefix("ALTER ").replace("ROLE", "role", 1) for each in found),
-            f"Run: {found[0]} RESET synchronous_commit",
+            + listed(each.removeprefix("ALTER ").replace("ROLE", "role", 1) for each in ordered),
+            f"Run: {ordered[0]} RESET synchronous_commit",
         )
     ]
 
 
 def of_tablespaces(names: Iterable[str]) -> list[Finding]:
-    if not (found := listed(names)):
+    if not (shown := listed(names)):
         return []
     return [
         Finding(
             "database",
             "critical",
-            f"tablespaces are not supported, and break copies and backups: {found}",
+            f"tablespaces are not supported, and break copies and backups: {shown}",
             "Move their contents to pg_default and drop them.",
             is_problem=True,
             code=FindingCode.UNSUPPORTED_TABLESPACES,
@@ -66,13 +66,13 @@ def of_tablespaces(names: Iterable[str]) -> list[Finding]:
 
 
 def of_unlogged(names: Iterable[str]) -> list[Finding]:
-    if not (found := listed(names)):
+    if not (shown := listed(names)):
         return []
     return [
         Finding(
             "writers",
             "warning",
-            f"a change of primary empties these unlogged tables and sequences: {found}",
+            f"a change of primary empties these unlogged tables and sequences: {shown}",
             "Run ALTER TABLE ... SET LOGGED for those whose contents matter, and"
             f" COMMENT ON TABLE ... IS '{DISPOSABLE}' for the others.",
             code=FindingCode.UNLOGGED_TABLES,
@@ -82,8 +82,8 @@ def of_unlogged(names: Iterable[str]) -> list[Finding]:
 
 def file_warnings(pgdata: Path) -> list[str]:
     """Return what the files of a stopped server show. The rest is found once it runs."""
-    counts = unlogged.find(pgdata)
-    names = (f"{len(files)} relation(s) in base/{oid}" for oid, files in counts.items())
+    files_by_database = unlogged.find(pgdata)
+    names = (f"{len(files)} relation(s) in base/{oid}" for oid, files in files_by_database.items())
     return [f"{each.message}. {each.remedy}" for each in of_unlogged(names)]
 
 

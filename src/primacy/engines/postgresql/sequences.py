@@ -99,12 +99,12 @@ def find(pgdata: Path, exact: int, replayed_again: int = 0) -> dict[int, list[in
     primary's own files. A page up to that LSN is chosen even without a count, because the server
     may have an older version of it in its buffers.
     """
-    found: dict[int, list[int]] = {}
+    files_by_database: dict[int, list[int]] = {}
     for directory in (pgdata / "base").glob("[0-9]*"):
         for file, page in _single_pages(directory):
             if may_be_behind(page, exact, replayed_again):
-                found.setdefault(int(directory.name), []).append(file)
-    return found
+                files_by_database.setdefault(int(directory.name), []).append(file)
+    return files_by_database
 
 
 def _single_pages(directory: Path) -> Iterator[tuple[int, bytes]]:
@@ -128,15 +128,15 @@ def may_be_behind(page: bytes, exact: int, replayed_again: int) -> bool:
     A page that is wholly or partly blank counts too, since its contents are in the server's
     buffers.
     """
-    high, low, special, pointer = _HEADER.unpack_from(page)
-    if special != PAGE_BYTES - _SPECIAL.size:
-        return not special  # Blank, or else not a sequence.
-    (magic,) = _SPECIAL.unpack_from(page, special)
+    high, low, special_offset, row_pointer = _HEADER.unpack_from(page)
+    if special_offset != PAGE_BYTES - _SPECIAL.size:
+        return not special_offset  # 0 means a blank page. Any other value is not a sequence's.
+    (magic,) = _SPECIAL.unpack_from(page, special_offset)
     if magic != _SEQUENCE_MAGIC:
-        return not magic  # The same.
+        return not magic  # Likewise, 0 means that the end of the page is blank.
     lsn = high << 32 | low
-    row = min(pointer & _ROW_OFFSET_MASK, PAGE_BYTES - _COUNT.size)
-    (count,) = _COUNT.unpack_from(page, row)
+    row_offset = min(row_pointer & _ROW_OFFSET_MASK, PAGE_BYTES - _COUNT.size)
+    (count,) = _COUNT.unpack_from(page, row_offset)
     return bool(lsn > exact and (count > 0 or lsn <= replayed_again))
 
 

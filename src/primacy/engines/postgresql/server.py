@@ -231,16 +231,16 @@ class Server:
         if not (names := overrides(self.layout.pgdata)):
             return False
         reason = self.log.last_error()
-        kept = path.rename(path.with_suffix(".failed"))
+        set_aside = path.rename(path.with_suffix(".failed"))
         try:
             await self._start(role)
         except Rejected:
-            kept.rename(path)
+            set_aside.rename(path)
             return False
         self.notices.add(
             f"its server could not start ({reason}), and runs without ALTER SYSTEM's values for"
             f" {listed(names)}",
-            f"They are in {kept}. Put those that you need in primacy.toml.",
+            f"They are in {set_aside}. Put those that you need in primacy.toml.",
             for_s=SET_ASIDE_SHOWN_S,
         )
         return True
@@ -266,26 +266,26 @@ class Server:
         control = await self.programs.control_data(pgdata)
         if not role.is_repairing:
             await check_commit_log(self.wal, self.programs, control)
-        wanted = {**DEFAULTS, **overrides(pgdata), **self.settings.parameters}
+        configured = {**DEFAULTS, **overrides(pgdata), **self.settings.parameters}
         # A standby cannot start with lower limits than those in the control file, so raise them.
         minimums = {
             name: int(control[label])
             for name, (label, default) in STANDBY_MINIMUMS.items()
-            if not (value := str(wanted.get(name, default))).isdecimal()
+            if not (value := str(configured.get(name, default))).isdecimal()
             or int(control[label]) > int(value)
         }
         retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
-        bound = known(self.settings.listen_host).addresses
+        bound_addresses = known(self.settings.listen_host).addresses
         self.role = msgspec.structs.replace(
-            role, minimums=minimums, retention_mb=retention_mb, bound=bound
+            role, minimums=minimums, retention_mb=retention_mb, bound=bound_addresses
         )
         if self.wal_end:
             await self._remove_later_timelines()
         notes = self.seals.notes
         # The node began an epoch, but its promotion is not known to have finished.
         is_half_promoted = notes.led_epoch and not notes.led_from
-        exact = 0 if is_half_promoted else sequences.exact_until(pgdata)
-        self.primary_pages = (exact, self.wal_end if exact else 0)
+        exact_lsn = 0 if is_half_promoted else sequences.exact_until(pgdata)
+        self.primary_pages = (exact_lsn, self.wal_end if exact_lsn else 0)
         await to_its_end(self._prepare_files)
         self.is_detached = role.upstream is None
         self._recovery = self._out_of_wal = None
@@ -360,10 +360,8 @@ class Server:
                 raise
             self.lacks_sql = True
             return
-        is_replaying = sample.in_recovery and sample.startup.wait not in (
-            "RecoveryPause",
-            "RecoveryApplyDelay",
-        )
+        is_held_back = sample.startup.wait in ("RecoveryPause", "RecoveryApplyDelay")
+        is_replaying = sample.in_recovery and not is_held_back
         if is_replaying and sample.replayed < self.wal_end:
             await self.check_replay(sample)
             raise Unavailable("the server is replaying WAL", hint="Wait for recovery to finish.")
@@ -387,7 +385,8 @@ class Server:
         now_s = self.clock.now_s()
         if self._out_of_wal is None or self._out_of_wal[0] != lsn:
             self._out_of_wal = lsn, now_s
-        return now_s - self._out_of_wal[1]
+        _, since_s = self._out_of_wal
+        return now_s - since_s
 
     def _recovery_idle_s(self) -> float:
         """Return for how long the startup process has had nothing to replay."""
@@ -465,7 +464,8 @@ class Server:
     async def sample(self, within_s: float = QUERY_S) -> Sample:
         """Read the server's state. Raises `Unavailable` if it does not answer or is stopping."""
         self.require_running()
-        if not await wait_until(  # Its backends would answer, but it starts no new one.
+        # A suspended postmaster accepts no new clients, although its backends would still answer.
+        if not await wait_until(
             lambda: not backends.is_suspended(self.pid),
             self.clock,
             within_s=min(within_s, self.settings.health_s),

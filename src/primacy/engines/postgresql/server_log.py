@@ -57,21 +57,21 @@ class ServerLog:
 
     def __init__(self, layout: PostgresLayout) -> None:
         self._layout = layout
-        self._start = 0
+        self._start_offset = 0
         self._first_line = b""
 
     def begin(self) -> None:
         """Leave out what earlier servers have written to standard error."""
         log = self._layout.log
-        self._start = log.stat().st_size if log.exists() else 0
+        self._start_offset = log.stat().st_size if log.exists() else 0
         self._first_line = _first_line(log)
         (self._layout.pgdata / "current_logfiles").unlink(missing_ok=True)
 
     def errors(self) -> list[str]:
         """Return the recent fatal errors with their details, oldest first."""
-        found = ["".join(groups) for text in self._texts() for groups in _ERRORS.findall(text)]
+        messages = ["".join(groups) for text in self._texts() for groups in _ERRORS.findall(text)]
         # Leave out the refusals of clients, such as "the database system is starting up".
-        return [each for each in found if not each.startswith("the database system is")]
+        return [each for each in messages if not each.startswith("the database system is")]
 
     def last_error(self) -> str:
         """Return the last few errors on one line, or the log's last lines if it has no error."""
@@ -91,9 +91,9 @@ class ServerLog:
         return [self._standard_error(), *map(_tail, self._collected())]
 
     def _standard_error(self) -> str:
-        # A rotated log has another first line, and `_start` is not an offset in it.
+        # A rotated log has another first line, and `_start_offset` is not an offset in it.
         was_rotated = _first_line(self._layout.log) != self._first_line
-        return _tail(self._layout.log, 0 if was_rotated else self._start)
+        return _tail(self._layout.log, 0 if was_rotated else self._start_offset)
 
     def _collected(self) -> list[Path]:
         """Return the logging collector's current file as a list of one, or an empty list."""

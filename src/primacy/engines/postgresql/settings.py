@@ -267,7 +267,7 @@ class PostgresSettings:
         """Return the libpq parameters for another node's server."""
         address = self.peer(node)
         files = self.tls_files
-        found = {
+        parameters = {
             "host": address.host,
             "port": str(address.port),
             **libpq_addresses(address.host, str(address.port)),
@@ -282,6 +282,6 @@ class PostgresSettings:
             "tcp_user_timeout": "15000",
         }
         if files is not None and self.network.client_tls is not None:
-            found |= {"sslmode": "verify-full", "sslrootcert": str(files.ca)}
-            found |= {"sslcert": str(files.pem), "sslkey": str(files.pem)}
-        return found
+            parameters |= {"sslmode": "verify-full", "sslrootcert": str(files.ca)}
+            parameters |= {"sslcert": str(files.pem), "sslkey": str(files.pem)}
+        return parameters

@@ -27,20 +27,20 @@ async def restore_access(settings: PostgresSettings, pgdata: Path, *, is_new: bo
 
     Data that `is_new` to the cluster also gets the heartbeat table and safe subscriptions.
     """
-    attempts = catalog.creations(settings)
+    optional = catalog.creations(settings)
     required = catalog.alterations(settings)
     if is_new:
-        attempts += catalog.CREATE_HEARTBEAT
+        optional += catalog.CREATE_HEARTBEAT
         required.append(catalog.SECURE_SUBSCRIPTIONS)
     required.append(_OPEN_DATABASE)
     try:
-        await _run(settings, pgdata, DATABASES[0], attempts, required)
+        await _run(settings, pgdata, DATABASES[0], optional, required)
     except Unavailable as error:
         if f'database "{DATABASES[0]}" does not exist' not in error.what:
             raise
         # This mode ignores ALLOW_CONNECTIONS, so it can use template0.
         await _run(settings, pgdata, "template0", (), [catalog.CREATE_DATABASE])
-        await _run(settings, pgdata, DATABASES[0], attempts, required)
+        await _run(settings, pgdata, DATABASES[0], optional, required)
 
 
 async def add_first_user(settings: PostgresSettings, pgdata: Path) -> None:
@@ -55,11 +55,11 @@ async def _run(
     settings: PostgresSettings,
     pgdata: Path,
     database: str,
-    attempts: Sequence[str],
+    optional: Sequence[str],
     required: Sequence[str],
 ) -> None:
-    """Run one-line statements. Those in `attempts` may fail, and those in `required` may not."""
-    lines = ["SET exit_on_error = off", *attempts, "SET exit_on_error = on", *required]
+    """Run one-line statements. Those in `optional` may fail, and those in `required` may not."""
+    lines = ["SET exit_on_error = off", *optional, "SET exit_on_error = on", *required]
     with tempfile.TemporaryFile() as script:
         script.writelines(f"{line}\n".encode() for line in lines)
         script.seek(0)

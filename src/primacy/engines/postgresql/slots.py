@@ -131,15 +131,16 @@ async def claim(sql: Pool, name: str) -> bool:
 
 async def mirror(sql: Pool, names: Collection[str], upstream: Mapping[str, Slot]) -> None:
     """On a standby, make the unused slots in `names` retain what the upstream's do."""
-    own = await read_slots(sql)
+    own_slots = await read_slots(sql)
     for name in names:
-        here = own.get(name)
-        there = upstream.get(name)
-        if here is not None and here.is_active:
+        own_slot = own_slots.get(name)
+        upstream_slot = upstream.get(name)
+        if own_slot is not None and own_slot.is_active:
             continue
-        restart = there.restart if there else 0
-        # What a former primary's slot holds back would reach the new primary as standby feedback.
-        if here is not None and (here.holds_vacuum or not restart):
+        restart = upstream_slot.restart if upstream_slot else 0
+        # Drop a slot that the upstream does not keep. Also drop one that holds back vacuum, as a
+        # former primary's can, because standby feedback would pass that on to the new primary.
+        if own_slot is not None and (own_slot.holds_vacuum or not restart):
             await drop_slots(sql, "slot_name = %s AND pg_is_in_recovery()", name)
         if restart:
             await hold(sql, name, restart)
@@ -152,12 +153,12 @@ def is_node_slot(name: str) -> bool:
 def retention_mb(settings: PostgresSettings) -> int:
     """Return the default of `max_slot_wal_keep_size`: half of the space that WAL could use."""
     directory = settings.layout.pgdata / "pg_wal"
-    used = 0
+    used_bytes = 0
     for path in directory.iterdir():
         with suppress(FileNotFoundError):
-            used += path.stat().st_size
+            used_bytes += path.stat().st_size
     # The shift by 21 converts bytes to megabytes, and halves them.
-    return max(RETENTION_MIN_MB, (shutil.disk_usage(directory).free + used) >> 21)
+    return max(RETENTION_MIN_MB, (shutil.disk_usage(directory).free + used_bytes) >> 21)
 
 
 class CopySlots:

@@ -156,7 +156,7 @@ class Standby:
             await self._unblock(sample)
 
         await server.until(
-            lambda now: now.replayed >= end, "replay its WAL", None, otherwise=hasten
+            lambda latest: latest.replayed >= end, "replay its WAL", None, otherwise=hasten
         )
 
     async def _unblock(self, sample: Sample) -> None:
@@ -243,10 +243,14 @@ class Standby:
             target.obstacle = error.what if isinstance(error, Unavailable) else str(error)
             target.refusals = 0
             raise
-        self._note_failure(target, sample)
+        self._record_failure(target, sample)
 
-    def _note_failure(self, target: Target, sample: Sample) -> None:
-        """Take the reason from the server's log, and count it if a new copy would remove it."""
+    def _record_failure(self, target: Target, sample: Sample) -> None:
+        """Take the reason for a failure to stream from the server's log, and store it in `target`.
+
+        A *refusal* is a failure that a new copy would cure: the upstream rejects the requested
+        position, or the received WAL cannot be read. Refusals in a row are counted.
+        """
         server = self._server
         is_waiting = sample.startup.is_out_of_wal or server.lacks_sql
         error = server.log.receiver_error() if server.role.upstream is not None else ""
@@ -317,10 +321,10 @@ class Standby:
         # later `detach` always takes effect after the change.
         if self.target is not target or not await self._prepare_fork(target, state):
             return
-        version = server.settings.password_version(target.upstream)
-        written = (server.role.has_slot, server.role.password_version)
+        password_version = server.settings.password_version(target.upstream)
+        configured = (server.role.has_slot, server.role.password_version)
         # Write the configuration if it names no upstream, or if the slot or password has changed.
-        is_due = server.role.upstream is None or written != (has_slot, version)
+        is_due = server.role.upstream is None or configured != (has_slot, password_version)
         if self.target is target and is_due:
             server.is_detached = False
             await server.configure(
@@ -330,7 +334,7 @@ class Standby:
                 is_cascaded=target.is_cascaded,
                 has_slot=has_slot,
                 is_attaching=True,
-                password_version=version,
+                password_version=password_version,
             )
 
     async def _prepare_fork(self, target: Target, state: UpstreamState) -> bool:
@@ -357,8 +361,8 @@ class Standby:
             await self._restart("nothing else proves that it has given up a torn record")
 
         def has_come_to_rest(sample: Sample) -> bool:
-            is_held = sample.startup.wait == "RecoveryApplyDelay"
-            return sample.startup.is_out_of_wal or is_held or self.target is not target
+            is_delayed = sample.startup.wait == "RecoveryApplyDelay"
+            return sample.startup.is_out_of_wal or is_delayed or self.target is not target
 
         sample = await server.until(
             has_come_to_rest, "replay its WAL", None, otherwise=self._speed_up_replay
@@ -374,22 +378,23 @@ class Standby:
         is purged if the upstream has removed the WAL that it needs. Repeated refusals at one
         position are an error too.
         """
-        server, name = self._server, target.upstream
+        server, upstream = self._server, target.upstream
         sample = await server.sample()
         end = max(server.wal_end, sample.replayed)
-        ours = server.wal.history()
-        needed = max(end, sample.flushed)
-        needed = min(needed, state.history.end_of(ours.timeline) or needed)
+        own_history = server.wal.history()
+        # Streaming resumes at the end of the received WAL, or at the fork if that is earlier.
+        needed_lsn = max(end, sample.flushed)
+        needed_lsn = min(needed_lsn, state.history.end_of(own_history.timeline) or needed_lsn)
         target.error = None
         target.is_purged = False
         if state.system != server.wal.system_identifier:
-            target.error = f"{name} holds a different database system"
+            target.error = f"{upstream} holds a different database system"
             target.is_diverged = True
-        elif (fork := ours.fork_from(state.history, end)) is not None:
-            target.error = f"the WAL after {format_lsn(fork)} is not in the history of {name}"
+        elif (fork := own_history.fork_from(state.history, end)) is not None:
+            target.error = f"the WAL after {format_lsn(fork)} is not in the history of {upstream}"
             target.is_diverged = True
-        elif state.has_removed(needed):
-            target.error = f"{name} no longer has the WAL at {format_lsn(end)}"
+        elif state.has_removed(needed_lsn):
+            target.error = f"{upstream} no longer has the WAL at {format_lsn(end)}"
             target.is_purged = True
         elif target.refusals >= REFUSALS_MAX:
             target.error = f"it cannot get past {format_lsn(end)}: {target.obstacle}"

@@ -21,11 +21,11 @@ def decoded(data: bytes) -> str:
     return _TO_ESCAPE.sub(_escaped, data.decode(errors="surrogateescape"))
 
 
-def _escaped(found: re.Match[str]) -> str:
-    return "".join(f"{_MARK}{byte:X}" for byte in found[0].encode(errors="surrogateescape"))
+def _escaped(match: re.Match[str]) -> str:
+    return "".join(f"{_MARK}{byte:X}" for byte in match[0].encode(errors="surrogateescape"))
 
 
 def encoded(text: str) -> bytes:
     """Return the bytes from which `decoded` has made `text`."""
     data = text.encode(errors="surrogateescape")
-    return _ESCAPED.sub(lambda found: bytes.fromhex(found[1].decode()), data)
+    return _ESCAPED.sub(lambda match: bytes.fromhex(match[1].decode()), data)

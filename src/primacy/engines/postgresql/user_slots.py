@@ -68,10 +68,10 @@ def findings(
     for name, slot in _permanent(slots).items():
         if is_standby and slot.is_synced:
             continue  # The server maintains it. After a promotion, it keeps this flag.
-        is_due = not slot.is_active and (is_standby or still_s.get(name, 0) >= ABANDONED_AFTER_S)
+        is_unused = not slot.is_active and (is_standby or still_s.get(name, 0) >= ABANDONED_AFTER_S)
         if slot.is_lost:
             lost.append(name)
-        elif slot.holds_vacuum and is_due:
+        elif slot.holds_vacuum and is_unused:
             abandoned.append(name)
     if lost:
         yield Finding(

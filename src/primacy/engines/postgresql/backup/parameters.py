@@ -45,10 +45,11 @@ def options(control: Mapping[str, str], periods: Sequence[Settings], version: in
     Each of `periods` has the settings for one stretch of the WAL, and `control` has the fields of
     the control file.
     """
-    known = [{name: control[label] for name, label in CONTROL_LABELS.items()}]
-    known += [each.values for each in periods]
+    recorded_values = [{name: control[label] for name, label in CONTROL_LABELS.items()}]
+    recorded_values += [each.values for each in periods]
+    # The highest recorded value of each limit that this version has, or 0 if none is recorded.
     highest = {
-        name: max([0, *(int(text) for each in known if (text := each.get(name, "")).isdigit())])
+        name: max([0, *(int(it[name]) for it in recorded_values if it.get(name, "").isdigit())])
         for name in LIMITS
         if version >= _ORIGINS_VERSION or name != "max_active_replication_origins"
     }
@@ -59,5 +60,5 @@ def options(control: Mapping[str, str], periods: Sequence[Settings], version: in
     limits[_LOCKS] = max(LIMITS[_LOCKS], locks // sum(limits[name] for name in _LOCK_HOLDERS) + 1)
     values: dict[str, object] = dict(limits)
     for name in STORED:
-        values[name] = "on" if known[-1].get(name) == "on" else "off"
+        values[name] = "on" if recorded_values[-1].get(name) == "on" else "off"
     return [f"--{name}={value}" for name, value in values.items()]

@@ -89,25 +89,26 @@ class _Rehearsal:
             *("pg_dump", *_DUMP, "--schema-only", "--format=custom", "--file=schema"),
             f"--dbname={conninfo(self._live | {'dbname': os.fsdecode(encoded(database))})}",
         )
-        entry = DATABASES[0] if database == DATABASES[1] else DATABASES[1]
+        login_database = DATABASES[0] if database == DATABASES[1] else DATABASES[1]
         options = ["--clean"] if database in DATABASES else []
         causes: list[str] = []
 
-        def note(line: str) -> None:  # The failed statement follows, and may be of any length.
+        # Errors are collected as they pass, since the failed statement after them can be very long.
+        def collect_cause(line: str) -> None:
             if line.startswith("pg_restore: ") and (_OBJECT.search(line) or _ERROR.search(line)):
                 causes.append(line.rstrip("\n"))
 
         try:
             await self._workspace.run(
                 *("pg_restore", *options, "--create", "--exit-on-error", "--verbose", "schema"),
-                f"--dbname={conninfo(self._scratch | {'dbname': entry})}",
-                on_line=note,
+                f"--dbname={conninfo(self._scratch | {'dbname': login_database})}",
+                on_line=collect_cause,
             )
         except Rejected as error:
-            named = next(filter(None, map(_OBJECT.search, causes)), None)
+            culprit = next(filter(None, map(_OBJECT.search, causes)), None)
             reason = _reason(causes[-1] if causes else error.what)
             return [
-                f"the new version cannot load {named[1] if named else 'the schema'} of database"
+                f"the new version cannot load {culprit[1] if culprit else 'the schema'} of database"
                 f" {database}: {reason}. Change or drop that object, or use a minor"
                 " release of the new version that is at least as recent as the running one."
             ]

@@ -62,12 +62,12 @@ class PostgresUpgrader:
     async def refresh(self) -> None:
         """Look up again which programs this node would start, and their version."""
 
-        def look() -> None:
+        def read_programs() -> None:
             self.bin_dir = chosen_bin_dir(self._settings, self._server.version)
             find_server = partial(self._server.programs.path, "postgres")
             self.installed.refresh(find_server, self._settings.owner)
 
-        await asyncio.to_thread(look)
+        await asyncio.to_thread(read_programs)
 
     async def require_major(self, major: int) -> None:
         """Raise `Rejected` if the programs would be of another version, and so misread the data."""
@@ -168,13 +168,13 @@ class PostgresUpgrader:
         """Record `bin_dir` as the directory of the programs for this version's major version."""
         root = self._server.layout.root
         chosen = {series_name(version): bin_dir}
-        installed = read_installations(root)
+        installations = read_installations(root)
         current_series = str(self._server.version)
-        is_recorded = current_series in chosen or current_series in installed.directories
+        is_recorded = current_series in chosen or current_series in installations.directories
         if self._server.version and not is_recorded:
             # Backups of this version must stay restorable when the configuration moves on.
             chosen[current_series] = real_directory(self._server.programs.path("postgres"))
         await to_its_end(
-            write_installations, root, installed.adding(self._settings.bin_dir, chosen)
+            write_installations, root, installations.adding(self._settings.bin_dir, chosen)
         )
         await self.refresh()
