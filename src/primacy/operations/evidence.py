@@ -37,7 +37,7 @@ class Evidence:
     is_complete: bool = True
     """False if the store did not answer, so that the remaining fields are empty."""
     vitals: Sequence[Vitals] = ()
-    """Of the nodes that are running."""
+    """The measurements of the nodes that are running."""
     drills: Sequence[Drill] = ()
     lease_raised_s: float = 0.0
     """The Unix time at which `config apply` last raised the lease, or 0."""
@@ -56,7 +56,7 @@ class Evidence:
     notifiers: Mapping[str, Readiness] = field(default_factory=dict)
     """By node, what would keep it from sending a notification."""
     jobs: Sequence[Job] = ()
-    """Those that are running or have failed."""
+    """The jobs that are running or have failed."""
     blocking_code: Sequence[BlockingCode] = ()
     """Stored code that keeps sessions from moving to a new primary."""
     held_replies: str = ""
@@ -91,9 +91,9 @@ async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> E
 
 async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     vitals = list((await read_prefix(store, VITALS_PREFIX, Vitals)).values())
-    blocking_code = (await read(store, BLOCKING_CODE_KEY, list[BlockingCode]))[0]
+    blocking_code, _ = await read(store, BLOCKING_CODE_KEY, list[BlockingCode])
     held_replies = (await store.range(HELD_REPLIES_KEY)).items if config.has_reply_gate else ()
-    site = await site_status(store, status.read_at_s)
+    site_state = await site_status(store, status.read_at_s)
     notifications, notifiers = None, {}
     if config.notify.channels:
         notifiers = await read_prefix(store, READINESS_PREFIX, Readiness)
@@ -113,8 +113,8 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         notifications=notifications,
         notifiers=notifiers,
         held_replies=held_replies[0].value.decode(errors="replace") if held_replies else "",
-        links=site.links,
-        withheld_rows=site.withheld or 0,
+        links=site_state.links,
+        withheld_rows=site_state.withheld or 0,
         jobs=await unfinished_jobs(store),
         blocking_code=(blocking_code or ()) if config.router.mode == "session" else (),
     )

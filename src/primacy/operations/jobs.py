@@ -50,9 +50,9 @@ async def describe_jobs(config: Config, job_id: str | None) -> list[dict[str, An
     """Return one job or all of them as JSON. A job that no process runs is `interrupted`."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
-        found = await jobs.all() if job_id is None else [await jobs.get(job_id)]
+        selected_jobs = await jobs.all() if job_id is None else [await jobs.get(job_id)]
         return [
             msgspec.to_builtins(job)
             | {"state": "interrupted" if await jobs.is_interrupted(job) else job.state}
-            for job in found
+            for job in selected_jobs
         ]

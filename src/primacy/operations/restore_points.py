@@ -52,13 +52,13 @@ async def serve(parts: Components, store: DeclaredStore, url: ShardedUrl) -> Non
             await claim.take()
             try:
                 async with claim.keeper.guarding():
-                    await _lead(parts, store, url)
+                    await _record_points(parts, store, url)
             finally:
                 await claim.give_up()
         await clock.sleep(RETRY_S)
 
 
-async def _lead(parts: Components, store: DeclaredStore, url: ShardedUrl) -> None:
+async def _record_points(parts: Components, store: DeclaredStore, url: ShardedUrl) -> None:
     """Record a point in each round, and publish the outcome. A failed round is retried sooner."""
     clock = parts.clock
     state = await read_point_state(store) or PointState(since_s=clock.wall_s())

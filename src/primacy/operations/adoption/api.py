@@ -218,7 +218,7 @@ def replica_class(engine: str) -> type[Replica]:
 
 def _import_class(name: str, engine: str) -> type:
     try:
-        found: type = resolve_name(name)
+        imported_class: type = resolve_name(name)
     except ModuleNotFoundError as error:
         raise Rejected(f"{error.name} is not installed", hint=install_hint(engine)) from error
-    return found
+    return imported_class

@@ -118,6 +118,7 @@ class BinlogSource(Source):
     read_only_statement: ClassVar[str]
     """Sets read-only mode to its one argument."""
     password_bytes_max: ClassVar[int]
+    # What `fence` found on the source, so that `unfence` can restore it.
     _was_writable = False
     _ran_events = False
 
@@ -149,6 +150,7 @@ class BinlogSource(Source):
         cluster_server_ids = {_server_id(config.secret(), node) for node in nodes}
         with connected(self.url) as connection:
             query = "SHOW SLAVE HOSTS" if is_mariadb(connection) else "SHOW REPLICAS"
+            # Both statements return a replica's server id and host in their first two columns.
             registered = [tuple(row.values())[:2] for row in rows(connection, query)]
         return sorted(
             f"server id {server_id}" + (f" at {host}" if host else "")
@@ -302,7 +304,8 @@ class BinlogReplica(Replica):
         self._retry_at_s = 0.0
 
     @abstractmethod
-    def _upstream(self, connection: Connection) -> Upstream | None: ...
+    def _upstream(self, connection: Connection) -> Upstream | None:
+        """Return the copy's replication status, or None if replication is not configured."""
 
     @abstractmethod
     async def _attach(self) -> None:
@@ -332,7 +335,7 @@ class BinlogReplica(Replica):
         if self._clock.now_s() >= self._retry_at_s:
             self._retry_at_s = self._clock.now_s() + RETRY_S
             await self._server.value("START REPLICA")
-        reason = upstream.sql_error or upstream.io_error if upstream else ""
+        reason = (upstream.sql_error or upstream.io_error) if upstream else ""
         raise Unavailable(reason or "connecting to the source", hint="See the server's log.")
 
     async def position(self) -> str:
@@ -352,11 +355,11 @@ class BinlogReplica(Replica):
             await self._server.value("STOP REPLICA")
             states = await to_its_end(self._event_states)
 
-            def restore(connection: Connection) -> None:
+            def restore_event_states(connection: Connection) -> None:
                 rows(connection, "SET SESSION sql_log_bin = 0")
                 set_states(connection, states)
 
-            await self._server.session.run(restore, within_s=QUERY_S)
+            await self._server.session.run(restore_event_states, within_s=QUERY_S)
             self._is_finished = True
         return True
 

@@ -43,11 +43,11 @@ def check(source: Source, nodes: list[NodeId], backup: Path | None) -> list[Find
             f" not {source.url.engine}",
             hint=_NEW_CLUSTER,
         )
-    if missing := list(adapter_for(config).program_problems(config)):
-        return [Finding(f"{each.key} {each.value}", each.rule) for each in missing]
+    if program_problems := list(adapter_for(config).program_problems(config)):
+        return [Finding(f"{each.key} {each.value}", each.rule) for each in program_problems]
     findings = [*source.findings(), *source.copy_findings(backup)]
     # A seed is the data from `primacy init --from`.
-    if config.cluster.seed or any(any(config.state_dir(n).glob("data/*")) for n in nodes):
+    if config.cluster.seed or any(any(config.state_dir(node).glob("data/*")) for node in nodes):
         findings.append(
             Finding(f"the cluster in {config.directory} already has data", _NEW_CLUSTER)
         )
@@ -76,7 +76,7 @@ async def make_copies(
     replicas = tuple(await to_its_end(source.replicas))
     first, *others = (Layout(config.state_dir(node)).incoming for node in nodes)
     with _locked(config, nodes):
-        await to_its_end(_delete, config, nodes)
+        await to_its_end(_delete_copies, config, nodes)
         first.mkdir(mode=0o700)
         try:
             await source.copy(nodes, backup, report)
@@ -84,7 +84,7 @@ async def make_copies(
             for other in others:
                 await to_its_end(copy_tree, first, other, owner=owner, report=report)
         except BaseException:
-            _delete(config, nodes)
+            _delete_copies(config, nodes)
             with suppress(PrimacyError):
                 source.release(nodes)
             raise
@@ -98,7 +98,7 @@ async def make_copies(
 def discard_copies(config: Config, nodes: list[NodeId]) -> None:
     """Delete the copies of stopped nodes."""
     with _locked(config, nodes):
-        _delete(config, nodes)
+        _delete_copies(config, nodes)
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def _locked(config: Config, nodes: list[NodeId]) -> Iterator[None]:
         yield
 
 
-def _delete(config: Config, nodes: list[NodeId]) -> None:
+def _delete_copies(config: Config, nodes: list[NodeId]) -> None:
     for node in nodes:
         state_file(config, node).unlink(missing_ok=True)
         with suppress(FileNotFoundError):
@@ -118,7 +118,7 @@ def _delete(config: Config, nodes: list[NodeId]) -> None:
 
 
 def _sync_tree(root: Path) -> tuple[int, int]:
-    """Make a directory durable, and return its owner."""
+    """Make a directory durable, and return its owner's user id and group id."""
     for path in (*root.rglob("*"), root):
         (sync_directory if path.is_dir() else sync_file)(path)
     return root.stat().st_uid, root.stat().st_gid

@@ -49,12 +49,14 @@ class Coordinator:
         self._clock = source.clock
         self._claim = Claim(store, LOCK_PREFIX, clock=self._clock, ttl_s=LOCK_TTL_S, value=b"")
         self._identity = ""
-        self._unchanged = absent(REQUEST_KEY)
+        self._is_last_request = absent(REQUEST_KEY)
         """The condition that the store has this command's last request, or none at first."""
         self.paused_at_s = 0.0
+        """When `cut_over` began to stop the source's writes, on the monotonic clock."""
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
+        """Hold the store's lock that keeps two `primacy adopt` commands from running at once."""
         self._identity = await to_its_end(self._source.identity)
         await self._claim.take()
         try:
@@ -147,10 +149,10 @@ class Coordinator:
         put = Put(REQUEST_KEY, value)
         if phase != "commit":
             put = Put(REQUEST_KEY, value, lease=self._claim.keeper.lease)
-        if not (await self._store.txn(Txn((self._unchanged,), (put,)))).is_success:
+        if not (await self._store.txn(Txn((self._is_last_request,), (put,)))).is_success:
             raise Conflict(
                 "this command lost its lock, or another one has cut over",
                 hint="See `primacy adopt --status`.",
             )
-        self._unchanged = holds_value(REQUEST_KEY, value)
+        self._is_last_request = holds_value(REQUEST_KEY, value)
         return request.id

@@ -42,12 +42,12 @@ class MySqlSource(BinlogSource):
 
     async def copy(self, nodes: list[NodeId], backup: Path | None, report: Report) -> None:
         del backup
-        own = binlog_adapter(self.config).settings(self.config, nodes[0])
+        node_settings = binlog_adapter(self.config).settings(self.config, nodes[0])
         # The temporary server has a state directory of its own, inside the node's.
-        settings = replace(own, state_dir=own.state_dir / "recv")
+        settings = replace(node_settings, state_dir=node_settings.state_dir / "recv")
         server = IncomingServer(settings, MySqlDirectory(settings), self.clock)
         layout = settings.layout
-        await _remove(server)
+        await _remove_server(server)
         try:
             report("starting a temporary server to receive the copy")
             make_open_folder(layout.root)
@@ -55,10 +55,10 @@ class MySqlSource(BinlogSource):
             layout.data.rename(layout.incoming)  # An `IncomingServer` runs on that directory.
             await server.start()
             await self._clone(server, layout.temporary / "copy", report)
-            (layout.temporary / "copy").rename(own.layout.incoming)
-            await to_its_end(Directory(own).hand_over, own.layout.incoming)
+            (layout.temporary / "copy").rename(node_settings.layout.incoming)
+            await to_its_end(Directory(node_settings).hand_over, node_settings.layout.incoming)
         finally:
-            await _remove(server)
+            await _remove_server(server)
 
     def _character_sets(self) -> dict[str, object]:
         """Return the source's character sets, which the receiver of a clone must have too."""
@@ -79,6 +79,7 @@ class MySqlSource(BinlogSource):
         arguments = (url.user, url.host, url.port, url.password, str(target))
         copying = session.begin(lambda connection: rows(connection, statement, *arguments))
         try:
+            # Report the progress every second, while the set of finished tasks is empty.
             while not (await asyncio.wait([copying], timeout=1.0))[0]:
                 query = "SELECT SUM(data) DIV 1048576 FROM performance_schema.clone_progress"
                 report(f"copied {await server.value(query) or 0} MB")
@@ -91,7 +92,7 @@ class MySqlSource(BinlogSource):
             session.reset()
 
 
-async def _remove(server: IncomingServer) -> None:
+async def _remove_server(server: IncomingServer) -> None:
     """Kill and delete the temporary server, which an interrupted command may also have left."""
     server.session.reset()
     await server.process.attach()

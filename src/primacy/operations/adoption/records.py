@@ -86,6 +86,6 @@ async def read_request(store: Store) -> Request | None:
 async def read_reports(store: Store, config: Config) -> dict[str, NodeReport]:
     """Return the last report of every data node."""
     items = (await store.range(REPORTS_PREFIX, is_prefix=True)).items
-    found = {item.key: msgspec.json.decode(item.value, type=NodeReport) for item in items}
-    missing = NodeReport(error="it has no copy or has not started")
-    return {node: found.get(REPORTS_PREFIX + node, missing) for node in config.data_nodes}
+    reports = {item.key: msgspec.json.decode(item.value, type=NodeReport) for item in items}
+    no_report = NodeReport(error="it has no copy or has not started")
+    return {node: reports.get(REPORTS_PREFIX + node, no_report) for node in config.data_nodes}

@@ -66,7 +66,11 @@ _CLOCK = SystemClock()
 
 
 async def request_backup(jobs: Jobs, avoided: Sequence[str] = (), *, is_full: bool = False) -> Job:
-    """The nodes in `avoided` take the backup only if no other can, the first of them last."""
+    """Create the job.
+
+    The nodes in `avoided` take the backup only if no other can. Among them, the first is tried
+    last.
+    """
     params: dict[str, Any] = {"avoided": list(avoided)} if avoided else {}
     params |= {"full": True} if is_full else {}
     return await jobs.create(KIND, "Take a base backup", params, group=KIND)
@@ -108,7 +112,12 @@ async def node_statuses(store: Store) -> dict[NodeId, NodeStatus]:
 
 
 def candidates(config: Config, statuses: Mapping[NodeId, NodeStatus]) -> list[NodeId]:
-    """Backup replicas first, then replicas that do not acknowledge, the others and the primary."""
+    """Return the nodes that can take a backup, with the most suitable first.
+
+    The order is: replicas with `purpose = "backup"`, replicas that do not acknowledge commits, the
+    other replicas, and the primary. Delayed or lagging replicas, and nodes with an old status, are
+    left out.
+    """
     newest_s = max((each.wall_s for each in statuses.values()), default=0.0)
     ranked = []
     for name in statuses.keys() & set(config.data_nodes):
@@ -119,7 +128,7 @@ def candidates(config: Config, statuses: Mapping[NodeId, NodeStatus]) -> list[No
         is_usable = is_primary or (is_current and purpose != "delayed")
         if is_usable and newest_s - status.wall_s <= STATUS_AGE_MAX_S:
             ranked.append((is_primary, purpose != "backup", status.acknowledges, name))
-    return [each[-1] for each in sorted(ranked)]
+    return [name for *_, name in sorted(ranked)]
 
 
 async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
@@ -129,8 +138,9 @@ async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
     """
     suspects = await read_suspects(store)
     usable = candidates(config, await node_statuses(store))
-    # `is_origin` marks the side of a dispute whose data the clients have seen. `is_wrong` marks
-    # data that is known to be wrong, and not merely disputed.
+    # Prefer nodes that are not suspected, or that are the side of a dispute whose data the clients
+    # have seen (`is_origin`). Failing that, take nodes whose data is disputed but not known to be
+    # wrong, and failing that any.
     nodes = [each for each in usable if each not in suspects or suspects[each].is_origin]
     nodes = nodes or [each for each in usable if not suspects[each].is_wrong] or usable
     avoided = job.params.get("avoided", [])[::-1]
@@ -143,24 +153,24 @@ def job_steps(
     config: Config, store: Store, _job: Job, node: NodeId | None = None
 ) -> Sequence[Step]:
     """Return the job's only step, as `node` runs it."""
-    return [Step("Copy the database to the archive", partial(_take, config, store, node))]
+    return [Step("Copy the database to the archive", partial(_attempt_backup, config, store, node))]
 
 
-async def _take(config: Config, store: Store, node: NodeId | None, run: JobRun) -> None:
+async def _attempt_backup(config: Config, store: Store, node: NodeId | None, run: JobRun) -> None:
     """Make one attempt on `node`. It is None if a command, and not a node, runs the job."""
     if node is None:
         raise Rejected(
             "the nodes retry a base backup by themselves",
             hint="To try again now, run `primacy backup create`.",
         )
-    ident = new_base_id(_CLOCK.wall_s())
+    backup_id = new_base_id(_CLOCK.wall_s())
     data = run.job.data
-    uploads = [*data.get("uploads", [])[-UPLOADS_KEPT:], ident]
+    uploads = [*data.get("uploads", [])[-UPLOADS_KEPT:], backup_id]
     await run.save(attempts=data.get("attempts", 0) + 1, uploads=uploads)
     if len(uploads) > 1:
         await announce_change(store)  # The primary removes what the last attempt has left.
     try:
-        base = await _Attempt(config, store, node, run).take(ident)
+        base = await _Attempt(config, store, node, run).take(backup_id)
     except (PrimacyError, OSError) as error:
         with suppress(PrimacyError):
             failure = f"the base backup failed on {node}: {error}"
@@ -185,7 +195,7 @@ class _Attempt:
         self._run = run
         self._done_bytes = 0
         # The reason and the time of the storage's last retry, for the progress text.
-        self._retry = ("", -math.inf)
+        self._last_retry = ("", -math.inf)
         self._is_cancelled = threading.Event()
 
     async def take(self, ident: str) -> Base:
@@ -193,9 +203,9 @@ class _Attempt:
         archive = await own_archive(self._config, self._store, self._on_retry)
         incarnation = (await node_statuses(self._store))[self._node].incarnation
         await self._check_not_damaged()
-        upload = spawn(partial(self._upload, archive, ident, await self._archived()))
+        upload = spawn(partial(self._upload, archive, ident, await self._catch_up_with_archive()))
         try:
-            base = await self._confirmed(archive, await self._follow(upload))
+            base = await self._confirm_log(archive, await self._wait_for_upload(upload))
             await self._check_not_damaged()
         except BaseException as error:
             self._is_cancelled.set()
@@ -219,8 +229,8 @@ class _Attempt:
                 hint="It is taken again once an intact node can.",
             )
 
-    async def _archived(self) -> int:
-        """Wait until this node has reached the end of the archived log, and return that end.
+    async def _catch_up_with_archive(self) -> int:
+        """Wait until this node has reached the end of the archived log, and return its sequence.
 
         A copy from before the start of the archived log could not be rolled forward.
         """
@@ -240,7 +250,7 @@ class _Attempt:
             await _CLOCK.sleep(POLL_S)
         return end.sequence
 
-    def _upload(self, archive: Archive, ident: str, archived: int) -> Base:
+    def _upload(self, archive: Archive, backup_id: str, archived_sequence: int) -> Base:
         config = self._config
         directory = self._config.state_dir(self._node)
         source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
@@ -252,10 +262,10 @@ class _Attempt:
             parent = self._parent(archive)
         with scratch_directory(directory / SCRATCH) as scratch:
             upload = Upload(
-                id=ident,
+                id=backup_id,
                 node=self._node,
                 scratch=scratch,
-                archived=archived,
+                archived=archived_sequence,
                 format=version if gate.allows(Level.V4) else 1,
                 parent=parent,
                 progress=self._on_progress,
@@ -275,14 +285,14 @@ class _Attempt:
             raise Conflict("the backup was cancelled", hint="Start another one.")
 
     def _on_retry(self, reason: str) -> None:
-        self._retry = reason, _CLOCK.now_s()
+        self._last_retry = reason, _CLOCK.now_s()
 
-    async def _follow(self, upload: Future[Base]) -> Base:
+    async def _wait_for_upload(self, upload: Future[Base]) -> Base:
         """Wait for the upload, and report its progress every second."""
         result = asyncio.wrap_future(upload)
         try:
             while not result.done():
-                reason, at_s = self._retry
+                reason, at_s = self._last_retry
                 is_recent = _CLOCK.now_s() - at_s < RETRY_SHOWN_S
                 note = f"; retrying, because {reason}" if is_recent else ""
                 with suppress(Unavailable, OutcomeUnknown):  # The job's lock decides when to stop.
@@ -294,7 +304,7 @@ class _Attempt:
         finally:
             result.cancel()
 
-    async def _confirmed(self, archive: Archive, base: Base) -> Base:
+    async def _confirm_log(self, archive: Archive, base: Base) -> Base:
         """Wait until the archive has the log up to the backup, and check that it is complete."""
         await self._run.progress("waiting for the log to be archived")
         with suppress(Unavailable, OutcomeUnknown):
@@ -324,8 +334,8 @@ async def wait_for_state(
 
     Raises `Unavailable` if the archive makes no progress for `stall_max_s`.
     """
-    archived = None
-    moved_s = _CLOCK.now_s()
+    last_archived = None
+    last_progress_s = _CLOCK.now_s()
     while True:
         state = None
         with suppress(Unavailable):
@@ -333,10 +343,10 @@ async def wait_for_state(
         if state is not None and state.url == config.backup.url:
             if is_reached(state):
                 return state
-            if state.archived != archived:
-                archived = state.archived
-                moved_s = _CLOCK.now_s()
-        if _CLOCK.now_s() - moved_s > stall_max_s:
+            if state.archived != last_archived:
+                last_archived = state.archived
+                last_progress_s = _CLOCK.now_s()
+        if _CLOCK.now_s() - last_progress_s > stall_max_s:
             hint = state.error if state and state.error else "See `primacy status`."
             raise Unavailable("the log is not being archived", hint=hint)
         await _CLOCK.sleep(POLL_S)

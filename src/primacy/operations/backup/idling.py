@@ -31,24 +31,26 @@ class Idling:
         self._store = store
         self._clock = clock
         self._request: tuple[KeyValue, ...] = ()
-        self._requested_s = self._held_s = -math.inf
-        self._archived: Position | None = None
+        """What `WANTED_KEY` held when it was last read. Any change of it is a new request."""
+        self._requested_s = self._holding_since_s = -math.inf
+        """When the last request was first seen, and when the archive's end last moved."""
+        self._last_archived: Position | None = None
 
     async def may_hold(self, archived: Position) -> bool:
         """Whether the log after `archived` may still wait. Call it in each round that holds log."""
-        if archived != self._archived:
-            self._archived, self._held_s = archived, self._clock.now_s()
+        if archived != self._last_archived:
+            self._last_archived, self._holding_since_s = archived, self._clock.now_s()
         try:
             async with asyncio.timeout(STORE_WITHIN_S):
                 request = await self._read(WANTED_KEY)
-                waiting = [key for key in _WAITING_KEYS if await self._read(key)]
+                waiting_jobs = [key for key in _WAITING_KEYS if await self._read(key)]
         except (PrimacyError, TimeoutError):
             return False
         now_s = self._clock.now_s()
         if request != self._request:
             self._request, self._requested_s = request, now_s
-        is_wanted = bool(waiting) or now_s - self._requested_s < WANTED_FOR_S
-        return not is_wanted and now_s - self._held_s < IDLE_UPLOAD_S
+        is_wanted = bool(waiting_jobs) or now_s - self._requested_s < WANTED_FOR_S
+        return not is_wanted and now_s - self._holding_since_s < IDLE_UPLOAD_S
 
     async def _read(self, key: str) -> tuple[KeyValue, ...]:
         """Read from the nearest member. What that does not have yet is seen in the next round."""

@@ -51,8 +51,8 @@ async def fetch_chunk(parts: Components, store: Store, log: LogArchiver, until: 
     name = STAGING + secrets.token_hex(8)
     began_s = parts.clock.now_s()
     replicas = frozenset(parts.config.data_nodes) - {parts.node}
-    asked = Request(name=name, head=log.head, until=until, candidates=replicas)
-    await store.txn(Txn(then=(Put(REQUEST_KEY, encoded(asked)),)))
+    new_request = Request(name=name, head=log.head, until=until, candidates=replicas)
+    await store.txn(Txn(then=(Put(REQUEST_KEY, encoded(new_request)),)))
     while True:
         request, revision = await read(store, REQUEST_KEY, Request)
         if request is None or request.name != name:
@@ -77,6 +77,7 @@ class LogSupplier:
         self._sources: dict[Epoch, BackupSource] = {}
 
     async def answer(self) -> None:
+        """Upload the requested chunk if this node has it, or withdraw if its log was purged."""
         request, revision = await read(self._store, REQUEST_KEY, Request)
         if request is None or request.is_uploading or self._node not in request.candidates:
             return
@@ -100,16 +101,17 @@ class LogSupplier:
         self, revision: Revision, request: Request, point: LogPoint, file: IO[bytes]
     ) -> None:
         archive = await own_archive(self._config, self._store)
-        if (taken := await self._update(revision, replace(request, is_uploading=True))) is None:
+        if (mod := await self._update(revision, replace(request, is_uploading=True))) is None:
             return
         try:
             pieces = chunk_pieces(request.head.end, point.position, file)
             await in_thread(archive.write, request.name, pieces)
             request = replace(request, is_uploading=True, uploaded=point)
         finally:
-            await self._update(taken, request)  # After a failure, this reopens the request.
+            await self._update(mod, request)  # After a failure, this reopens the request.
 
     async def _update(self, revision: Revision, request: Request) -> Revision | None:
+        """Replace the request and return its new revision, or None if it changed meanwhile."""
         put = Put(REQUEST_KEY, encoded(request))
         result = await self._store.txn(Txn((unchanged(REQUEST_KEY, revision),), (put,)))
         return result.revision if result.is_success else None

@@ -23,8 +23,8 @@ async def newer_end(store: Store, archive: Archive) -> ArchiveEnd | None:
     state = await read_state(store)
     if state is None or not Claims(await read_claims(store), state.archived_s).is_behind(tail):
         return None
-    received = [each.received for each in (await node_statuses(store)).values()]
+    node_positions = [each.received for each in (await node_statuses(store)).values()]
     # `ORIGIN` is the position of a node without data, which proves nothing.
-    is_missing = ORIGIN < max(received, default=ORIGIN) < tail.end
+    is_ahead = ORIGIN < max(node_positions, default=ORIGIN) < tail.end
     # The archiver's error has `TAKEN_OVER` if it has found another primary's claim there.
-    return ArchiveEnd(tail.end, tail.end_s) if is_missing or TAKEN_OVER in state.error else None
+    return ArchiveEnd(tail.end, tail.end_s) if is_ahead or TAKEN_OVER in state.error else None

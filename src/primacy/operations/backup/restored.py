@@ -70,17 +70,17 @@ async def create_store(parts: Components) -> None:
     directory = parts.config.state_dir(parts.node) / "store"
     if not cluster.revision_floor or directory.exists():
         return
-    new = directory.with_suffix(".new")
+    staging_directory = directory.with_suffix(".new")
     index = LogIndex(cluster.revision_floor)
-    shutil.rmtree(new, ignore_errors=True)
+    shutil.rmtree(staging_directory, ignore_errors=True)
     pieces = pieces_of(
         index=index, revision=Revision(index), keys=iter(()), leases=(), sessions=iter(())
     )
     with MemberStorage.open(
-        new, cluster=cluster.name, node=parts.node, algorithm=cluster.consensus
+        staging_directory, cluster=cluster.name, node=parts.node, algorithm=cluster.consensus
     ) as storage:
         await storage.snapshots.save(SnapshotMeta(index=index, term=Term(0)), pieces, parts.clock)
-    new.rename(directory)
+    staging_directory.rename(directory)
     sync_directory(directory.parent)
 
 
@@ -99,7 +99,8 @@ async def load_keys(parts: Components, store: Store) -> None:
         raise Rejected(
             f"{companion(seed)} is missing", hint=f"Copy it to this host along with {seed.name}."
         )
-    await retried(lambda: start_at_newest(store))  # The largest values need that level.
+    # The store accepts the largest values only at the newest feature level, so raise it first.
+    await retried(lambda: start_at_newest(store))
     for name, value in copy.keys:  # One at a time, which keeps their order of creation.
         key = f"restored/{name}" if name.startswith(SHARDING_PREFIX) else name
         while True:

@@ -80,8 +80,8 @@ class Upkeep:
         self._log = log
         self._jobs = Jobs(store, parts.clock)
         self._listings: asyncio.Queue[Catalog] = asyncio.Queue(1)
-        self._newest_backup_times = (0.0, self._clock.now_s())
-        """The time of the newest base backup, and when it was first seen."""
+        self._backup_taken_s, self._backup_seen_s = 0.0, self._clock.now_s()
+        """The Unix time of the newest base backup, and the monotonic time of first seeing it."""
         self._catalog: Catalog | None = None
         self._suspect_nodes: tuple[str, ...] = ()
         """If the newest base backup does not count, the nodes that may be to blame for that."""
@@ -117,16 +117,16 @@ class Upkeep:
                 url = self._publisher.state.url
                 self._publisher.update(proofs=await read_proofs(self._store, url))
                 await self._publish_faults(catalog)
-                self._take_listing(catalog)
-                await self._publish_listing(catalog)
+                self._publish_catalog(catalog)
+                await self._publish_backup_list(catalog)
                 listed_version = version
             records = await read_prefix(self._store, NODES_PREFIX, NodeStatus, is_serializable=True)
             statuses = {each.node: each for each in records.values()}
             # A mismatch is a log record that does not fit a replica's rows. While one is open, no
-            # copy is known to be right.
-            is_undecided = self._replay_gap and any(each.mismatch for each in statuses.values())
+            # copy is known to be right, so log that cannot be replayed calls for no backup yet.
+            awaits_decision = self._replay_gap and any(each.mismatch for each in statuses.values())
             is_old = self._age_s() >= self._settings.every_s
-            is_due = is_old or not (self.is_range_open or is_undecided)
+            is_due = is_old or not (self.is_range_open or awaits_decision)
             if await self._mark_damaged_donors() or await self._mark_unreplayable(statuses):
                 await announce_change(self._store)
             elif job is None and (is_due or self._suspect_nodes):
@@ -170,8 +170,8 @@ class Upkeep:
             return False
         branches = await read_prefix(self._store, BRANCHES_PREFIX, BranchRecord)
         primaries = {each.epoch: each.node for each in branches.values()}
-        working = base_job.candidates(self._config, statuses)
-        spans = new_unreplayable(self._catalog, statuses, primaries, working)
+        usable_nodes = base_job.candidates(self._config, statuses)
+        spans = new_unreplayable(self._catalog, statuses, primaries, usable_nodes)
         spans = [each for each in spans if self._publisher.state.has_archived(each.until)]
         for span in spans:
             await in_thread(self._archive.write, unreplayable_name(span), [])
@@ -180,11 +180,9 @@ class Upkeep:
     def _age_s(self) -> float:
         """The age of the newest base backup. A time in the future does not delay the next one."""
         taken_s = self._publisher.state.last_backup_s or 0
-        if taken_s != self._newest_backup_times[0]:
-            self._newest_backup_times = taken_s, self._clock.now_s()
-        return max(
-            self._clock.wall_s() - taken_s, self._clock.now_s() - self._newest_backup_times[1]
-        )
+        if taken_s != self._backup_taken_s:
+            self._backup_taken_s, self._backup_seen_s = taken_s, self._clock.now_s()
+        return max(self._clock.wall_s() - taken_s, self._clock.now_s() - self._backup_seen_s)
 
     async def _publish_faults(self, catalog: Catalog) -> None:
         stored = catalog.objects.get(faults.FAULTS)
@@ -193,7 +191,7 @@ class Upkeep:
         else:
             self._publisher.update(faults=await in_thread(faults.recorded_findings, self._archive))
 
-    async def _publish_listing(self, catalog: Catalog) -> None:
+    async def _publish_backup_list(self, catalog: Catalog) -> None:
         if await cluster_level(self._store) < Level.V4:
             return
         backups = [
@@ -210,7 +208,7 @@ class Upkeep:
         listing = encoded(Listing(self._publisher.state.url, backups))
         await self._store.txn(Txn(then=(Put(LISTING_KEY, listing),)))
 
-    def _take_listing(self, catalog: Catalog) -> None:
+    def _publish_catalog(self, catalog: Catalog) -> None:
         """Publish what a new listing shows, and hand it to `maintain` in place of any older one."""
         self._log.check_newest(catalog.head)
         problems = catalog.problems
@@ -280,8 +278,8 @@ class Upkeep:
         if self._clock.now_s() < self._spot_check_at_s:
             return False
         self._spot_check_at_s = self._clock.now_s() + IDLE_SPOT_CHECK_EVERY_S
-        known = self._still_damaged
-        return await in_thread(inspection.spot_check, self._archive, catalog, rng(), known)
+        damaged = self._still_damaged
+        return await in_thread(inspection.spot_check, self._archive, catalog, rng(), damaged)
 
     async def _merge(self, catalog: Catalog) -> bool:
         await in_thread(retention.merge_logs, self._archive, catalog, self._clock.wall_s())

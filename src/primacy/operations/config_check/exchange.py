@@ -75,12 +75,12 @@ async def ask(
         began_s = clock.now_s()
         while True:
             answers = (await read_prefix(store, f"{ANSWERS_PREFIX}{request.id}/", Answer)).values()
-            done = [each for each in answers if each.is_done]
+            final_answers = [each for each in answers if each.is_done]
             waited_s = clock.now_s() - began_s
             # After the time to begin, wait only for the nodes that have begun.
             expected = answers if waited_s > begin_within_s else members
-            if len(done) >= len(expected) or waited_s > begin_within_s + CHECK_WITHIN_S:
-                return done
+            if len(final_answers) >= len(expected) or waited_s > begin_within_s + CHECK_WITHIN_S:
+                return final_answers
             await clock.sleep(POLL_S)
     finally:
         with suppress(PrimacyError):
@@ -104,28 +104,28 @@ class Checker:
         self._node = node
         self._store = store
         self._clock = clock
-        self._passed = ""
+        self._passed_digest = ""
         """The digest of the last file that passed on request."""
 
     async def problems_of(self, text: str) -> Sequence[Problem]:
-        """Check a published file, unless this node did so before it was published."""
-        if digest(text) == self._passed:
+        """Check a published file, unless it passed on this node before it was published."""
+        if digest(text) == self._passed_digest:
             return ()
-        async with self._checked(await new_request(self._store, text)) as answer:
+        async with self._running_check(await new_request(self._store, text)) as answer:
             return answer.problems
 
     async def run(self) -> None:
         """Answer requests, one at a time."""
-        answered: set[str] = set()
+        answered_keys: set[str] = set()
         while True:
             try:
-                found = await self._store.range(REQUESTS_PREFIX, is_prefix=True)
-                answered &= {item.key for item in found.items}
-                for item in found.items:
-                    if item.key not in answered:
+                requests = await self._store.range(REQUESTS_PREFIX, is_prefix=True)
+                answered_keys &= {item.key for item in requests.items}
+                for item in requests.items:
+                    if item.key not in answered_keys:
                         await self._answer(item)
-                        answered.add(item.key)
-                await self._changed(REQUESTS_PREFIX, found.revision)
+                        answered_keys.add(item.key)
+                await self._changed(REQUESTS_PREFIX, requests.revision)
             except (PrimacyError, msgspec.ValidationError):  # Other tasks report the store.
                 await self._clock.sleep(RETRY_S)
 
@@ -133,14 +133,15 @@ class Checker:
         request = decoded(Request, item.value)
 
         async def publish(answer: Answer) -> bool:
+            """Write the answer, and return False if the request has gone meanwhile."""
             put = Put(f"{ANSWERS_PREFIX}{request.id}/{self._node}", encoded(answer), item.lease)
             return (await self._store.txn(Txn((unchanged(item.key, item.mod),), (put,)))).is_success
 
         if not await asyncio.to_thread(self._needs_check, request.text):
             await publish(Answer(node=self._node))
         elif await publish(Answer(node=self._node, is_done=False)):
-            async with self._checked(request) as answer:
-                self._passed = "" if answer.problems else digest(request.text)
+            async with self._running_check(request) as answer:
+                self._passed_digest = "" if answer.problems else digest(request.text)
                 if await publish(answer):  # The marker must stay until all nodes have looked.
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LEASE_S):
@@ -155,7 +156,7 @@ class Checker:
                     return
 
     @asynccontextmanager
-    async def _checked(self, request: Request) -> AsyncIterator[Answer]:
+    async def _running_check(self, request: Request) -> AsyncIterator[Answer]:
         """Run the check in a process that lasts as long as the block, and yield its answer."""
         variables = environment()
         variables["PYTHONPATH"] = f"{SOURCES}:{variables.get('PYTHONPATH', '')}".rstrip(":")
@@ -166,7 +167,7 @@ class Checker:
                 *argv, stdin=pipe, stdout=pipe, env=variables
             )
         except OSError as error:
-            yield self._failed(f"cannot be started: {error}")
+            yield self._failure_answer(f"cannot be started: {error}")
             return
         try:
             yield await self._answer_of(process, request)
@@ -182,12 +183,12 @@ class Checker:
                     line = await process.stdout.readline()
                 return msgspec.json.decode(line, type=Answer)
         except TimeoutError:
-            return self._failed("did not end in time; a mount or a server does not answer")
+            return self._failure_answer("did not end in time; a mount or a server does not answer")
         except (msgspec.DecodeError, ValueError, OSError):
             pass
-        return self._failed("crashed; see the agent's log")
+        return self._failure_answer("crashed; see the agent's log")
 
-    def _failed(self, reason: str) -> Answer:
+    def _failure_answer(self, reason: str) -> Answer:
         return Answer(node=self._node, problems=(Problem("file", "", f"the check {reason}"),))
 
 

@@ -12,11 +12,13 @@ from psycopg.sql import SQL, Identifier
 
 from primacy.operations.importing.servers import NAME, Connection, column, composed
 
+# The oids of the schemas to import: all but PostgreSQL's, the import's own and the excluded ones.
 USER_SCHEMAS = f"""
 SELECT oid FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$|{NAME}$)'
   AND nspname <> ALL (current_setting('{NAME}.schemas')::name[])"""
 EXTENSIONS = f"""
 SELECT * FROM pg_extension WHERE extname <> ALL (current_setting('{NAME}.extensions')::name[])"""
+# The oids of the relations in those schemas, except the ones that belong to an extension.
 RELATIONS = f"""
 SELECT c.oid FROM pg_class c WHERE relnamespace IN ({USER_SCHEMAS}) AND NOT EXISTS (
   SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')"""

@@ -127,7 +127,8 @@ SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replicat
 class Verdict(NamedTuple):
     findings: list[Finding]
     suggested_options: list[str]
-    """They would leave out what seems to be the provider's, or avoid a name that is taken."""
+    """Command-line options that would leave out what seem to be the hosting provider's objects, or
+    avoid a database name that is taken."""
 
 
 def check(record: Record, target: Target, report: Report) -> Verdict:
@@ -156,16 +157,16 @@ def _check(
     source.execute("SET default_transaction_read_only = on")
     roles = Roles(source, admin, record)
     findings = [
-        *_of_source(source),
-        *_of_cluster(source, admin, target),
-        *_of_owners(source, roles),
+        *_source_findings(source),
+        *_cluster_findings(source, admin, target),
+        *_owner_findings(source, roles),
     ]
     if any(each.is_blocking for each in findings):
         remedy = "It runs once the obstacles above are gone, and may find more."
         findings.append(Finding("the rehearsal has not run", remedy, is_blocking=False))
     else:
         findings += rehearsal.rehearse(record, source, admin, target, report)
-    findings += _of_roles(source, admin, roles)
+    findings += _role_findings(source, admin, roles)
     findings += about(
         column(source, gate.ENABLED_SUBSCRIPTIONS),
         gate.SUBSCRIPTIONS_PROBLEM,
@@ -173,7 +174,7 @@ def _check(
         is_blocking=record.is_offline,
     )
     if not record.is_offline:
-        findings += _of_following(source, admin, record.source, target)
+        findings += _replication_findings(source, admin, record.source, target)
     findings.sort(key=lambda each: not each.is_blocking)
     return Verdict(findings, _suggested_options(source, admin, target, roles))
 
@@ -196,11 +197,13 @@ def _suggested_options(
 
 
 def _missing_extensions(source: Connection, admin: Connection) -> list[str]:
-    used = column(source, f"SELECT extname FROM ({EXTENSIONS}) AS kept")
-    return sorted({*used} - {*column(admin, "SELECT name FROM pg_available_extensions")})
+    source_extensions = column(source, f"SELECT extname FROM ({EXTENSIONS}) AS kept")
+    return sorted(
+        {*source_extensions} - {*column(admin, "SELECT name FROM pg_available_extensions")}
+    )
 
 
-def _of_source(source: Connection) -> Iterator[Finding]:
+def _source_findings(source: Connection) -> Iterator[Finding]:
     for query, problem, remedy in _BLOCKING:
         yield from about(column(source, query), problem, remedy)
     for query, problem, remedy in _NOTES:
@@ -215,7 +218,7 @@ def _of_source(source: Connection) -> Iterator[Finding]:
         yield from about(column(source, query), problem, _AFTERWARDS, is_blocking=False)
 
 
-def _of_cluster(source: Connection, admin: Connection, target: Target) -> Iterator[Finding]:
+def _cluster_findings(source: Connection, admin: Connection, target: Target) -> Iterator[Finding]:
     if target.owner() is not None:
         remedy = "Choose another name with --database."
         yield Finding(f"the cluster already has a database {target.database}", remedy)
@@ -226,40 +229,44 @@ def _of_cluster(source: Connection, admin: Connection, target: Target) -> Iterat
     )
 
 
-def _of_owners(source: Connection, roles: Roles) -> Iterator[Finding]:
-    lacking = {each.owner for each in roles.ownership if not each.is_held_by_login}
-    with_iam = lacking & {*column(source, _IAM_USERS)}
+def _owner_findings(source: Connection, roles: Roles) -> Iterator[Finding]:
+    unavailable_owners = {each.owner for each in roles.ownership if not each.is_held_by_login}
+    iam_owners = unavailable_owners & {*column(source, _IAM_USERS)}
     yield from about(
-        sorted(lacking - with_iam),
+        sorted(unavailable_owners - iam_owners),
         "the login lacks the rights of these owners",
         "Grant it those that are yours. Leave a provider's objects out with --exclude-schema.",
     )
     yield from about(
-        sorted(with_iam),
+        sorted(iam_owners),
         "the login lacks the rights of these owners, which are members of rds_iam",
         "Move rds_iam to a separate login before you grant them. Otherwise RDS stops accepting"
         " this login's password.",
     )
     yield from about(
-        sorted({each.owner for each in roles.ownership} - lacking - roles.owners),
+        sorted({each.owner for each in roles.ownership} - unavailable_owners - roles.owners),
         "the cluster reserves the names of these owners for itself",
         "Roles of these names can reach the cluster's hosts. Use other roles on the source, or"
         " create the cluster with another postgresql.superuser.",
     )
 
 
-def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[Finding]:
+def _role_findings(source: Connection, admin: Connection, roles: Roles) -> Iterator[Finding]:
     yield from about(
         roles.withheld_memberships(of_existing=True),
         "roles that the cluster already has would gain these memberships",
         "Rename the cluster's roles. Or, if they are the same users, create and grant these roles"
         " with `primacy sql --admin`.",
     )
-    known = roles.names(exist=True)
-    with_password = {*known} - {*without_password(admin, known)}
+    existing_roles = roles.names(exist=True)
+    with_password = {*existing_roles} - {*without_password(admin, existing_roles)}
     with_password |= {source.info.user} if source.info.password else set()
     for names, problem, remedy in (
-        (known, "the cluster already has these roles", "They keep their attributes and passwords."),
+        (
+            existing_roles,
+            "the cluster already has these roles",
+            "They keep their attributes and passwords.",
+        ),
         (
             roles.withheld_memberships(of_existing=False),
             "these memberships will not be copied, because they give other rights in the cluster",
@@ -280,7 +287,7 @@ def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[F
         yield from about(names, problem, remedy, is_blocking=False)
 
 
-def _of_following(
+def _replication_findings(
     source: Connection, admin: Connection, login: Mapping[str, str], target: Target
 ) -> Iterator[Finding]:
     """Check that the cluster can follow the source by logical replication."""
@@ -315,11 +322,15 @@ def _of_following(
         "Run ALTER DOMAIN ... VALIDATE CONSTRAINT, or drop them until after the cutover."
         f" {_OFFLINE}",
     )
-    late = [each for each in relations(source, "r") if not each.can_be_followed]
-    size_bytes = sum(each.size_bytes for each in late)
+    unfollowed_tables = [each for each in relations(source, "r") if not each.can_be_followed]
+    size_bytes = sum(each.size_bytes for each in unfollowed_tables)
     size_bytes += value(source, "SELECT pg_table_size('pg_largeobject')")
     yield from about(
-        ["sequences", "large objects", *map(str, sorted(late, key=lambda it: -it.size_bytes))],
+        [
+            "sequences",
+            "large objects",
+            *map(str, sorted(unfollowed_tables, key=lambda it: -it.size_bytes)),
+        ],
         f"these are copied while the cutover pauses writes ({size_bytes / 1e6:,.1f} MB)",
         "A logged table is followed instead if it has a primary key or a replica identity index.",
         is_blocking=False,

@@ -72,6 +72,7 @@ def differences(
     descriptions = []
     for title in titles:
         if title not in copy:
+            # An object that the scratch database lacks too is not expected in the copy.
             # After a failure, the scratch database may lack an object that the copy should have.
             if title in restored or (failures and not title.startswith("ACL ")):
                 descriptions.append(f"{title} (only on the source)")

@@ -38,11 +38,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     excluded_schemas: tuple[str, ...] = ()
     excluded_extensions: tuple[str, ...] = ()
     digest: str = ""
-    """Of both sides' definitions at their last comparison. It is empty until the load has ended."""
+    """A hash of both sides' definitions when last compared, or empty until the load has ended."""
     differences: tuple[str, ...] = ()
     """What that comparison has found."""
     roles_digest: str = ""
-    """Of the source's roles and settings when they were last copied."""
+    """A hash of the source's roles and settings when they were last copied."""
     new_roles: tuple[str, ...] = ()
     """Only for imports of format 1, which began without a ledger."""
 

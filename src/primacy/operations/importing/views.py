@@ -1,4 +1,9 @@
-"""Refreshes the copy's materialized views, as the login would refresh them on the source."""
+"""Refreshes the materialized views of a database that `primacy import` has copied into the cluster.
+
+`source` is a connection to the original database, and `copy` one to the cluster's. A view's result
+can depend on settings such as the time zone, so the refresh uses those that the import's login has
+on the source.
+"""
 
 from collections.abc import Sequence
 
@@ -39,10 +44,10 @@ def refresh(
         copy.execute("SELECT pg_catalog.set_config(%s, %s, true)", setting)
     for view in views:
         copy.execute(composed("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.sql))
-    waiting = [each for each in views if each.is_populated]
+    pending_views = [each for each in views if each.is_populated]
     while True:
         failures: list[tuple[Relation, psycopg.Error]] = []
-        for view in waiting:
+        for view in pending_views:
             report(f"refreshing {view}")
             try:
                 with copy.transaction():
@@ -51,9 +56,9 @@ def refresh(
                 if copy.broken:
                     raise
                 failures.append((view, error))
-        if len(failures) == len(waiting):
+        if len(failures) == len(pending_views):
             return failures
-        waiting = [view for view, _ in failures]
+        pending_views = [view for view, _ in failures]
 
 
 def describe(view: Relation, error: psycopg.Error) -> tuple[str, str]:

@@ -78,20 +78,21 @@ async def recover(
     """
     config = load(path)
     state_dir = config.state_dir(node)
-    name = config.cluster.name
-    store = state_dir / "store"
-    new = state_dir / "store.recovered"
-    if new.exists() and not store.exists():  # A recovery was interrupted between its two renames.
-        new.rename(store)
-    await _check(config, node, may_run)
-    with stopped_store(store, cluster=name, node=node) as kv:
+    cluster_name = config.cluster.name
+    store_dir = state_dir / "store"
+    new_store = state_dir / "store.recovered"
+    if new_store.exists() and not store_dir.exists():
+        # A recovery was interrupted between its two renames.
+        new_store.rename(store_dir)
+    await _check_recoverable(config, node, may_run)
+    with stopped_store(store_dir, cluster=cluster_name, node=node) as kv:
         _refuse_discarded(kv, node, state_dir)
-        counter = kv.get(records.EPOCH_KEY)
+        epoch_counter = kv.get(records.EPOCH_KEY)
         plan = Recovery(
             node=node,
             dropped_nodes=[each for each in config.members if each != node],
             cluster_id=lineage.new_cluster_id(),
-            epoch=(decoded(int, counter.value) if counter else 0) + lineage.EPOCH_GAP,
+            epoch=(decoded(int, epoch_counter.value) if epoch_counter else 0) + lineage.EPOCH_GAP,
             revision=kv.revision + lineage.REVISION_GAP,
             may_lose=possible_losses(kv, node),
         )
@@ -100,21 +101,21 @@ async def recover(
             return plan
         await stop_services(config, node)
         await write_store(
-            new,
+            new_store,
             _recovered_keys(kv, plan, text),
-            cluster=name,
+            cluster=cluster_name,
             node=node,
             index=LogIndex(kv.index + lineage.REVISION_GAP),
             revision=Revision(plan.revision),
         )
         await asyncio.to_thread(replace_config, path, text)
-        store.rename(state_dir / f"store.before-{plan.cluster_id}")
-        new.rename(store)
+        store_dir.rename(state_dir / f"store.before-{plan.cluster_id}")
+        new_store.rename(store_dir)
         sync_directory(state_dir)
     return msgspec.structs.replace(plan, is_done=True)
 
 
-async def _check(config: Config, node: NodeId, may_run: Collection[NodeId]) -> None:
+async def _check_recoverable(config: Config, node: NodeId, may_run: Collection[NodeId]) -> None:
     require_raft(config)
     if config.store.url:
         raise Rejected(
@@ -144,9 +145,9 @@ def _refuse_discarded(kv: Kv, node: NodeId, state_dir: Path) -> None:
 
     The planner never elects such a node, so the recovered cluster would not start.
     """
-    first = kv.get(FIRST_EPOCH_KEY)
+    first_epoch = kv.get(FIRST_EPOCH_KEY)
     sealed_epoch = NodeStateFile(Layout(state_dir).notes).notes.sealed_epoch
-    if first is not None and sealed_epoch < decoded(int, first.value):
+    if first_epoch is not None and sealed_epoch < decoded(int, first_epoch.value):
         raise Rejected(
             f"a restore in place has discarded the data of {node}",
             hint="Recover from another node, or start a new cluster from `primacy restore`.",
@@ -197,19 +198,20 @@ def _recovered_text(text: str, config: Config, plan: Recovery) -> str:
 def _recovered_keys(kv: Kv, plan: Recovery, text: str) -> list[KeyValue]:
     """Return the new store's keys, without leases, node reports and any unfinished node job."""
     config = records.ConfigRecord(version=1, text=text, base="", digest=digest(text))
-    written = {
+    new_values = {
         records.EPOCH_KEY: encoded(Epoch(plan.epoch)),
         records.CONFIG_KEY: encoded(config),
         TARGET_KEY: encoded(Target((plan.node,))),
     }
-    dropped = {*DROPPED_KEYS, *written}
+    dropped_keys = {*DROPPED_KEYS, *new_values}
     if (job := kv.get(jobs.ACTIVE_PREFIX + JOB_GROUP)) is not None:
-        dropped |= {job.key, jobs.RECORDS_PREFIX + job.value.decode()}
+        dropped_keys |= {job.key, jobs.RECORDS_PREFIX + job.value.decode()}
     revision = Revision(plan.revision)
-    return [KeyValue(key, value, revision, revision, 1) for key, value in written.items()] + [
+    # Each new key is created and modified at `revision`, and is in its first version.
+    return [KeyValue(key, value, revision, revision, 1) for key, value in new_values.items()] + [
         item
         for item in all_keys(kv)
         if item.lease == NO_LEASE
-        and item.key not in dropped
+        and item.key not in dropped_keys
         and not item.key.startswith((*NODE_PREFIXES, ORDERS_PREFIX))
     ]

@@ -154,6 +154,7 @@ async def _check(store: Store, config: Config, change: NodeChange) -> None:
     checks.check_majority(after, change, reachable)
     policy, _ = await read(store, POLICY_KEY, DurabilityPolicy)
     is_leaving = change.action in ("remove", "address")
+    # The nodes' health matters only if some leave, so it is not awaited otherwise.
     running = [name for name in config.active_nodes if name in reachable and is_leaving]
     healthy = await records.healthy_nodes(store, running, SystemClock())
     checks.check_durability(after, change, healthy, override=policy.acks if policy else None)

@@ -59,12 +59,12 @@ class RestoreWorker:
         gone, the order becomes unanswered, so that it is restored again.
         """
         record, _ = await read(self._store, RESTORE_KEY, RestoreRecord)
-        is_there = seed_path(self._directory, order.id).exists()
-        again, _ = await read(self._store, RESTORE_KEY, RestoreRecord)  # The switch moves the data.
-        # The switch sets `first_epoch`.
-        if record is None or record != again or record.first_epoch or record.attempt != order.id:
+        has_data = seed_path(self._directory, order.id).exists()
+        # The switch sets `first_epoch` and moves the data, so read the record again to rule it out.
+        reread, _ = await read(self._store, RESTORE_KEY, RestoreRecord)
+        if record is None or record != reread or record.first_epoch or record.attempt != order.id:
             return
-        if is_there:
+        if has_data:
             order = replace(order, progress=f"ready at {self._parts.clock.wall_s()}")
         else:
             order = replace(order, staged=None, progress="the restored data is gone")
@@ -89,7 +89,7 @@ class RestoreWorker:
             await serve(
                 self._store,
                 self._parts.clock,
-                self._answered(order),
+                self._carry_out_with_retries(order),
                 in_progress=lambda: replace(order, progress=self._progress),
                 failed=lambda error: replace(order, failure=_failure(error)),
                 on_withdrawn=self._is_withdrawn.set,
@@ -97,7 +97,7 @@ class RestoreWorker:
         finally:
             self._is_withdrawn.set()
 
-    async def _answered(self, order: Order) -> Order:
+    async def _carry_out_with_retries(self, order: Order) -> Order:
         """Return the order with its result or failure. A restore retries temporary failures."""
         tries_left = RESTORE_TRIES if order.kind == "restore" else 1
         while True:
@@ -112,6 +112,7 @@ class RestoreWorker:
             await self._parts.clock.sleep(RETRY_S)
 
     async def _work(self, order: Order) -> Order:
+        """Make one attempt at the order, and return it with its preview or its staged data."""
         config = self._parts.config
         archive = await own_archive(config, self._store)
         staging = Staging(config, archive, order, self._parts.clock, self._report)

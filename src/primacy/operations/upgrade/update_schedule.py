@@ -30,13 +30,13 @@ async def schedule_updates(
     """Run until cancelled. A step must be due twice in a row, which lets other work go first."""
     gate = FeatureGate(parts.config.state_dir(parts.node))
     jobs = Jobs(store, parts.clock)
-    previous = None
+    previous_step = None
     while parts.config.cluster.minor_updates == "automatic":
         await parts.clock.sleep(CHECK_EVERY_S)
         step = None
         try:
             step = await _due_step(parts, jobs, snapshots) if gate.allows(Level.V6) else None
-            if step is not None and step == previous:
+            if step is not None and step == previous_step:
                 parts.events(Event("update-started", {"of": step.node, "version": step.version}))
                 # Import it in a thread, so that the renewal of the lease is not delayed.
                 module = "primacy.operations.upgrade.updating"
@@ -47,7 +47,7 @@ async def schedule_updates(
                 parts.events(Event("update-stopped", {"of": step.node, "reason": str(error)}))
         except Exception as error:  # noqa: BLE001 - a faulty update must not stop the agent.
             parts.events(task_failed("updates", error))
-        previous = step
+        previous_step = step
 
 
 async def _due_step(parts: Components, jobs: Jobs, snapshots: SnapshotSlot) -> UpdateStep | None:

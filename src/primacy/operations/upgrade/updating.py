@@ -55,7 +55,7 @@ class Updating(Rolling):
         change = "Switch over" if self._step.successor else "Restart the server"
         return [
             Step("Check the new programs", self.polling(self._check)),
-            Step(change, self.polling(self._change)),
+            Step(change, self.polling(self._restart_or_switch)),
             Step("Wait until the node is healthy", self.polling(self._await_health)),
         ]
 
@@ -71,7 +71,7 @@ class Updating(Rolling):
             raise Rejected(f"{node}: {' '.join(blockers).rstrip('.')}", hint="Nothing was changed.")
         return DONE
 
-    async def _change(self, run: JobRun, _: StoreView) -> Outcome:
+    async def _restart_or_switch(self, run: JobRun, _: StoreView) -> Outcome:
         node = self._step.node
         has_task = (await self.store.range(TASKS_PREFIX, is_prefix=True)).items
         if has_task or (await self.store.range(SWITCHOVER_KEY)).items:

@@ -43,22 +43,22 @@ class _Worker:
         self._engine = engine
         self._upgrader = upgrader
         self._progress = ""
-        self._registered: tuple[str, ...] = ()
-        self._reported = ""
+        self._registered_bin_dirs: tuple[str, ...] = ()
+        self._last_refusal = ""
 
     async def run(self) -> None:
         while True:
             try:
                 with suppress(PrimacyError):  # The engine reports programs that are missing.
                     await self._upgrader.refresh()
-                found = await self._store.range(ORDERS_PREFIX, is_prefix=True)
-                for order in (decoded(Order, item.value) for item in found.items):
+                open_orders = await self._store.range(ORDERS_PREFIX, is_prefix=True)
+                for order in (decoded(Order, item.value) for item in open_orders.items):
                     if order.node == self._parts.node and order.answer is None:
                         await self._serve(order)
                 await self._follow_record()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
-                        await next_change(self._store, ORDERS_PREFIX, found.revision)
+                        await next_change(self._store, ORDERS_PREFIX, open_orders.revision)
             except (PrimacyError, OSError, msgspec.DecodeError):
                 await self._parts.clock.sleep(RETRY_S)
 
@@ -67,19 +67,20 @@ class _Worker:
         record, _ = await read(self._store, UPGRADE_KEY, UpgradeRecord)
         is_active = record is not None and record.phase != "ended"
         if isinstance(self._engine, Converts):
+            # Delete the working files of every upgrade but the active one.
             await self._engine.converter.discard(record.id if record and is_active else "")
-        if record is None or (wanted := record.bin_dirs) == self._registered:
+        if record is None or (bin_dirs := record.bin_dirs) == self._registered_bin_dirs:
             return
         try:
             # The last directory is that of the newest upgrade.
-            for bin_dir in wanted[:-1]:
+            for bin_dir in bin_dirs[:-1]:
                 with suppress(PrimacyError):  # The programs of earlier versions may be gone.
                     await self._upgrader.register(bin_dir)
-            await self._upgrader.register(wanted[-1])
-            self._registered = wanted
+            await self._upgrader.register(bin_dirs[-1])
+            self._registered_bin_dirs = bin_dirs
         except PrimacyError as error:
-            if error.what != self._reported:
-                self._reported = error.what
+            if error.what != self._last_refusal:
+                self._last_refusal = error.what
                 self._parts.events(Event("upgrade-programs-refused", {"reason": error.what}))
 
     async def _serve(self, order: Order) -> None:
@@ -104,6 +105,7 @@ class _Worker:
             return Assessment(blockers=[f"{error!r}. This is a bug in primacy."])
 
     async def _work(self, order: Order) -> Assessment:
+        """Carry out the order with the engine's upgrader or converter, and return the result."""
         match order.kind:
             case "check":
                 self._progress = "running the checks"
@@ -125,13 +127,13 @@ class _Worker:
                 return Assessment(warnings=await converter_of(self._engine).analyze(self._report))
             case "save-log":
                 self._progress = "saving the log"
-                found = await converter_of(self._engine).save_log(order.attempt)
-                record = diverged_record(self._parts.node, found, self._parts.clock.wall_s())
+                saved_log = await converter_of(self._engine).save_log(order.attempt)
+                record = diverged_record(self._parts.node, saved_log, self._parts.clock.wall_s())
                 await self._store.txn(diverged_txn(replace(record, ended="rolled back")))
-                part = "" if found.is_certain else ", as far as the server still had it,"
+                caveat = "" if saved_log.is_certain else ", as far as the server still had it,"
                 note = (
-                    f"the log of {record.count} discarded transaction(s){part} is saved in"
-                    f" {found.path}. See `primacy diverged list`."
+                    f"the log of {record.count} discarded transaction(s){caveat} is saved in"
+                    f" {saved_log.path}. See `primacy diverged list`."
                 )
                 return Assessment(warnings=[note])
 

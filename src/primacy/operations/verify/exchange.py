@@ -62,14 +62,18 @@ class StoreReplicas:
         self._fences = tuple(fences)
 
     async def ask(self, nodes: Sequence[NodeId], order: Order) -> Mapping[NodeId, Answer]:
+        """Send the order, and return an answer for each node. That of a silent node has an error.
+
+        Raises `LeaseLost` if this node no longer leads the comparison.
+        """
         request = Request(
             id=secrets.token_hex(8), nodes=tuple(nodes), order=order, protects_authors=True
         )
-        given = await self._store.txn(Txn(self._fences, (Put(ORDER_KEY, encoded(request)),)))
-        if not given.is_success:
+        result = await self._store.txn(Txn(self._fences, (Put(ORDER_KEY, encoded(request)),)))
+        if not result.is_success:
             raise LeaseLost("this node no longer leads the comparison", hint="See `primacy jobs`.")
         answers: dict[NodeId, Answer] = {}
-        watch = self._store.watch(ANSWERS_PREFIX, is_prefix=True, from_revision=given.revision)
+        watch = self._store.watch(ANSWERS_PREFIX, is_prefix=True, from_revision=result.revision)
         with suppress(TimeoutError):
             async with asyncio.timeout(SILENCE_MAX_S) as silence, watch as batches:
                 async for batch in batches:
@@ -98,22 +102,22 @@ async def answer_orders(
 
     thread = Worker("orders")
     loop = asyncio.get_running_loop()
-    idle: asyncio.TimerHandle | None = None
+    release_timer: asyncio.TimerHandle | None = None
     async for request, revision in _requests(store):
         if node not in request.nodes:
             continue
         if may_lack_rows and not request.protects_authors:
             await reply(request, revision, Answer(error=OLD_LEADER))
             continue
-        if idle is not None:
-            idle.cancel()
+        if release_timer is not None:
+            release_timer.cancel()
         work = thread.run(partial(copy.carry_out, request.order))
         answer = None
         while answer is None:
             await asyncio.wait([work], timeout=SIGN_OF_LIFE_S)
             answer = work.result() if work.done() else None
             await reply(request, revision, answer)
-        idle = loop.call_later(SNAPSHOT_IDLE_S, thread.run, copy.release)
+        release_timer = loop.call_later(SNAPSHOT_IDLE_S, thread.run, copy.release)
 
 
 async def _requests(store: Store) -> AsyncIterator[tuple[Request, Revision]]:

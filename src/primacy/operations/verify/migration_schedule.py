@@ -38,8 +38,9 @@ class MigrationSchedule:
         self._clock = parts.clock
         self._store = store
         self._started_s = parts.clock.now_s()
+        """When the last round was started, or when a comparison last became due."""
         self._retry_s = RETRY_MIN_S
-        self._tried: frozenset[Member] = frozenset()
+        self._last_members: frozenset[Member] = frozenset()
         """The nodes that were replicating when the last round was started."""
 
     async def run(self) -> None:
@@ -47,24 +48,24 @@ class MigrationSchedule:
             pause_s = OBSTACLE_POLL_S
             with suppress(PrimacyError):  # Outages of the store are reported elsewhere.
                 migration, revision = await self._until_due()
-                await self._consider(migration, revision)
+                await self._start_round_if_due(migration, revision)
                 pause_s = OBSTACLE_POLL_S if migration.obstacle else POLL_S
             await self._clock.sleep(pause_s)
 
     async def _until_due(self) -> tuple[Migration, Revision]:
         while True:
-            found = await self._store.range(MIGRATION_KEY)
-            for item in found.items:
+            current = await self._store.range(MIGRATION_KEY)
+            for item in current.items:
                 if (migration := decoded(Migration, item.value)).is_due:
                     return migration, item.mod
-            following = Revision(found.revision + 1)
+            following = Revision(current.revision + 1)
             async with self._store.watch(MIGRATION_KEY, from_revision=following) as batches:
                 async for batch in batches:
                     if batch.changes:
                         break
             self._started_s = self._clock.now_s()
 
-    async def _consider(self, migration: Migration, revision: Revision) -> None:
+    async def _start_round_if_due(self, migration: Migration, revision: Revision) -> None:
         """Start a round if this node is the primary, unless it is too early.
 
         It is too early while the schema is still changing, and for a while after a round with the
@@ -75,11 +76,11 @@ class MigrationSchedule:
         if not is_quiet and waited_s < OVERDUE_S:
             return
         members = await replicating_copies(self._parts.config, self._store, self._parts.node)
-        is_repeat = bool(migration.obstacle) and members == self._tried
+        is_repeat = bool(migration.obstacle) and members == self._last_members
         if not members or (is_repeat and waited_s < self._retry_s):
             return
         compares = (absent(ROUND_KEY), unchanged(MIGRATION_KEY, revision))
         if (await self._store.txn(Txn(compares, (Put(ROUND_KEY, b""),)))).is_success:
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S) if is_repeat else RETRY_MIN_S
-            self._tried = members
+            self._last_members = members
             self._started_s = self._clock.now_s()

@@ -65,22 +65,22 @@ async def _follow(jobs: Jobs, job: Job, report: Callable[[Job], None]) -> Job:
     Raises `Unavailable` once it has had no runner, or only errors, for `STALLED_S`.
     """
     last_healthy_s = jobs.clock.now_s()
-    reason = ""
+    last_error = ""
     while not job.is_finished:
         report(job)
         await jobs.clock.sleep(POLL_S)
         with suppress(Unavailable, OutcomeUnknown):  # The store may be electing a leader.
             earlier, job = job, await jobs.get(job.id)
-            is_led = job.state == "running" and not await jobs.is_interrupted(job)
+            has_runner = job.state == "running" and not await jobs.is_interrupted(job)
             # New progress means that an earlier error is over.
             if job.data != earlier.data:
-                reason = ""
-            reason = job.error.rstrip(".") or reason
-            if is_led and not reason:
+                last_error = ""
+            last_error = job.error.rstrip(".") or last_error
+            if has_runner and not last_error:
                 last_healthy_s = jobs.clock.now_s()
         if jobs.clock.now_s() - last_healthy_s > STALLED_S:
             raise Unavailable(
-                f"the comparison does not advance: {reason or 'no primary is leading it'}",
+                f"the comparison does not advance: {last_error or 'no primary is leading it'}",
                 hint=f"See `primacy status`. The cluster keeps trying until"
                 f" `primacy jobs cancel {job.id}`.",
             )

@@ -103,11 +103,11 @@ class Runner:
         self._own_copy = Copy(reader_for(parts.config, parts.node))
         self._thread = COMPARING
         self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
-        self._objects = OBJECTS
+        self._objects_table = OBJECTS
         """With `_has_objects`, as on MySQL and MariaDB, the newer hash of the definitions."""
         self._progress = saved_progress(run, parts.clock.wall_s())
         # How often each node has differed in each table.
-        self._counts: Counter[tuple[NodeId, TableName]] = Counter()
+        self._difference_counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
         # Each replica's answer to the order "version", which also says what hashes it knows.
         self._answers: dict[NodeId, Answer] = {}
@@ -120,9 +120,11 @@ class Runner:
         try:
             await self._run.progress("listing the tables", None)
             tables = await self._tables()
-            self._objects = await objects_table(self._store)
-            own = await self._thread.run(partial(self._own_copy.carry_out, Order(kind="version")))
-            self._versions[self._primary.node] = own.text
+            self._objects_table = await objects_table(self._store)
+            own_version = await self._thread.run(
+                partial(self._own_copy.carry_out, Order(kind="version"))
+            )
+            self._versions[self._primary.node] = own_version.text
             while not self._progress.is_scanned:
                 async with TURN:
                     pause_s = await self._step(tables)
@@ -155,15 +157,16 @@ class Runner:
             progress.missed.setdefault(self._primary.node, "no replica could be compared with it")
             progress.is_scanned = True
             return 0
+        # The first of the tables is the pseudo-table of the definitions.
         tables = [self._definitions_for(nodes, own_tables[0]), *own_tables[1:]]
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
         if tables[0].name != own_tables[0].name:
-            cursor = _renamed(cursor, DEFINITIONS, self._objects)
+            cursor = _renamed(cursor, DEFINITIONS, self._objects_table)
         scan = partial(
             next_batch, self._own_copy.reader, tables, cursor, progress.units, self._clock
         )
-        counts = self._counts.copy()
+        counts = self._difference_counts.copy()
         try:
             batch = await self._thread.run(scan)
             comparison = Comparison(
@@ -173,15 +176,15 @@ class Runner:
         except NodeFailed as failure:
             if failure.node == self._primary.node:
                 raise
-            self._note_failure(failure)
+            self._count_failure(failure)
             return 0
         finally:
             _ = self._thread.run(self._own_copy.release)
         if findings.differences and not await self._are_unchanged(nodes):
             return 0
-        self._counts = counts
+        self._difference_counts = counts
         self._failures.clear()
-        self._add(batch, findings)
+        self._add_to_progress(batch, findings)
         await self._report(own_tables)
         if progress.is_scanned:
             return 0
@@ -194,10 +197,10 @@ class Runner:
         if self._config.cluster.engine == "mariadb" and any(each.opens_views for each in answers):
             return Table(DEFINITIONS, obstacle=EARLIER_RELEASE)
         if self._has_objects and all(each.knows_objects for each in answers):
-            return replace(first, name=self._objects)
+            return replace(first, name=self._objects_table)
         return first
 
-    def _add(self, batch: Batch, findings: Findings) -> None:
+    def _add_to_progress(self, batch: Batch, findings: Findings) -> None:
         """Add a completed batch and its findings to the progress."""
         progress = self._progress
         if progress.cursor is None:
@@ -206,7 +209,7 @@ class Runner:
 
         if batch.cursor is not None and self._has_objects:
             # Save the old name, which a node of an earlier release can resume from too.
-            progress.cursor = _renamed(batch.cursor, self._objects, DEFINITIONS)
+            progress.cursor = _renamed(batch.cursor, self._objects_table, DEFINITIONS)
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
         progress.table_count += batch.table_count
@@ -229,7 +232,9 @@ class Runner:
             statuses = await read_statuses(self._store)
             reasons = obstacles(self._config, self._primary, statuses)
             awaited = [n for n, reason in reasons.items() if reason and n not in progress.missed]
-            if not (awaited or all(reasons.values())) or self._clock.now_s() >= deadline_s:
+            # Wait for a replica that has missed no batch so far, or for any if none is usable.
+            must_wait = awaited or all(reasons.values())
+            if not must_wait or self._clock.now_s() >= deadline_s:
                 break
             await self._run.progress(f"waiting for {', '.join(awaited or reasons)}", None)
             await self._clock.sleep(POLL_S)
@@ -238,10 +243,9 @@ class Runner:
                 reasons[node] = reason
         await self._check_versions(reasons)
         incarnations = {node: statuses[node].incarnation for node in reasons if not reasons[node]}
-        for node, incarnation in {
-            **incarnations,
-            self._primary.node: self._primary.incarnation,
-        }.items():
+        incarnations[self._primary.node] = self._primary.incarnation
+        # The progress keeps each node's first incarnation, so another one means replaced data.
+        for node, incarnation in incarnations.items():
             if incarnation and progress.incarnations.setdefault(node, incarnation) != incarnation:
                 if node == self._primary.node:
                     await self._start_over()
@@ -261,9 +265,8 @@ class Runner:
         """Add to `reasons` each replica that cannot be asked, or runs another version."""
         new_nodes = [n for n, reason in reasons.items() if not reason and n not in self._versions]
         if new_nodes:
-            for node, answer in (
-                await self._replicas.ask(new_nodes, Order(kind="version"))
-            ).items():
+            answers = await self._replicas.ask(new_nodes, Order(kind="version"))
+            for node, answer in answers.items():
                 if answer.error:
                     reasons[node] = answer.error
                     self._left_out[node] = (self._clock.now_s() + LEFT_OUT_FOR_S, answer.error)
@@ -275,7 +278,7 @@ class Runner:
             if version != own_version and node in reasons:
                 reasons[node] = f"it runs version {version}, and the primary runs {own_version}"
 
-    def _note_failure(self, failure: NodeFailed) -> None:
+    def _count_failure(self, failure: NodeFailed) -> None:
         self._failures[failure.node] += 1
         self._versions.pop(failure.node, None)
         if self._failures[failure.node] >= FAILURES_MAX:
@@ -305,16 +308,16 @@ class Runner:
         progress = self._progress
         if progress.cursor is not None:
             total_bytes = sum(each.size_bytes for each in tables if not each.obstacle)
-            table = progress.cursor.table
+            current_table = progress.cursor.table
             # Rows are measured as they are hashed, which can be more or less than their files hold.
             sizes = {each.name: each.size_bytes for each in tables if not each.obstacle}
-            left_bytes = sum(size for name, size in sizes.items() if name > table)
-            passed_bytes = sum(size for name, size in sizes.items() if name < table)
+            remaining_bytes = sum(size for name, size in sizes.items() if name > current_table)
+            passed_bytes = sum(size for name, size in sizes.items() if name < current_table)
             done_bytes = max(progress.compared_bytes, passed_bytes)
-            total_bytes = max(total_bytes, done_bytes + left_bytes)
+            total_bytes = max(total_bytes, done_bytes + remaining_bytes)
             fraction = min(done_bytes / max(total_bytes, 1), 0.99)
             text = f"{done_bytes >> 20} of about {total_bytes >> 20} MiB compared"
-            await self._run.progress(f"{text}, now at {table}", fraction)
+            await self._run.progress(f"{text}, now at {current_table}", fraction)
 
     async def _save(self, *, is_final: bool) -> None:
         """Save the progress in the job. First judge the differences, if final or overdue."""

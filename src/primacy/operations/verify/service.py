@@ -63,26 +63,26 @@ class _Service:
 
     async def repeat(self, work: Callable[[], Awaitable[None]]) -> None:
         """Call `work` again and again. An error is logged unless it is a repeat or a `Conflict`."""
-        reported = ""
+        last_error = ""
         while True:
             try:
                 await work()
                 await self._clock.sleep(POLL_S)
             except (PrimacyError, OSError) as error:
-                if str(error) != reported and not isinstance(error, Conflict):
-                    reported = str(error)
-                    self._parts.events(Event("comparison-failed", {"reason": reported}))
+                if str(error) != last_error and not isinstance(error, Conflict):
+                    last_error = str(error)
+                    self._parts.events(Event("comparison-failed", {"reason": last_error}))
                 await self._clock.sleep(RETRY_S)
 
     async def until_idle(self) -> None:
         """Return once there has been neither a job nor a round for `LINGER_S`."""
-        active_s = self._clock.now_s()
-        while self._clock.now_s() - active_s < LINGER_S:
+        last_active_s = self._clock.now_s()
+        while self._clock.now_s() - last_active_s < LINGER_S:
             await self._clock.sleep(2 * POLL_S)
             with suppress(PrimacyError):
                 for key in (ACTIVE_KEY, ROUND_KEY):
                     if (await self._store.range(key)).items:
-                        active_s = self._clock.now_s()
+                        last_active_s = self._clock.now_s()
 
     async def lead_round(self) -> None:
         """Run a wanted round if this node is the primary. Its orders fail once it no longer is."""

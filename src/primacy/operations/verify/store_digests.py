@@ -85,7 +85,7 @@ async def digest_of(revision: Revision, items: Iterator[object], clock: Clock) -
     while batch := list(islice(items, ITEMS_AT_ONCE)):
         for item in batch:
             state.update(data := msgspec.msgpack.encode(item))
-            if len(data) > 1 << 16:
+            if len(data) > 1 << 16:  # Yield to the event loop after each item above 64 KiB.
                 await clock.sleep(0)
         count += len(batch)
         await clock.sleep(0)
