@@ -116,10 +116,15 @@ def create_label(
     storage.create_directory()
     if storage.list(HEADS):  # Only the label is lost, and a new one would not fit the objects.
         return
-    ident = secrets.token_hex(16)
-    check = Envelope(ident, passphrase).key_check
+    archive_id = secrets.token_hex(16)
+    key_check = Envelope(archive_id, passphrase).key_check
     label = Label(
-        format=version, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
+        format=version,
+        id=archive_id,
+        cluster=cluster,
+        engine=engine,
+        owner=owner,
+        key_check=key_check,
     )
     storage.put(LABEL, io.BytesIO(msgspec.json.encode(label)), replace=False)
 
@@ -303,34 +308,41 @@ class Archive:
             listed = self.storage.list(
                 BASES, after=stem, skip=lambda name: "" if name.startswith(stem) else BASES + "~"
             )
-        return {k: v for k, v in listed.items() if is_part(k) and base_id_of(k) == base_id}
+        return {
+            name: stored
+            for name, stored in listed.items()
+            if is_part(name) and base_id_of(name) == base_id
+        }
 
     def blocks_of(self, base_id: str) -> dict[str, Stored]:
         """List the objects that a backup of format 3 has written, and that are still there."""
-        found = self.storage.list(f"{BLOCKS}{base_id}/")
-        return {name: each for name, each in found.items() if is_part(name)}
+        objects = self.storage.list(f"{BLOCKS}{base_id}/")
+        return {name: each for name, each in objects.items() if is_part(name)}
 
     def with_parts(self, catalog: Catalog, bases: Iterable[Base]) -> Catalog:
         """Return the catalog with the missing parts of `bases` added to its `lost_parts`."""
         bases = list(bases)
         # For each backup that wrote shared objects, a bit mask of the numbers that are in use.
-        needed: dict[str, int] = {}
+        used_blocks: dict[str, int] = {}
         for needs in (each.needs for each in bases if each.format >= SHARING_FORMAT):
             for owner, each in needs.items():
-                needed[owner] = needed.get(owner, 0) | each.bits
+                used_blocks[owner] = used_blocks.get(owner, 0) | each.bits
 
         def missing_blocks(owner: str) -> set[str]:
-            names = {part_name(owner, n, SHARING_FORMAT) for n in Shared.numbers_in(needed[owner])}
+            names = {
+                part_name(owner, number, SHARING_FORMAT)
+                for number in Shared.numbers_in(used_blocks[owner])
+            }
             return names - self.blocks_of(owner).keys()
 
         def missing_parts(base: Base) -> set[str]:
             return set(base.part_names) - self.parts_of(base.id, base.format).keys()
 
-        lost = catalog.lost_parts.union(
+        lost_parts = catalog.lost_parts.union(
             *in_order(missing_parts, (each for each in bases if each.format < SHARING_FORMAT)),
-            *in_order(missing_blocks, needed, SMALL_REQUESTS),
+            *in_order(missing_blocks, used_blocks, SMALL_REQUESTS),
         )
-        return replace(catalog, lost_parts=lost)
+        return replace(catalog, lost_parts=lost_parts)
 
     def manifest_names(self) -> set[str]:
         return {name for name in self._list_base_folder() if name.endswith(".manifest")}
@@ -359,29 +371,37 @@ class Archive:
         """List the archive once, with the requests running in parallel."""
         self._check_not_replaced()
         storage = self.storage
-        bases = spawn(self._list_bases)
-        folders = spawn(partial(storage.folders, PARTS))
-        others = [spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING, PINS)]
+        base_listing = spawn(self._list_bases)
+        part_folders = spawn(partial(storage.folders, PARTS))
+        other_listings = [
+            spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING, PINS)
+        ]
         objects = storage.list(HEADS)
         head, unreadable = self._newest_head(objects, before)
         # The rest is listed after the head was read, so that it has all that the head mentions.
-        for listing in (*in_order(storage.list, (LOGS, KEYS)), *(e.result() for e in others)):
+        for listing in (
+            *in_order(storage.list, (LOGS, KEYS)),
+            *(future.result() for future in other_listings),
+        ):
             objects |= listing
-        listed, manifests, errors = bases.result()
-        objects |= {name: each for name, each in listed.items() if not is_part(name)}
-        newest = max((each for each in map(writer_of, objects) if each < before), default=0)
-        if not newest:
+        base_objects, manifests, errors = base_listing.result()
+        objects |= {name: each for name, each in base_objects.items() if not is_part(name)}
+        newest_epoch = max((each for each in map(writer_of, objects) if each < before), default=0)
+        if not newest_epoch:
             raise EmptyArchive(
                 f"the archive {storage.url} is empty", hint="Wait for the first backup."
             )
         # The last primary that wrote anything has no readable head, so infer one from its objects.
-        if head is None or newest > head.epoch:
-            name = f"{HEADS}{newest:012d}"
+        if head is None or newest_epoch > head.epoch:
+            name = f"{HEADS}{newest_epoch:012d}"
             unreadable = {name: f"{name} and its spare copy are damaged or missing"}
-            if (head := rebuilt_head(newest, objects, manifests)) is None:
+            if (head := rebuilt_head(newest_epoch, objects, manifests)) is None:
                 raise damaged(name, "it is missing")
         # The ids of all backups that have left a trace, including those without a manifest.
-        uploads = {*folders.result(), *(base_id_of(each) for each in listed if is_part(each))}
+        uploads = {
+            *part_folders.result(),
+            *(base_id_of(each) for each in base_objects if is_part(each)),
+        }
         uploads |= {base_id_of(each) for each in objects if each.startswith(PINS)} - {""}
         errors |= unreadable | self._label_problems
         return Catalog(head, objects, manifests, errors, before, frozenset(uploads))
@@ -399,10 +419,10 @@ class Archive:
     def _list_bases(self) -> tuple[dict[str, Stored], list[Base], dict[str, str]]:
         """Return the folder's listing, the readable manifests, and the others' errors by name."""
         listed = self._list_base_folder()
-        keys = [each for each in listed.items() if each[0].endswith(".manifest")]
+        keys = [(name, stored) for name, stored in listed.items() if name.endswith(".manifest")]
         loaded = dict(zip(keys, in_order(self._manifest, keys, SMALL_REQUESTS), strict=True))
         self._manifests = {key: each for key, each in loaded.items() if isinstance(each, Base)}
-        errors = {key[0]: each for key, each in loaded.items() if isinstance(each, str)}
+        errors = {name: each for (name, _), each in loaded.items() if isinstance(each, str)}
         manifests = [each for each in loaded.values() if isinstance(each, Base)]
         return listed, [_with_size(each, listed) for each in manifests], errors
 

@@ -59,8 +59,8 @@ class Directory:
         return [each.name for each in self._entries(prefix) if each.is_dir()]
 
     def stat(self, name: str, _timeout_s: float) -> Stored:
-        found = os.stat(f"{self.root}/{name}")  # noqa: PTH116 - a Path costs more than the call.
-        return Stored(found.st_size, found.st_mtime)
+        status = os.stat(f"{self.root}/{name}")  # noqa: PTH116 - a Path costs more than the call.
+        return Stored(status.st_size, status.st_mtime)
 
     def get(self, name: str, file: IO[bytes], _timeout_s: float) -> None:
         with (self.root / name).open("rb") as source:
@@ -129,8 +129,8 @@ def _claim(path: Path, now_s: float) -> bool:
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE))
     except FileExistsError:
-        found = path.stat()
-        return not found.st_size and found.st_mtime < now_s - CREATE_WITHIN_S
+        status = path.stat()
+        return not status.st_size and status.st_mtime < now_s - CREATE_WITHIN_S
     return True
 
 

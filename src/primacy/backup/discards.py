@@ -32,7 +32,7 @@ class Discards:
 
     def __init__(self, engine: str) -> None:
         self._engine = engine
-        self._counts: Counter[str] = Counter()
+        self._transaction_counts: Counter[str] = Counter()
         self._sizes: Counter[bool] = Counter()
         """The number of entries that change rows (under True), and of all others."""
         self.has_more = False
@@ -45,17 +45,17 @@ class Discards:
         """
         texts = (_ROW_COUNT.sub("", each)[: 10 * WIDTH] for each in statements)
         for text in dict.fromkeys(entry_of(each, self._engine) for each in texts):
-            if text not in self._counts:
+            if text not in self._transaction_counts:
                 changes_rows = text.upper().startswith((*_CHANGES_ROWS, "WITH", "SELECT"))
                 if self._sizes[changes_rows] >= ENTRIES_MAX:
                     self.has_more = True
                     continue
                 self._sizes[changes_rows] += 1
-            self._counts[text] += 1
+            self._transaction_counts[text] += 1
 
     @property
     def entries(self) -> list[tuple[str, int]]:
-        return list(self._counts.items())
+        return list(self._transaction_counts.items())
 
 
 @lru_cache(maxsize=1000)
@@ -87,6 +87,7 @@ def _ends_entry(token: Token, verb: str, before: str) -> bool:
     if token.kind in ("string", "unclosed") or _BINARY.fullmatch(token.text):
         return True
     if verb in _CHANGES_ROWS:
+        # The table has been named once the last word is other than the verb, INTO or FROM.
         has_table = before.upper().split()[-1:] not in ([], [verb], ["INTO"], ["FROM"])
         return has_table and (token.text == "(" or token.keyword in _AFTER_TABLE)
     return token.keyword == "IDENTIFIED"  # A password follows.

@@ -61,16 +61,16 @@ def judge(checked: Checked, look_up: LookUp) -> Verdict:
             f" too is not known, because {error.what}",
             hint="Run `primacy backup verify` on a data node of the running cluster.",
         ) from error
-    shared = []
+    shared_faults = []
     for fault, presence in zip(faults, presences, strict=True):
         if presence is Presence.PRESENT:
-            shared.append(fault)
+            shared_faults.append(fault)
         elif presence is Presence.ABSENT and fault.is_conclusive:
             raise Corrupt(
                 f"in the restored data, but not in the live database, {fault.message}",
                 hint="Take a new base backup with `primacy backup create`.",
             )
-    return Verdict(checked.summary, _findings(shared))
+    return Verdict(checked.summary, _findings(shared_faults))
 
 
 def _findings(faults: Sequence[Fault]) -> tuple[Finding, ...]:

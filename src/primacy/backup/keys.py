@@ -29,7 +29,7 @@ class StoreCopy(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     """The highest revision or log index that the cluster is known to have reached."""
     keys: list[tuple[str, bytes]]
-    """In order of creation, on which queues depend."""
+    """The keys and their values in the order of their creation, on which queues depend."""
     sql_users: tuple[str, ...] = ()
     """The names of a SQLite cluster's users. Their passwords are not archived."""
     settings: dict[str, str] = {}

@@ -30,29 +30,30 @@ def discarded_stretches(
     one back. A history is identified by its first epoch, which is the key of `origins`. One that is
     not listed there continues from the end of the one before, as after an upgrade.
     """
-    firsts = [each.head.first_epoch for each in histories]
-    present = _ancestry(firsts, origins, firsts[0], math.inf)
-    kept = _ancestry(firsts, origins, target.head.first_epoch, sequence)
+    first_epochs = [each.head.first_epoch for each in histories]
+    present_ends = _ancestry(first_epochs, origins, first_epochs[0], math.inf)
+    restored_ends = _ancestry(first_epochs, origins, target.head.first_epoch, sequence)
     return [
-        Stretch(history, int(kept.get(first, 0)), present[first])
-        for first, history in reversed(list(zip(firsts, histories, strict=True)))
-        if present.get(first, 0) > kept.get(first, 0)
+        Stretch(history, int(restored_ends.get(epoch, 0)), present_ends[epoch])
+        for epoch, history in reversed(list(zip(first_epochs, histories, strict=True)))
+        if present_ends.get(epoch, 0) > restored_ends.get(epoch, 0)
     ]
 
 
 def _ancestry(
-    firsts: Sequence[int], origins: Mapping[int, Position], first: int, sequence: float
+    first_epochs: Sequence[int], origins: Mapping[int, Position], first_epoch: int, sequence: float
 ) -> dict[int, float]:
-    """Return how much of each history the data at `sequence` in the history `first` contains.
+    """Return how much of each history is in the data at `sequence` of the history `first_epoch`.
 
-    The result maps a history's first epoch to a sequence, or to infinity for all of it. `firsts`
-    has the first epochs of all histories, newest first.
+    The result maps a history's first epoch to a sequence, or to infinity for all of it. For
+    example, if history 7 began from position 3/500 of history 1, then its data at sequence 900
+    gives `{7: 900, 1: 500}`. `first_epochs` identifies all histories, newest first.
     """
-    contained = {first: sequence}
-    origin = origins.get(first)
+    contained = {first_epoch: sequence}
+    origin = origins.get(first_epoch)
     # The parent is the history that contains the origin's epoch, or else the previous one.
-    latest = first - 1 if origin is None else min(origin.epoch, first - 1)
-    if (parent := next((each for each in firsts if each <= latest), None)) is not None:
+    epoch_max = first_epoch - 1 if origin is None else min(origin.epoch, first_epoch - 1)
+    if (parent := next((each for each in first_epochs if each <= epoch_max), None)) is not None:
         until = math.inf if origin is None else origin.sequence
-        contained |= _ancestry(firsts, origins, parent, until)
+        contained |= _ancestry(first_epochs, origins, parent, until)
     return contained

@@ -42,7 +42,8 @@ def parse_location(url: str, directory: Path = Path()) -> Location:
     """
     if not url.strip() or len(url) > URL_LENGTH_MAX or not url.isprintable():
         raise _invalid(f"must have 1 to {URL_LENGTH_MAX} printable characters")
-    # This is a plain path. A mistyped URL such as `s3:/bucket` is not taken for one, but `s3` is.
+    # Text without "://" is a plain path, unless it begins with a scheme and ":/", as the mistyped
+    # URL `s3:/bucket` does. Subtracting `url` keeps a directory that is just called `s3` a path.
     if "://" not in url and url.partition(":/")[0] not in {*OPTIONS, *ALIASES, "file"} - {url}:
         path = str(Path(url).expanduser()) if url.startswith("~/") else url
         return Location(os.path.normpath(directory.absolute() / path))

@@ -72,10 +72,10 @@ class Prover:
             plan = plan_restore(catalog, Target(taken.position.sequence), base.id)
             engine.prepare_for_proof()  # Keeps primacy's own tables, as the node has them.
             replay(archive, plan, engine, scratch / "data", self.report)
-            withheld = self._compare(base, taken, scratch / "data")
+            unreadable_tables = self._compare(base, taken, scratch / "data")
             verdict = judge(engine.check(scratch / "data", self.report), self.look_up)
-        if withheld:
-            summary = f"{verdict.summary}, not compared: {abridged(withheld)}"
+        if unreadable_tables:
+            summary = f"{verdict.summary}, not compared: {abridged(unreadable_tables)}"
             verdict = replace(verdict, summary=summary)
         record(archive, base.id, verdict, self.feature_level)
         return verdict.summary
@@ -91,11 +91,11 @@ class Prover:
         self.report("comparing the restored data")
         with self.engine.opened(base.info, data) as access:
             mismatches = check_sample(self.reader(access), taken.sample)
-        withheld = sorted({each.table for each in mismatches if each.is_withheld})
+        unreadable_tables = sorted({each.table for each in mismatches if each.is_withheld})
         mismatches = [each for each in mismatches if not each.is_withheld]
         # A host that lacks disk space, memory or a library says nothing about the backup.
-        if lack := next((each for each in mismatches if is_lack_of_host(each.reason)), None):
-            raise Unavailable(f"the comparison failed at {lack}", hint="It is tried again.")
+        if shortage := next((each for each in mismatches if is_lack_of_host(each.reason)), None):
+            raise Unavailable(f"the comparison failed at {shortage}", hint="It is tried again.")
         if mismatches:
             listed = "; ".join(map(str, mismatches[:MISMATCHES_SHOWN]))
             raise Corrupt(
@@ -103,4 +103,4 @@ class Prover:
                 f" {len(mismatches)} of {len(taken.sample.ranges)} ranges: {listed}",
                 hint="Compare the nodes with `primacy verify`.",
             )
-        return withheld
+        return unreadable_tables

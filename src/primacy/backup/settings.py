@@ -18,11 +18,11 @@ CHANGES_MAX = 500
 
 def with_settings(changes: Sequence[Settings], seen: Settings) -> tuple[Settings, ...]:
     """Append the values in which `seen` differs from the history, if it does."""
-    known = reduce(_followed_by, changes, Settings())
-    values = {name: text for name, text in seen.values.items() if known.values.get(name) != text}
-    if not values and (seen.configured, seen.libraries) == (known.configured, known.libraries):
+    latest = reduce(_followed_by, changes, Settings())
+    values = {name: text for name, text in seen.values.items() if latest.values.get(name) != text}
+    if not values and (seen.configured, seen.libraries) == (latest.configured, latest.libraries):
         return tuple(changes)
-    changes = [*changes, replace(seen, values=values, after=max(seen.after, known.after))]
+    changes = [*changes, replace(seen, values=values, after=max(seen.after, latest.after))]
     if len(changes) > CHANGES_MAX:
         changes[:2] = [_followed_by(*changes[:2])]
     return tuple(changes)
@@ -33,15 +33,15 @@ def periods_from(base: BaseInfo, changes: Sequence[Settings]) -> tuple[Settings,
 
     The primary's settings take precedence over those of the replica that was copied.
     """
-    complete = list(accumulate(changes, _followed_by))
+    all_periods = list(accumulate(changes, _followed_by))
     start = base.log_needed_after
-    earlier = [each for each in complete if each.after < start]
+    earlier = [each for each in all_periods if each.after < start]
     # The first period is the backup's own settings, overridden by the last change before it.
     # Without either, the earliest known settings are used.
-    if not (first := [*base.settings[:1], *earlier[-1:]] or complete[:1]):
+    if not (first := [*base.settings[:1], *earlier[-1:]] or all_periods[:1]):
         return ()
     periods = [replace(reduce(_followed_by, first), after=0, seen_at=0)]
-    for each in complete[len(earlier) :]:
+    for each in all_periods[len(earlier) :]:
         following = _followed_by(periods[-1], each)
         # Compare the contents only, without the sequences.
         if replace(following, after=0, seen_at=0) != replace(periods[-1], after=0, seen_at=0):

@@ -144,20 +144,20 @@ def _intact_index(archive: Archive, parent: Base) -> Index:
         if archive.storage.exists(parent.name):
             archive.mark([parent.part_name(0)])
         return []
-    stored: dict[str, Stored] = {}
+    objects: dict[str, Stored] = {}
     for listed in in_order(archive.blocks_of, [parent.id, *parent.shared], SMALL_REQUESTS):
-        stored |= listed
+        objects |= listed
 
     def is_lost(layer: Layer) -> bool:
-        found = stored.get(layer.name)
-        if found is None or found.size_bytes != layer.stored_bytes:
+        layer_object = objects.get(layer.name)
+        if layer_object is None or layer_object.size_bytes != layer.stored_bytes:
             return True
-        return found.modified_s > complete_s and archive.damage_in(layer.name) is not None
+        return layer_object.modified_s > complete_s and archive.damage_in(layer.name) is not None
 
     layers = (each for _, encoded in index for each in _decoded(encoded).layers)
-    lost = [each.name for each in layers if is_lost(each)]
-    archive.mark_some(lost)
-    return [] if lost else index
+    lost_names = [each.name for each in layers if is_lost(each)]
+    archive.mark_some(lost_names)
+    return [] if lost_names else index
 
 
 class SharingWriter:
@@ -170,15 +170,15 @@ class SharingWriter:
         self._transfers = transfers
         self._id = base_id
         self._pin = pins.Pin(archive, base_id)
-        self._earlier: dict[bytes, list[msgspec.Raw]] = {}
+        self._parent_segments: dict[bytes, list[msgspec.Raw]] = {}
         """The parent's segments by key. It is empty if nothing can be shared."""
         if self._pin.take(parent) and parent is not None:
             for key, encoded in _intact_index(archive, parent):
-                self._earlier.setdefault(key, []).append(encoded)
+                self._parent_segments.setdefault(key, []).append(encoded)
         self._splitter = Splitter(self._submit)
         self._index: Index = []
         self._lock = threading.Lock()
-        self._used: dict[str, dict[int, int]] = {}
+        self._used_objects: dict[str, dict[int, int]] = {}
         """The stored size of each object, by its owner and number."""
         self.parts = 1
         """The number of this backup's own objects. Number 0 is reserved for the index."""
@@ -193,13 +193,13 @@ class SharingWriter:
         self._transfers.finish()
         name = part_name(self._id, 0, SHARING_FORMAT)
         self.stored_bytes = self._archive.write_small(name, [msgspec.msgpack.encode(self._index)])
-        self.stored_bytes += sum(self._used.get(self._id, {}).values())
+        self.stored_bytes += sum(self._used_objects.get(self._id, {}).values())
 
     @property
     def shared(self) -> dict[str, Shared]:
         """The objects of other backups that this one uses, for its manifest."""
-        others = sorted(self._used.keys() - {self._id})
-        return {each: Shared.of(self._used[each]) for each in others}
+        others = sorted(self._used_objects.keys() - {self._id})
+        return {each: Shared.of(self._used_objects[each]) for each in others}
 
     def _submit(self, cut: Cut) -> None:
         """Reserve a segment's place in the index, and have a thread fill it in."""
@@ -211,28 +211,29 @@ class SharingWriter:
         """Store a segment unless the parent has it unchanged, and enter it in the index at `at`."""
         self._pin.show_progress()
         blocks = Blocks(Cut(key, data, starts))
-        earlier = list(map(_decoded, self._earlier.get(key, ())))
-        segment = next((each for each in earlier if each.digest == blocks.digest), None)
-        segment = segment or self._changed(blocks, earlier[:COMPARED_MAX])
+        parent_segments = list(map(_decoded, self._parent_segments.get(key, ())))
+        segment = next((each for each in parent_segments if each.digest == blocks.digest), None)
+        segment = segment or self._changed(blocks, parent_segments[:COMPARED_MAX])
         with self._lock:
             self._index[at] = key, msgspec.Raw(msgspec.msgpack.encode(segment))
             for each in segment.layers:
-                self._used.setdefault(each.owner, {})[each.number] = each.stored_bytes
+                self._used_objects.setdefault(each.owner, {})[each.number] = each.stored_bytes
 
-    def _changed(self, blocks: Blocks, earlier: Sequence[Segment]) -> Segment:
-        """Upload a layer with the blocks that the parent's segments `earlier` do not supply."""
-        held: dict[bytes, Layer] = {}
-        for each in earlier:
-            held |= self._layers_by_hash(each)
-        kept = blocks.kept_layers(held)
-        block_map, new = blocks.new_layer(held, kept)
+    def _changed(self, blocks: Blocks, parent_segments: Sequence[Segment]) -> Segment:
+        """Upload a layer with the blocks that `parent_segments` do not supply."""
+        layer_of_block: dict[bytes, Layer] = {}
+        for each in parent_segments:
+            layer_of_block |= self._layers_by_hash(each)
+        reused_layers = blocks.kept_layers(layer_of_block)
+        block_map, new_blocks = blocks.new_layer(layer_of_block, reused_layers)
         with self._lock:
-            layer = Layer(self._id, self.parts, sum(map(len, new)), 0)  # Its stored size follows.
+            # The stored size is 0 until the object has been written.
+            layer = Layer(self._id, self.parts, sum(map(len, new_blocks)), 0)
             self.parts += 1
-        frames = itertools.chain([block_map], blocks.frames(new))
+        frames = itertools.chain([block_map], blocks.frames(new_blocks))
         stored_bytes = self._archive.write_small(layer.name, frames)
         layer = msgspec.structs.replace(layer, stored_bytes=stored_bytes)
-        return Segment(blocks.digest, len(block_map), (layer, *kept))
+        return Segment(blocks.digest, len(block_map), (layer, *reused_layers))
 
     def _layers_by_hash(self, segment: Segment) -> dict[bytes, Layer]:
         """Read the map of a parent's segment, and return the layer of each block by its hash.

@@ -117,20 +117,21 @@ class Storage:
 
         `skip` receives the last name of each full page, and may return a name to continue after.
         """
-        found: dict[str, Stored] = {}
+        objects: dict[str, Stored] = {}
 
         def read_pages(timeout_s: float) -> str:
             """Return the name after which to start another listing, or "" at the end."""
             for page in self._backend.pages(prefix, after, timeout_s):
-                found.update(page)
+                objects.update(page)
+                # Skipping is safe only if the store lists names in order.
                 is_full = len(page) == PAGE_OBJECTS and sorted(page) == list(page)
-                if is_full and (later := skip(max(page))) > after:
-                    return later
+                if is_full and (skip_to := skip(max(page))) > after:
+                    return skip_to
             return ""
 
         while after := self._request("", read_pages):
             pass
-        return found
+        return objects
 
     def download(self, name: str, file: IO[bytes], size_bytes: int = 0) -> None:
         """Replace the contents of `file`, and rewind it. `size_bytes` is an estimate."""
@@ -203,8 +204,8 @@ class Storage:
             self._request("", lambda timeout_s: self._backend.delete(batch, timeout_s), size)
             return len(batch)
 
-        waiting = iter(names)
-        batches = iter(lambda: tuple(itertools.islice(waiting, PAGE_OBJECTS)), ())
+        remaining_names = iter(names)
+        batches = iter(lambda: tuple(itertools.islice(remaining_names, PAGE_OBJECTS)), ())
         for count in itertools.accumulate(in_order(delete_batch, batches)):
             progress(count)
 

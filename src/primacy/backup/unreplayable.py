@@ -24,7 +24,7 @@ def new_unreplayable(
     `primaries` names the primary of each epoch. The nodes in `working` are up and applying the log,
     so a stretch is not returned while one of them may still get through it.
     """
-    found = []
+    spans = []
     for span in {each.unapplied for each in statuses.values() if each.unapplied is not None}:
         is_in_history = catalog.head.contains(span.after) and catalog.head.contains(span.until)
         is_needed = any(each.log_start < span.until.sequence for each in catalog.bases)
@@ -32,14 +32,14 @@ def new_unreplayable(
             continue
         epochs = range(span.after.epoch, span.until.epoch + 1)
         authors = {node for epoch, node in primaries.items() if epoch in epochs}
-        others = [
+        other_statuses = [
             each
             for each in statuses.values()
             if each.node not in authors and not _overlaps(each.unapplied, span)
         ]
-        if not any(each.applied >= span.until or each.node in working for each in others):
-            found.append(span)
-    return found
+        if not any(each.applied >= span.until or each.node in working for each in other_statuses):
+            spans.append(span)
+    return spans
 
 
 def _overlaps(one: Unapplied | None, other: Unapplied) -> bool:

@@ -68,8 +68,8 @@ def partial_directory(output: Path) -> Path:
 def read_progress(directory: Path) -> Progress:
     """Return the stored progress, or none if it is missing, damaged or of another format."""
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        found = from_json((directory / "progress").read_bytes(), Progress)
-        return found if found.format == FORMAT else Progress()
+        progress = from_json((directory / "progress").read_bytes(), Progress)
+        return progress if progress.format == FORMAT else Progress()
     return Progress()
 
 
@@ -91,12 +91,12 @@ def locked_directory(directory: Path) -> Iterator[Path]:
 def scratch_directory(parent: Path | None) -> Iterator[Path]:
     """A temporary directory. Those that killed processes have left in `parent` are removed."""
     parent = parent or large_files_directory()
-    for old in parent.glob(f"{_SCRATCH}*"):
+    for leftover in parent.glob(f"{_SCRATCH}*"):
         with suppress(Conflict, OSError):
             # "in-use" is created only under the lock. If the lock is free now, its holder is gone.
-            if _is_own(old) and (old / "in-use").exists():
-                os.close(lock_directory(old))
-                shutil.rmtree(old)
+            if _is_own(leftover) and (leftover / "in-use").exists():
+                os.close(lock_directory(leftover))
+                shutil.rmtree(leftover)
     with (
         tempfile.TemporaryDirectory(
             prefix=_SCRATCH, dir=parent, ignore_cleanup_errors=True
