@@ -215,7 +215,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
                 restart_for_new_settings(parts, window, lifecycle.restart), name="settings"
             )
         else:
-            tasks.create_task(_witness(parts, lifecycle, store), name="witness")
+            tasks.create_task(_serve_as_witness(parts, lifecycle, store), name="witness")
         if parts.config.api.enabled:
             api = tasks.create_task(_api(parts, server, window, counted), name="api")
             lifecycle.stop_first(api)
@@ -310,7 +310,7 @@ async def _sync_security(parts: Components, store: Store) -> None:
     await (await asyncio.to_thread(create)).run()
 
 
-async def _witness(parts: Components, lifecycle: ProcessLifecycle, store: Store) -> None:
+async def _serve_as_witness(parts: Components, lifecycle: ProcessLifecycle, store: Store) -> None:
     witness = WitnessTasks(
         parts.node, lifecycle.name, store=store, clock=parts.clock, events=parts.events
     )

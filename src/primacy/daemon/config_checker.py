@@ -44,9 +44,9 @@ def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) ->
     Only what changes is checked, so that an existing fault does not stand in the way of a repair.
     """
     after, problems = parsed(request.text, before.directory)
-    if after is None or problems or (problems := refusals(before, after)):
+    if after is None or problems:
         return Answer(node=node, problems=tuple(problems))
-    if problems := untrusted_code(before, after):
+    if problems := refusals(before, after) or untrusted_code(before, after):
         return Answer(node=node, problems=tuple(problems))
     keys = {each.key for each in changes(before, after)}
     secrets = {}
@@ -100,9 +100,9 @@ def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[
         # Of a list of paths, only the first is checked.
         path = Path(re.split("[,:]", str(value))[0])
         if key in keys and path.is_absolute() and _PATH_SETTING.fullmatch(name):
-            needed = path.parent if _OUTPUT_SETTING.fullmatch(name) else path
-            if not needed.exists():
-                yield Problem(key, repr(value), f"{needed} does not exist")
+            required_path = path.parent if _OUTPUT_SETTING.fullmatch(name) else path
+            if not required_path.exists():
+                yield Problem(key, repr(value), f"{required_path} does not exist")
 
 
 def _try_archive(

@@ -82,9 +82,9 @@ class HostMonitor:
         hosts = {node: config.node(node).host for node in config.data_nodes}
         if hosts.pop(self._parts.node, None) is None:
             return  # This node is being removed.
-        own = config.node(self._parts.node)
+        own_node = config.node(self._parts.node)
         # The port from which replicas receive the log.
-        port = own.pull_port if config.engine.is_builtin else own.database_port
+        port = own_node.pull_port if config.engine.is_builtin else own_node.database_port
         with suppress(OSError):  # Without the counters, the planner goes by the replicas' reports.
             by_node = await asyncio.to_thread(self._connections, port, hosts)
             for node, connections in by_node.items():

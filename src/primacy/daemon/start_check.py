@@ -31,14 +31,14 @@ def problems(path: Path, node: str) -> list[str]:
         config = load(path)
         if node not in config.members:
             return [f"{path} does not name this node"]
-        return list(map(str, _of_host(config, node)))
+        return list(map(str, _host_problems(config, node)))
     except ConfigRejected as error:
         return [f"{path}: {each}" for each in error.problems]
     except (PrimacyError, OSError) as error:
         return [str(error)]
 
 
-def _of_host(config: Config, node: str) -> Iterator[Problem]:
+def _host_problems(config: Config, node: str) -> Iterator[Problem]:
     """Repeat the checks of a start, except for the ports and the data, which are in use."""
     # These calls raise if a file is missing or invalid.
     config.secret()

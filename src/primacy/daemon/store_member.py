@@ -52,15 +52,15 @@ async def _start_over(damage: Corrupt, parts: Components, store: Store) -> None:
     Raises `Halt` if they have no majority of their own, or use an algorithm with fixed members.
     """
     config = parts.config
-    others = set(config.voters) - {parts.node}
-    if 2 * len(others) <= len(config.voters) or config.cluster.consensus != "raft":
+    other_voters = set(config.voters) - {parts.node}
+    if 2 * len(other_voters) <= len(config.voters) or config.cluster.consensus != "raft":
         raise Halt(
             damage.what,
             hint="Nothing was changed, and the other members cannot replace this one. See"
             ' "When an agent stops" in docs/manual/damage.md.',
         )
     parts.events(Event("store-stopped", {"node": parts.node, "reason": damage.what}))
-    while not await _works(store):
+    while not await _is_store_answering(store):
         await parts.clock.sleep(RESTART_DELAY_S)
     ident = f"{parts.node}-store-{secrets.token_hex(4)}"
     layout = Layout(config.state_dir(parts.node))
@@ -69,7 +69,7 @@ async def _start_over(damage: Corrupt, parts: Components, store: Store) -> None:
     await _report(parts, store, ident, why, path=str(layout.kept / ident))
 
 
-async def _works(store: Store) -> bool:
+async def _is_store_answering(store: Store) -> bool:
     """Whether the store answers a read. The feature level is only a convenient key."""
     with suppress(PrimacyError):
         await cluster_level(store)

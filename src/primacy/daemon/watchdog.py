@@ -47,8 +47,8 @@ class _Question:
         """Return the reply to the last question, and ask the next. A hung disk blocks this."""
         reply = Reply.NO_SOCKET
         try:
-            if (asked := self._socket) is not None:
-                reply = Reply.ANSWERED if asked.recv(1 << 16) else Reply.DROPPED
+            if (connection := self._socket) is not None:
+                reply = Reply.ANSWERED if connection.recv(1 << 16) else Reply.DROPPED
         except BlockingIOError:
             return Reply.PENDING
         except OSError:  # The process has closed its listener.
@@ -64,6 +64,6 @@ class _Question:
         return reply
 
     def close(self) -> None:
-        asked, self._socket = self._socket, None
-        if asked is not None:
-            asked.close()
+        connection, self._socket = self._socket, None
+        if connection is not None:
+            connection.close()

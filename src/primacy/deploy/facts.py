@@ -95,7 +95,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()
     """The engine's programs and users that the host lacks."""
     files: dict[str, FileState] = {}
-    """Those that exist of the configuration file and the files that it names."""
+    """The configuration file and the files that it names, as far as they exist on the host."""
     spare_files: tuple[str, ...] = ()
     """The copies that it keeps of the administrator's own files."""
     server: ServerProgram | None = None

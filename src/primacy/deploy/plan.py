@@ -212,12 +212,10 @@ def _check_ownership(goal: Goal, host: str, facts: Facts) -> _Problems:
     host_cluster = _cluster_table(facts.config_text)
     directory = facts.config_path.rpartition("/")[0]
     has_other_secret = facts.secret_digest not in ("", goal.secret_digest)
+    host_identity = (host_cluster.get("name"), host_cluster.get("id", ""))
     if facts.config_text and not host_cluster:
         yield f"{facts.config_path} is not a valid file", "Repair it, or copy another host's."
-    elif has_other_secret or (
-        host_cluster
-        and (host_cluster.get("name"), host_cluster.get("id", "")) != (cluster.name, cluster.id)
-    ):
+    elif has_other_secret or (host_cluster and host_identity != (cluster.name, cluster.id)):
         name = host_cluster.get("name", cluster.name)
         which = "another cluster of the same name" if name == cluster.name else f"cluster {name}"
         yield (
@@ -311,25 +309,25 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
     disks = (facts.disks[node] for node in goal.wanted_on(host))
     has_data = any(disk.series and disk.series == needs.series for disk in disks)
     missing = facts.missing if needs_server or has_data else ()
-    programs = [each for each in missing if each in needs.programs]
+    missing_programs = [each for each in missing if each in needs.programs]
     if needs_server and facts.server is not None:
-        programs += facts.server.lacks
+        missing_programs += facts.server.lacks
         series = needs.series_of(facts.server.version)
         # An empty series is unknown, or the cluster has no data yet, so there is no conflict.
         if not (needs.series and series) or series == needs.series:
             yield from _unusable_server(needs, facts.server)
         elif needs.has_versioned_packages:
             # The first program is the server. Its package brings the right version.
-            programs.append(next(iter(needs.programs)))
+            missing_programs.append(next(iter(needs.programs)))
         else:
             yield (
                 f"{facts.server.path} is of version {series}, and the cluster runs {needs.series}",
                 f"Install version {needs.series} there, or first run `primacy upgrade`.",
             )
-    if programs:
+    if missing_programs:
         rpm_packages = needs.rpm_packages if facts.has_dnf else ()
         packages = needs.packages if facts.has_apt else rpm_packages
-        lacking.append((", ".join(programs), packages))
+        lacking.append((", ".join(missing_programs), packages))
     elif needs.user in missing and goal.config.engine.is_builtin:
         plan.user = needs.user
     elif needs.user in missing:
@@ -390,17 +388,14 @@ def _check_config_file(goal: Goal, host_facts: Facts, facts: Mapping[str, Facts]
     """Refuse to act on an outdated list of nodes, or to give a new node a file of its own."""
     if goal.only:
         return  # The change of nodes has compared the files.
-    if (
-        _cluster_table(host_facts.config_text).get("nodes_version", 0)
-        > goal.config.cluster.nodes_version
-    ):
+    host_version = _cluster_table(host_facts.config_text).get("nodes_version", 0)
+    needs_file = host_facts.is_config_lost or not host_facts.config_text
+    if host_version > goal.config.cluster.nodes_version:
         yield (
             "its list of nodes is newer than the one in this directory",
             "Run `primacy node list`, which updates the file here.",
         )
-    elif (host_facts.is_config_lost or not host_facts.config_text) and (
-        others := with_other_file(goal, facts)
-    ):
+    elif needs_file and (others := with_other_file(goal, facts)):
         yield (
             f"it would get another configuration file than {', '.join(others)}",
             "Run `primacy config fetch`. To add a node, run `primacy node add --deploy`.",
@@ -416,7 +411,9 @@ def with_other_file(goal: Goal, facts: Mapping[str, Facts]) -> list[str]:
 def _plan_rollback(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
     """Switch the nodes of this release back, if their previous one supports the feature level."""
     level = max(disk.level for each in facts.values() for disk in each.disks.values())
-    was_upgraded = any(each.previous for own in facts.values() for each in own.services.values())
+    was_upgraded = any(
+        each.previous for host_facts in facts.values() for each in host_facts.services.values()
+    )
     for node in goal.nodes_on(host):
         service = _service(goal, facts[host], node)
         if service is None or service.installation != goal.installation_on(facts[host]):
@@ -475,10 +472,13 @@ def _check_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle
 
 
 def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
+    """Report each host whose clock differs from that of the host with the median offset."""
     if not facts:
         return
     middle_s = statistics.median_low(each.clock_offset_s for each in facts.values())
-    name, middle = next(each for each in facts.items() if each[1].clock_offset_s == middle_s)
+    name, middle = next(
+        (host, each) for host, each in facts.items() if each.clock_offset_s == middle_s
+    )
     for host, each in facts.items():
         offset_s = each.clock_offset_s - middle_s
         if abs(offset_s) > CLOCK_SKEW_MAX_S + each.clock_error_s + middle.clock_error_s:

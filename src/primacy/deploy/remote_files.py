@@ -91,7 +91,7 @@ def put(*, directory: str, files: list[tuple[str, int, int | None]]) -> None:
 def replace(*, directory: str, public: list[str], files: list[tuple[str, int, int | None]]) -> None:
     """Like `put`, but replace files. Only its owner may read one that is not `public`."""
     with received(Path(directory), files) as upload:
-        for name in (each[0] for each in files):
+        for name, _mode, _size in files:
             source, target = upload / name, Path(directory, name)
             if not target.is_file() or target.read_bytes() != source.read_bytes():
                 _move(source, target, is_public=name in public)

@@ -185,7 +185,7 @@ class Session:
                 self.show(f"still working after {clock.now_s() - began_s:.0f} s")
                 continue
             if not line.endswith(b"\n"):
-                raise Unavailable(await self._last_words(), hint=AGAIN)
+                raise Unavailable(await self._exit_reason(), hint=AGAIN)
             # A login may print anything before an answer.
             _, mark, text = line.partition(remote_commands.MARK.encode())
             if not (mark or self.python):
@@ -198,15 +198,15 @@ class Session:
             if "progress" in message:
                 self.show(message["progress"])
 
-    async def _last_words(self) -> str:
+    async def _exit_reason(self) -> str:
         """Wait for `ssh` to exit, and return its last lines of output as the reason."""
         await self._process.wait()
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").strip().splitlines()
         if not self.python:
             lines = [*filter(None, self._login_output), *lines]
-        said = "\n".join(lines[-remote_commands.OUTPUT_LINES_MAX :]).removesuffix(".")
-        return said or "the connection was lost"
+        output = "\n".join(lines[-remote_commands.OUTPUT_LINES_MAX :]).removesuffix(".")
+        return output or "the connection was lost"
 
 
 def _chunks(source: Path | bytes) -> Iterator[bytes]:

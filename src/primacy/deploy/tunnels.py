@@ -57,14 +57,14 @@ class Tunnels:
             self._is_direct = _answers_directly(config)
         if self._is_direct:
             return
-        new = []
+        new_tunnels = []
         for host, login in logins_for(config).items():
             targets = _targets(config, host)
             if targets.keys() - ENTRANCES.keys():
-                new.append(_Tunnel(host, login.command, targets))
-        self._tunnels += new
-        _wait_for(new)
-        for tunnel in new:
+                new_tunnels.append(_Tunnel(host, login.command, targets))
+        self._tunnels += new_tunnels
+        _wait_for(new_tunnels)
+        for tunnel in new_tunnels:
             if not tunnel.is_ready or tunnel.lacks_port():
                 reason = tunnel.errors().strip().rpartition("\n")[2] or "it does not answer"
                 self._note(f"note: cannot reach {tunnel.host} directly or through SSH: {reason}")

@@ -21,17 +21,17 @@ def portable_url(url: str) -> str:
     """
     parts = _URL.fullmatch(url)
     assert parts is not None
-    scheme, login, listed, path, query = parts.groups("")
-    addresses = listed.split(",")
+    scheme, login, address_list, path, query = parts.groups("")
+    addresses = address_list.split(",")
     if len(addresses) == 1:
         return url
     hosts, _, ports = zip(*(each.rpartition(":") for each in addresses), strict=True)
     if scheme != SCHEME:
         bare_hosts = (each.strip("[]") for each in hosts)
-        place, moved = "", f"host={','.join(bare_hosts)}&port={','.join(ports)}"
-    elif set(ports) == {str(DEFAULT_PORT)} and "[" not in listed:
-        place, moved = ",".join(hosts), ""
+        authority, address_options = "", f"host={','.join(bare_hosts)}&port={','.join(ports)}"
+    elif set(ports) == {str(DEFAULT_PORT)} and "[" not in address_list:
+        authority, address_options = ",".join(hosts), ""
     else:
-        place, moved = addresses[0], f"hosts={','.join(addresses[1:])}"
-    options = "&".join(filter(None, (moved, query)))
-    return f"{scheme}://{login}{place}{path}{'?' if options else ''}{options}"
+        authority, address_options = addresses[0], f"hosts={','.join(addresses[1:])}"
+    options = "&".join(filter(None, (address_options, query)))
+    return f"{scheme}://{login}{authority}{path}{'?' if options else ''}{options}"

@@ -41,6 +41,7 @@ def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | N
     file: LogFile | None = None
     show: Callable[[str], None] = print_error
     if state_dir is not None and _is_stderr(state_dir / LOG_NAME):
+        # Standard error is then a file on a disk that may hang, so a thread writes to it.
         show = LogFile(print_error).append
     elif state_dir is not None:
         file = LogFile(partial(_append, state_dir / LOG_NAME))
@@ -130,8 +131,8 @@ def _append(path: Path, line: str) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         os.write(fd, f"{line}\n".encode(errors="backslashreplace"))
-        written = os.fstat(fd)
-        if written.st_size >= LOG_BYTES_MAX and os.path.samestat(written, path.stat()):
+        status = os.fstat(fd)
+        if status.st_size >= LOG_BYTES_MAX and os.path.samestat(status, path.stat()):
             path.replace(path.with_name(OLDER_LOG_NAME))
     finally:
         os.close(fd)

@@ -42,22 +42,22 @@ class ProcessLifecycle:
         self.before_restart: Callable[[], object] = lambda: None
         """Called once the event loop has ended. A drill uses it to keep the agent away."""
         self._end: Callable[[], object] = lambda: None
-        self._slow: asyncio.Task[None] | None = None
+        self._task_to_stop_first: asyncio.Task[None] | None = None
 
     def set_stop_callback(self, end: Callable[[], object]) -> None:
         self._end = end
 
     def stop_first(self, slow: "asyncio.Task[None]") -> None:
         """Have `end` cancel this task, and wait for it, before it stops everything else."""
-        self._slow = slow
+        self._task_to_stop_first = slow
 
     def end(self) -> None:
         """Stop the process's work, after cancelling and awaiting the task given to `stop_first`."""
-        if self._slow is None or self._slow.done():
+        if self._task_to_stop_first is None or self._task_to_stop_first.done():
             self._end()
             return
-        self._slow.add_done_callback(lambda _: self._end())
-        self._slow.cancel()
+        self._task_to_stop_first.add_done_callback(lambda _: self._end())
+        self._task_to_stop_first.cancel()
 
     def restart(self) -> None:
         self.should_restart = True
@@ -97,8 +97,8 @@ def pid_file(path: Path, *, note: str = "") -> Iterator[bool]:
 
 def write_pid_file(path: Path, note: str) -> bool:
     """Write the pid file atomically. Return False if the disk is full."""
-    own = own_name()
-    fields = [str(own.pid), *([note] if note else []), f"{STARTED}{own.started}"]
+    process = own_name()
+    fields = [str(process.pid), *([note] if note else []), f"{STARTED}{process.started}"]
     temporary = path.with_name(path.name + ".new")
     try:
         with os.fdopen(new_file(temporary, mode=0o644), "w") as file:

@@ -54,13 +54,13 @@ async def ask(
     lease = (await store.grant(TTL_S)).lease
     answered: dict[NodeId, OrderT] = {}
     revisions = {order.node: Revision(0) for order in orders}
-    changed_s = dict.fromkeys(revisions, clock.now_s())
+    last_change_s = dict.fromkeys(revisions, clock.now_s())
 
     async def poll(order: OrderT) -> None:
         stored, revision = await read(store, order.key, type(order))
         if revision != revisions[order.node]:
             revisions[order.node] = revision
-            changed_s[order.node] = clock.now_s()
+            last_change_s[order.node] = clock.now_s()
         if stored is None:
             put = Put(order.key, msgspec.msgpack.encode(order), lease)
             await store.txn(Txn((absent(order.key),), (put,)))
@@ -70,7 +70,7 @@ async def ask(
             await report(stored)
 
     def is_awaited(order: OrderT) -> bool:
-        return order.node not in answered and clock.now_s() - changed_s[order.node] <= silent_s
+        return order.node not in answered and clock.now_s() - last_change_s[order.node] <= silent_s
 
     try:
         while orders:

@@ -12,11 +12,11 @@ DOES_NOT_RUN = "it does not run"
 
 def output_of(program: str, *arguments: str, owner: Owner = None) -> str:
     """A program's output, or why there is none."""
-    found = shutil.which(program, path=SEARCH_PATH)
-    if found is None:
+    path = shutil.which(program, path=SEARCH_PATH)
+    if path is None:
         return f"{program} is not installed\n"
     try:
-        done = run_briefly([found, *arguments], owner=owner)
+        done = run_briefly([path, *arguments], owner=owner)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{program}: {error}\n"
     return (done.stdout + done.stderr)[-OUTPUT_CHARS_MAX:]

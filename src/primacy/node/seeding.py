@@ -107,7 +107,8 @@ def _settle_outbound(
     """Isolate the seed if that is wanted, and return notes on what is off and what is not."""
     outbound = adapter.find_outbound(config, seed, report)
     active = outbound.active
-    is_wanted = bool(active) and isolate(_shown(active)) if callable(isolate) else isolate
+    # A function decides, but is asked only if there is something to turn off.
+    is_wanted = (bool(active) and isolate(_shown(active))) if callable(isolate) else isolate
     notes = adapter.isolate_seed(config, seed, report) if is_wanted else []
     heading = "these are turned off"
     if not is_wanted:

@@ -44,18 +44,18 @@ class ServicePort:
             yield
             return
         # The agent connects to `offer` to borrow the socket, which is sent along with a dummy byte.
-        lent = self.listener.dup()
+        listener_copy = self.listener.dup()
 
         def lend() -> None:
             with suppress(OSError), offer.accept()[0] as borrower:
-                socket.send_fds(borrower, [b"."], [lent.fileno()])
+                socket.send_fds(borrower, [b"."], [listener_copy.fileno()])
 
         def withdraw() -> None:
             if not self.replaced.is_set():
                 self.replaced.set()
                 loop.remove_reader(offer.fileno())
                 offer.close()
-                lent.close()
+                listener_copy.close()
                 path.unlink(missing_ok=True)
 
         loop.add_signal_handler(REPLACED, withdraw)

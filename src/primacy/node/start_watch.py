@@ -24,7 +24,8 @@ from primacy.runtime.files import last_change_ns
 PROGRAM = "primacy.daemon.doctor.start_check"
 """The released name of `daemon/start_check.py`; see `moved.py`."""
 LOOK_EVERY_S = 5.0
-"""A look only reads the times of files. The FAILED intervals apply while there are problems."""
+"""A *look* only reads the modification times of files, whereas a *check* runs `PROGRAM`. The
+intervals with FAILED in their names apply while there are problems."""
 LOOK_FAILED_EVERY_S = 1.0
 CHECK_EVERY_S = 600.0
 CHECK_FAILED_EVERY_S = 30.0
@@ -101,19 +102,19 @@ class StartWatch:
     async def run(self) -> None:
         clock = self._parts.clock
         started_ns = int(clock.wall_s() * 1e9)  # The agent's own start was the first check.
-        checked_ns = seen_ns = started_ns
+        checked_change_ns = change_ns = started_ns
         checked_at_s = clock.now_s()
         while True:
             await clock.sleep(LOOK_FAILED_EVERY_S if self.problems else LOOK_EVERY_S)
-            before_ns = seen_ns
-            seen_ns = max(started_ns, await asyncio.to_thread(self._last_change_ns))
+            previous_change_ns = change_ns
+            change_ns = max(started_ns, await asyncio.to_thread(self._last_change_ns))
             # An installation takes a while, so wait until two looks see the same change.
-            is_change_complete = checked_ns != seen_ns and seen_ns == before_ns
+            is_change_complete = checked_change_ns != change_ns and change_ns == previous_change_ns
             every_s = CHECK_FAILED_EVERY_S if self.problems else CHECK_EVERY_S
             if is_change_complete or clock.now_s() - checked_at_s >= every_s:
                 with suppress(OSError):
                     self.problems = await start_problems(self._parts)
-                checked_ns, checked_at_s = seen_ns, clock.now_s()
+                checked_change_ns, checked_at_s = change_ns, clock.now_s()
 
     def _last_change_ns(self) -> int:
         """Return the time of the latest change to a file or directory that a start needs."""

@@ -29,6 +29,7 @@ def tag_url(config: Config, tag: str, read_url: str) -> str:
     first, *others = (str(config.nodes[name].database_address) for name in tagged(config, tag))
     parts = urlsplit(read_url)
     options = {key: value for key, value in parse_qsl(parts.query) if key != "hosts"}
+    # libpq takes all addresses before the path. primacy's driver takes the others in `hosts`.
     if parts.scheme == "postgresql":
         first = ",".join([first, *others])
     elif others and parts.scheme != "mysql":

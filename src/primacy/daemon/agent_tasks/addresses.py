@@ -1,6 +1,7 @@
-"""Looks up the hosts of the nodes and the store in advance, and keeps their addresses in a file.
+"""Resolves the host names of the nodes and the store in advance, and keeps the result in a file.
 
-`primacy.net.names` explains who reads it.
+The file is in the node's state directory, and maps each name to its addresses. `primacy.net.names`
+explains how other processes use it.
 """
 
 import asyncio
@@ -20,12 +21,14 @@ REFRESH_S = 5.0
 async def keep_addresses(parts: Components) -> None:
     """Run until cancelled. A cluster without host names gets no file."""
     path = parts.config.state_dir(parts.node) / FILE_NAME
-    written: dict[str, tuple[str, ...]] = {}
+    saved_addresses: dict[str, tuple[str, ...]] = {}
     while True:
-        found = await refresh(hosts_of(parts.config))
-        kept = {each.host: each.addresses for each in found if not each.is_literal}
-        if kept != written:
+        lookups = await refresh(hosts_of(parts.config))
+        addresses = {each.host: each.addresses for each in lookups if not each.is_literal}
+        if addresses != saved_addresses:
             with suppress(OSError):  # A full or failing disk is reported elsewhere.
-                await asyncio.to_thread(replace_file, path, [msgspec.json.encode(kept)], mode=0o644)
-                written = kept
+                await asyncio.to_thread(
+                    replace_file, path, [msgspec.json.encode(addresses)], mode=0o644
+                )
+                saved_addresses = addresses
         await parts.clock.sleep(REFRESH_S)

@@ -57,8 +57,9 @@ class AllowedClientsFile:
         if (allowed := self._config.router.allow) is None:
             return None
         hosts = (each.host for each in self._config.nodes.values())
-        found = (address for host in hosts for address in known(host).looked_up)
-        node_ips = {str(ip_address(each.partition("%")[0])) for each in found}
+        addresses = (address for host in hosts for address in known(host).looked_up)
+        # An IPv6 address can end in a zone, such as `%eth0`, which is left out.
+        node_ips = {str(ip_address(each.partition("%")[0])) for each in addresses}
         return [*allowed, *sorted(node_ips)]
 
     def _replace(self, content: bytes) -> None:

@@ -27,18 +27,18 @@ async def sync_feature_level(parts: Components, store: Store, agent: str) -> Non
     state_dir = parts.config.state_dir(parts.node)
     gate = FeatureGate(state_dir)
     is_blank = parts.node in parts.config.data_nodes and not Layout(state_dir).data.exists()
-    announced = None
+    announced_support = None
     while True:
         try:
             # A node without data may belong to a new cluster, which begins at the newest level.
             if is_blank:
                 await features.start_at_newest(store)
                 is_blank = False
-            own = min(supported_level(state_dir), router_level(parts.config, parts.node))
-            support = features.Support(own, agent)
-            if support != announced:
+            own_level = min(supported_level(state_dir), router_level(parts.config, parts.node))
+            support = features.Support(own_level, agent)
+            if support != announced_support:
                 await features.announce(store, parts.node, support)
-                announced = support
+                announced_support = support
             level = await features.raise_level(store, parts.config.members)
             await asyncio.to_thread(gate.record, level)
         except (PrimacyError, OSError):

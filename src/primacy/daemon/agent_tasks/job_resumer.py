@@ -22,16 +22,16 @@ async def resume_jobs(parts: Components, store: DeclaredStore) -> None:
     """Run until cancelled. A job is resumed when two checks in a row find it interrupted."""
     jobs = Jobs(store, parts.clock)
     random = rng()
-    previous: set[str] = set()
+    interrupted_before: set[str] = set()
     while True:
         # The pause varies, so that the agents seldom start a child at the same time.
         await parts.clock.sleep(CHECK_EVERY_S * (0.5 + random.random()))
         with contextlib.suppress(PrimacyError, OSError, msgspec.DecodeError):
-            wanted = [job for job in await jobs.unfinished() if job.auto_resume]
-            interrupted = {job.id for job in wanted if await jobs.is_interrupted(job)}
-            for job_id in sorted(interrupted & previous):
+            resumable_jobs = [job for job in await jobs.unfinished() if job.auto_resume]
+            interrupted = {job.id for job in resumable_jobs if await jobs.is_interrupted(job)}
+            for job_id in sorted(interrupted & interrupted_before):
                 await _resume(parts, job_id)
-            previous = interrupted
+            interrupted_before = interrupted
 
 
 async def _resume(parts: Components, job_id: str) -> None:

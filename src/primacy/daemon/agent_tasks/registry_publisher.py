@@ -36,7 +36,8 @@ async def publish_services(parts: Components, store: Store) -> None:
     while True:
         with suppress(PrimacyError):  # The agent reports store outages itself.
             now_s = parts.clock.boottime_s()
-            # A linearizable read costs a round of messages, and `_publish` compares this record.
+            # A possibly stale read saves a round of messages. It is safe, because `_publish` writes
+            # only if this record is still current.
             election = await store.range(PRIMARY_KEY, is_serializable=True)
             if _primary_node(election, now_s) != parts.node:
                 await next_change(store, PRIMARY_KEY, election.revision)
@@ -59,6 +60,7 @@ async def _refresh_view(
     durability = await store.range(DURABILITY_KEY, is_serializable=True)
     statuses = await store.range(NODES_PREFIX, is_prefix=True, is_serializable=True)
     records = RangeResult(election.items + durability.items + statuses.items, election.revision)
+    # `listed` gives the router's view after it has read these records in a full listing.
     return listed(view, records, sent_at_s=now_s, now_s=now_s)
 
 

@@ -58,8 +58,8 @@ class RouterSupervisor:
     async def is_current(self) -> bool:
         """Whether a router with the agent's settings is listening."""
         config, node = self._parts.config, self._parts.node
-        found = await asyncio.to_thread(read_pid_file, self._pid_file, {"router", node}.issubset)
-        if found is None or found.note != router_digest(config):
+        router = await asyncio.to_thread(read_pid_file, self._pid_file, {"router", node}.issubset)
+        if router is None or router.note != router_digest(config):
             return False
         status = await read_router_status(router_socket(config, node))
         return status is not None and status.is_listening
@@ -116,12 +116,12 @@ class RouterSupervisor:
         """
         parts = self._parts
         arguments = ["router", "--config", str(parts.path), "--node", parts.node]
-        what = Launch(
+        router_launch = Launch(
             argv=[sys.executable, "-P", "-m", "primacy.cli.main", *arguments],
             environment={"PYTHONPATH": SOURCES, "PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"},
         )
         try:
-            return watch(launch(what, launcher=parts.launcher))
+            return watch(launch(router_launch, launcher=parts.launcher))
         except PrimacyError as error:
             parts.events(Event("router-not-started", {"reason": str(error)}))
             return None

@@ -58,21 +58,22 @@ async def refuse_if_published(parts: Components, store: Store, lifecycle: Proces
     """
     starts = _server_starts(parts)
     key = node_key(NODES_PREFIX, parts.node)
-    commits: dict[tuple[NodeId, int], set[int]] = defaultdict(set)
+    commit_indexes: dict[tuple[NodeId, int], set[int]] = defaultdict(set)
     while True:
         with suppress(PrimacyError):
             if not await _is_contested(store, key, lifecycle.name):
                 return
-            sign = "publishes its status"
+            evidence = "publishes its status"
             break
+        # The store cannot be read, which may be because the original leads it.
         for each in await _followers_of_another(parts):
-            commits[each.node, each.term].add(each.commit_index)
-        if any(len(each) >= COMMITS_MIN for each in commits.values()):
-            sign = "leads the store in its name"
+            commit_indexes[each.node, each.term].add(each.commit_index)
+        if any(len(each) >= COMMITS_MIN for each in commit_indexes.values()):
+            evidence = "leads the store in its name"
             break
         await parts.clock.sleep(1.0)
     lifecycle.is_leaving = _server_starts(parts) != starts
-    raise _twin(parts, sign)
+    raise _twin(parts, evidence)
 
 
 async def _followers_of_another(parts: Components) -> list[StoreStatus]:
@@ -102,7 +103,7 @@ def _server_starts(parts: Components) -> int:
 
 async def _is_contested(store: Store, key: str, agent: str) -> bool:
     """Whether an agent other than `agent` keeps writing the status at `key`."""
-    count, after = 0, Revision((await store.range(key)).revision + 1)
+    foreign_count, after = 0, Revision((await store.range(key)).revision + 1)
     with suppress(TimeoutError):
         async with (
             asyncio.timeout(NEW_FOR_S) as limit,
@@ -111,17 +112,17 @@ async def _is_contested(store: Store, key: str, agent: str) -> bool:
             confirmed_by_s = asyncio.get_running_loop().time() + CONFIRMED_WITHIN_S
             async for batch in batches:
                 written = (each.after.value for each in batch.changes if each.after)
-                count += sum(decoded(NodeStatus, value).agent != agent for value in written)
-                if count >= STATUSES_MIN:
+                foreign_count += sum(decoded(NodeStatus, value).agent != agent for value in written)
+                if foreign_count >= STATUSES_MIN:
                     return True
-                if count:
+                if foreign_count:
                     limit.reschedule(confirmed_by_s)
     return False
 
 
-def _twin(parts: Components, sign: str) -> Halt:
+def _twin(parts: Components, evidence: str) -> Halt:
     return Halt(
-        f"node {parts.node} is already running: another agent {sign}",
+        f"node {parts.node} is already running: another agent {evidence}",
         hint="Stop one of the two for good. To add this machine, empty its state directory and"
         " give it a name of its own with `primacy node add`.",
     )

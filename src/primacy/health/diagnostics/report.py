@@ -89,19 +89,19 @@ def known_secrets(config: Config) -> set[str]:
     These are the cluster secret, the passwords derived from it, the contents of secret files, and
     the URLs in hooks, because a webhook URL is often a credential.
     """
-    known = {
+    secret_texts = {
         config.secret().hex(),
         config.base_secret().hex(),
         *adapter_for(config).secrets(config),
     }
-    known |= {
+    secret_texts |= {
         each for each in (*config.hooks.role_changed, *config.notify.command) if "://" in each
     }
     for name in config.notify.url_files.values():
-        known.add(_user_file(config.directory / name, SECRET_FILE_BYTES_MAX).strip())
+        secret_texts.add(_user_file(config.directory / name, SECRET_FILE_BYTES_MAX).strip())
     for path in _secret_files(config):
-        known |= set(secrets_in(_user_file(path, SECRET_FILE_BYTES_MAX)))
-    return known
+        secret_texts |= set(secrets_in(_user_file(path, SECRET_FILE_BYTES_MAX)))
+    return secret_texts
 
 
 def _secret_files(config: Config) -> Iterator[Path]:
@@ -225,8 +225,8 @@ def _page(path: Path) -> str:
         page = reader.read()
     finally:
         reader.close()
-    left_s = (page.deadline_ns - boottime_ns()) / 1e9 if page.deadline_ns else None
-    return f"{page}\ndeadline in {left_s} s\n"
+    remaining_s = (page.deadline_ns - boottime_ns()) / 1e9 if page.deadline_ns else None
+    return f"{page}\ndeadline in {remaining_s} s\n"
 
 
 def _user_file(path: Path, bytes_max: int) -> str:

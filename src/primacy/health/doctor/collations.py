@@ -13,6 +13,7 @@ from primacy.replication.records import Collation, NodeStatus
 
 
 def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
+    # By database and collation name, what each node reports about that collation.
     reports: dict[tuple[str, str], dict[NodeId, Collation]] = defaultdict(dict)
     for node, status in sorted(nodes.items()):
         for each in status.collations:
@@ -35,11 +36,11 @@ def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
                 f"{what} has changed from version {collation.recorded} to {collation.actual} on"
                 f" {', '.join(changed)}, so its indexes can miss rows",
                 f"In that database, run REINDEX DATABASE {_quoted(database)}, and then"
-                f" {_refreshing(collation)}.",
+                f" {_refresh_statement(collation)}.",
             )
 
 
-def _refreshing(collation: Collation) -> str:
+def _refresh_statement(collation: Collation) -> str:
     if collation.name == "default":
         return f"ALTER DATABASE {_quoted(collation.database)} REFRESH COLLATION VERSION"
     return f"ALTER COLLATION {_quoted(collation.name)} REFRESH VERSION"

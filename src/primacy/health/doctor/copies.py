@@ -31,7 +31,7 @@ def check_copies(evidence: Evidence) -> Iterator[Finding]:
     summary = evidence.status.comparison
     every_s = evidence.config.verify.every_s
     if summary is not None:
-        yield from _of_members(summary)
+        yield from _store_findings(summary)
     if len(evidence.config.data_nodes) < 2:
         yield ok("there is no second copy of the data to compare")
     elif summary is None:
@@ -76,14 +76,13 @@ def _gaps(evidence: Evidence, summary: Summary) -> Iterator[Finding]:
             message = f"{node} was not compared in full {at}. The reason then was: {result.reason}"
             yield warning(message, _VERIFY)
     # With a schedule, the limit on its age is two intervals and a day.
-    if evidence.status.read_at_s - summary.finished_at_s > (
-        2 * every_s + DAY_S if every_s else AGE_MAX_S
-    ):
+    age_max_s = 2 * every_s + DAY_S if every_s else AGE_MAX_S
+    if evidence.status.read_at_s - summary.finished_at_s > age_max_s:
         message = f"the copies were last compared at {when(summary.finished_at_s)} UTC"
         yield warning(message, _VERIFY if every_s else _SCHEDULE)
 
 
-def _of_members(summary: Summary) -> Iterator[Finding]:
+def _store_findings(summary: Summary) -> Iterator[Finding]:
     """Report the members whose copy of the store differs from the others'."""
     at = f"at revision {summary.store_revision}"
     for node, result in summary.members.items():

@@ -19,7 +19,10 @@ class HostMeter:
         """The total and the idle ticks at the last call."""
 
     def read(self) -> HostLoad | None:
-        """The processors' use is the mean since the last call. None if /proc is hidden."""
+        """Return the host's load, or None if /proc cannot be read.
+
+        The processors' use is the mean since the last call, so the first call has none.
+        """
         try:
             with (self._proc / "stat").open() as file:
                 ticks = [int(each) for each in file.readline().split()[_COUNTED_COLUMNS]]
@@ -29,10 +32,11 @@ class HostMeter:
         except (OSError, ValueError, LookupError):
             return None
         total, idle = sum(ticks), sum(ticks[_IDLE_COLUMNS])
-        before, self._ticks = self._ticks, (total, idle)
+        last_total, last_idle = self._ticks or (total, idle)
+        self._ticks = (total, idle)
         busy = None
-        if before is not None and total > before[0]:
-            busy = min(1.0, max(0.0, 1 - (idle - before[1]) / (total - before[0])))
+        if total > last_total:
+            busy = min(1.0, max(0.0, 1 - (idle - last_idle) / (total - last_total)))
         return HostLoad(
             processors=os.cpu_count() or 1,
             busy_fraction=busy,

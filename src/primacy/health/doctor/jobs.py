@@ -17,8 +17,8 @@ def check_jobs(evidence: Evidence) -> Iterator[Finding]:
     snapshot = evidence.status
     # `stores` has the members that have answered.
     absent = ", ".join(node for node in snapshot.members if node not in snapshot.stores)
-    found = [each for job in evidence.jobs if (each := _finding(job, absent))]
-    yield from found or [ok("no job has failed")]
+    findings = list(filter(None, (_finding(job, absent) for job in evidence.jobs)))
+    yield from findings or [ok("no job has failed")]
 
 
 def _finding(job: Job, absent: str) -> Finding | None:

@@ -18,20 +18,20 @@ async def run_checks(config: Config) -> list[Finding]:
     async with store_of(config) as store:
         # In session mode, the router first has to look again for stored code that keeps sessions
         # from moving. The evidence is read once more after that.
-        is_examined = config.router.mode != "session"
+        is_code_examined = config.router.mode != "session"
         while True:
             evidence = await read_evidence(config, store, clock)
-            if not is_examined and evidence.has_store:
+            if not is_code_examined and evidence.has_store:
                 await examine_stored_code(store, clock)
-                is_examined = True
+                is_code_examined = True
                 continue
             # A node's measurements are complete once it has compared its clock with the primary's.
             # A cluster that runs only the store has no primary.
-            measured = [
+            complete_vitals = [
                 each
                 for each in evidence.vitals
                 if each.clock_offset_s is not None or config.store.only
             ]
-            if len(measured) == len(evidence.status.stores) or clock.now_s() > deadline_s:
+            if len(complete_vitals) == len(evidence.status.stores) or clock.now_s() > deadline_s:
                 return results(evidence)
             await clock.sleep(0.5)

@@ -57,14 +57,14 @@ async def serve_drills(parts: Components, lifecycle: ProcessLifecycle, store: St
 async def _take_request(parts: Components, store: Store) -> DrillRequest:
     """Wait for a request to this node, and delete it, provided that the primary is unchanged."""
     while True:
-        found = await store.range(DRILL_REQUEST_KEY)
-        for item in found.items:
+        requests = await store.range(DRILL_REQUEST_KEY)
+        for item in requests.items:
             request = decoded(DrillRequest, item.value)
             is_primary = unchanged(PRIMARY_KEY, Revision(request.primary_mod))
-            take = Txn((unchanged(item.key, item.mod), is_primary), (Delete(item.key),))
-            if request.node == parts.node and (await store.txn(take)).is_success:
+            delete_request = Txn((unchanged(item.key, item.mod), is_primary), (Delete(item.key),))
+            if request.node == parts.node and (await store.txn(delete_request)).is_success:
                 return request
-        await next_change(store, DRILL_REQUEST_KEY, found.revision)
+        await next_change(store, DRILL_REQUEST_KEY, requests.revision)
 
 
 def _simulate_dead_host(parts: Components) -> None:

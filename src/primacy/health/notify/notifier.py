@@ -60,7 +60,7 @@ class Notifier:
         """When this node first saw the ledger at that revision, or last advanced it."""
         self._own = Ledger(sender=parts.node)
         """The ledger in memory, for the time in which the stored one cannot be used."""
-        self._own_changed_s = self._changed_s
+        self._local_changed_s = self._changed_s
         self._readiness: Readiness | None = None
         self._targets: list[str] = []
         """Where the channels deliver. A change ends their back-off."""
@@ -85,13 +85,13 @@ class Notifier:
             await self._publish(readiness)
             pause_s = await self._shared_round()
         except (PrimacyError, TimeoutError):
-            await self._own_round(is_alone=True)
+            await self._local_round(is_alone=True)
             return ROUND_S
         if self._own.incidents or any(each.messages for each in self._own.outboxes.values()):
-            await self._own_round(is_alone=False)
+            await self._local_round(is_alone=False)
         else:
-            self._own.now_s += self._clock.now_s() - self._own_changed_s
-            self._own_changed_s = self._clock.now_s()
+            self._own.now_s += self._clock.now_s() - self._local_changed_s
+            self._local_changed_s = self._clock.now_s()
         return pause_s
 
     async def _publish(self, readiness: Readiness) -> None:
@@ -131,7 +131,7 @@ class Notifier:
         is_idle = all(each.announced and each.is_present for each in ledger.incidents)
         return IDLE_ROUND_S if is_idle else ROUND_S
 
-    async def _own_round(self, *, is_alone: bool) -> None:
+    async def _local_round(self, *, is_alone: bool) -> None:
         """Run a round on the ledger in memory.
 
         `is_alone` means that the stored ledger cannot be used. Otherwise this node opens no new
@@ -142,8 +142,8 @@ class Notifier:
         if not is_alone:
             lasting = [each for each in observation.faults if not each.is_certain]
             observation = replace(observation, faults=lasting, is_healthy=False)
-        ledger = self._advance(self._own, observation, since_s=self._own_changed_s)
-        self._own_changed_s = self._clock.now_s()
+        ledger = self._advance(self._own, observation, since_s=self._local_changed_s)
+        self._local_changed_s = self._clock.now_s()
         if not is_alone:
             ledger.incidents = [each for each in ledger.incidents if each.announced]
         self._own, _ = await self._deliver(ledger, is_healthy=observation.is_healthy)

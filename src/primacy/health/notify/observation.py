@@ -145,6 +145,7 @@ def _is_wanted(finding: Finding) -> bool:
 def _subject(finding: Finding, evidence: Evidence) -> Subject:
     """Make a subject of a finding, without the secrets and row values that it may quote."""
     members, node = evidence.status.members, finding.node
+    # The topic comes from the message's first clause, without figures and node names.
     clause = re.split(r"[:.] ", finding.message.removeprefix(f"{node}: "))[0]
     words = [word for word in re.split("[ ,]", clause) if word.isalpha() and word not in members]
     redactor = Redactor(())
@@ -190,14 +191,14 @@ def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> boo
 def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
     """Yield the unrequested changes of primary, and the restarts of one that were repairs."""
     status = evidence.status
-    drilled = {each.epoch for each in evidence.drills}
+    drill_epochs = {each.epoch for each in evidence.drills}
     history = status.history[-EPOCHS_MAX:]
     for before, change in pairwise(history):
         if change.kind not in ("failover", "restart"):
             continue
         # The cause is known only for the newest change.
         cause, cause_code = (status.cause, status.cause_code) if change == status.last else ("", "")
-        is_planned = change.epoch in drilled or before.epoch == activity.drilled_epoch
+        is_planned = change.epoch in drill_epochs or before.epoch == activity.drilled_epoch
         kind: Kind = "failover"
         code = FindingCode.PRIMARY_REPLACED
         message = f"{change.node} has replaced {before.node} as primary"
@@ -223,7 +224,7 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
         for finding in vitals.restarts:
             subject = _subject(replace(finding, node=vitals.node), evidence)
             # Releases up to 0.5.0 know the same subject without a code.
-            former = replace(subject, code="")
+            former_subject = replace(subject, code="")
             subject = replace(subject, code=code_of(finding), item=finding.item or subject.topic)
             # The count falls as hangs age, so each number stands for one of them.
             for number in range(count_of(finding)):
@@ -233,7 +234,7 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
                     subject,
                     wall_s,
                     is_silent=finding.is_problem,
-                    former_id=f"{former.key}/{number}",
+                    former_id=f"{former_subject.key}/{number}",
                 )
 
 

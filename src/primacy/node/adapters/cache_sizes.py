@@ -9,7 +9,8 @@ from primacy.runtime.memory_limit import memory_bytes
 RESERVED_MB = 512
 """For the operating system and primacy's own processes."""
 STEP_MB = 128
-"""The default of all three servers, and the unit in which InnoDB allocates its buffer pool."""
+"""The default cache size of PostgreSQL, MariaDB and MySQL, and the unit in which InnoDB allocates
+its buffer pool."""
 SHARED_BUFFERS_SHARE = 0.25
 EFFECTIVE_CACHE_SHARE = 0.75
 BUFFER_POOL_SHARE = 0.5
@@ -39,9 +40,9 @@ def _share_mb(config: Config, node: NodeId, share: float) -> int:
     The data nodes on one host divide its memory. Under systemd, each also has the limit of the unit
     in which its database runs.
     """
-    own = config.node(node).host
+    own_host = config.node(node).host
     hosts = [config.node(each).host for each in config.data_nodes]
-    count = sum(map(is_loopback, hosts)) if is_loopback(own) else hosts.count(own)
+    nodes_on_host = sum(map(is_loopback, hosts)) if is_loopback(own_host) else hosts.count(own_host)
     unit_bytes = memory_bytes(sibling=guard_unit_name(config.cluster.name, node))
-    usable_mb = (min(memory_bytes() // max(1, count), unit_bytes) >> 20) - RESERVED_MB
+    usable_mb = (min(memory_bytes() // max(1, nodes_on_host), unit_bytes) >> 20) - RESERVED_MB
     return max(1, int(share * usable_mb) // STEP_MB) * STEP_MB

@@ -224,10 +224,10 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
 
 def library_problems(version: str, options: tuple[str, ...]) -> Iterator[Problem]:
     """Check the version and compile options of the SQLite library bundled with apsw."""
-    known = tuple(int(each) for each in version.split(".")[:2])
-    if known < LIBRARY_MIN:
-        wanted = ".".join(map(str, LIBRARY_MIN))
-        rule = f"at least {wanted} is needed: pip install --upgrade apsw"
+    major_and_minor = tuple(int(each) for each in version.split(".")[:2])
+    if major_and_minor < LIBRARY_MIN:
+        minimum = ".".join(map(str, LIBRARY_MIN))
+        rule = f"at least {minimum} is needed: pip install --upgrade apsw"
         yield Problem("apsw's SQLite library", version, rule)
     if NEEDED_OPTION not in options:
         rule = f"was built without {NEEDED_OPTION}: install an official apsw wheel"

@@ -54,17 +54,17 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
             f"store.url is set, but {embedded} holds an embedded store",
             hint="A cluster cannot change its store. Create a new one and import the data.",
         )
-    mark = hmac.digest(config.secret(), b"store-owner", "sha256").hex().encode()
+    secret_digest = hmac.digest(config.secret(), b"store-owner", "sha256").hex().encode()
     owners: list[bytes] = []
     while not owners:
         try:
             owners = [each.value for each in (await store.range(OWNER_KEY)).items]
             if not owners:  # A full store would refuse the put even if its condition is false.
-                await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, mark),)))
+                await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, secret_digest),)))
         except (Unavailable, OutcomeUnknown) as error:
             events(Event("store-unconfirmed", {"reason": error.what}))
             await clock.sleep(RETRY_S)
-    if owners != [mark]:
+    if owners != [secret_digest]:
         raise Rejected(
             f"the store already has a cluster named {config.cluster.name} with another secret",
             hint="Choose another cluster.name or another path in store.url. Only if this is that"
