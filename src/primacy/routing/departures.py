@@ -45,31 +45,32 @@ async def report_departures(
         await announced.wait()
         announced.clear()
         # The revision is 0 if the switchover has already begun or been withdrawn.
-        request = context.view().announced_mod
-        total = partial(_total, context.siblings, request, count)
+        revision = context.view().announced_mod
+        count_all = partial(_publish_and_sum, context.siblings, revision, count)
+        # The other processes only keep their counts up to date, for the first one to add up.
         if not context.siblings.is_first:
-            while request and context.view().announced_mod == request:
-                total()
+            while revision and context.view().announced_mod == revision:
+                count_all()
                 await context.clock.sleep(POLL_S)
             continue
-        if total() > FEW_SESSIONS:
-            await _report(context, store, request, -request)
-            await _until_settled(context, request, total)
-        await _report(context, store, request, request)
+        if count_all() > FEW_SESSIONS:
+            await _report(context, store, revision, -revision)
+            await _until_settled(context, revision, count_all)
+        await _report(context, store, revision, revision)
 
 
-def _total(siblings: Siblings, request: Revision, count: Callable[[], int]) -> int:
+def _publish_and_sum(siblings: Siblings, revision: Revision, count: Callable[[], int]) -> int:
     """Publish this process's count of movable sessions, and return the sum of all processes.
 
     If a process has not published its count for this request yet, all its sessions are counted.
     """
-    siblings.own.movable, siblings.own.announced = count(), request
+    siblings.own.movable, siblings.own.announced = count(), revision
     return sum(
-        slot.movable if slot.announced == request else slot.sessions for slot in siblings.slots
+        slot.movable if slot.announced == revision else slot.sessions for slot in siblings.slots
     )
 
 
-async def _report(context: SessionContext, store: Store, request: Revision, value: int) -> None:
+async def _report(context: SessionContext, store: Store, revision: Revision, value: int) -> None:
     """Write `value` to this router's key, unless the request has changed.
 
     Nothing is written while the node is being drained, because the drain reports in the same key.
@@ -78,18 +79,18 @@ async def _report(context: SessionContext, store: Store, request: Revision, valu
     if context.here not in draining_nodes(context.view(), context.policy, now_s=now_s):
         put = Put(DRAINED_PREFIX + context.here, msgspec.msgpack.encode(value))
         with suppress(PrimacyError):
-            await store.txn(Txn(compares=(unchanged(SWITCHOVER_KEY, request),), then=(put,)))
+            await store.txn(Txn(compares=(unchanged(SWITCHOVER_KEY, revision),), then=(put,)))
 
 
 async def _until_settled(
-    context: SessionContext, request: Revision, count: Callable[[], int]
+    context: SessionContext, revision: Revision, count: Callable[[], int]
 ) -> None:
     """Wait until few sessions remain, their number stops falling, or the request changes."""
     clock = context.clock
     fewest, since_s = count(), clock.now_s()
-    while fewest > FEW_SESSIONS and context.view().announced_mod == request:
+    while fewest > FEW_SESSIONS and context.view().announced_mod == revision:
         await clock.sleep(POLL_S)
-        if (left := count()) < fewest:
-            fewest, since_s = left, clock.now_s()
+        if (remaining := count()) < fewest:
+            fewest, since_s = remaining, clock.now_s()
         elif clock.now_s() - since_s >= SETTLED_S:
             return

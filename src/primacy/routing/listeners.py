@@ -126,7 +126,7 @@ class Listeners:
         """The counters, including the traffic of open sessions so far."""
         counts = replace(self.counts)
         for session in self._sessions:
-            _add(counts, session)
+            _add_traffic(counts, session)
         return counts
 
     @property
@@ -160,10 +160,10 @@ class Listeners:
         """
         # Only an app router has an `app_name`. It has no certificate with which to serve TLS.
         network = PLAIN if self._context.app_name else self._context.network
-        peers = Admit.NODES if self._remote is None else Admit.CLIENTS  # See `is_router`.
+        peer_admission = Admit.NODES if self._remote is None else Admit.CLIENTS  # See `is_router`.
         secured = network.secured(
             lambda: _NewConnection(self, port_kind).side,
-            admit=peers if port_kind is PortKind.PEER else Admit.UNWRAPPED,
+            admit=peer_admission if port_kind is PortKind.PEER else Admit.UNWRAPPED,
             events=self._events,
             keeps_nodes=True,  # Each connection carries a client, which has logged in by itself.
         )
@@ -189,6 +189,7 @@ class Listeners:
         if purpose is Purpose.CONTROL and self._remote and arrival.app_router:
             self._start(self._remote.serve(side, arrival.app_router), side)
             return None
+        # `router.allow` has already been applied to a client that another node's router forwards.
         is_first_router = arrival.forwarded is None or arrival.app_router is not None
         if is_first_router and not self._is_allowed(arrival.ends):
             reason = refusal_for(arrival.ends.client[0])
@@ -216,18 +217,19 @@ class Listeners:
 
         It is counted before the sum is read, so that two processes cannot both take the last place.
         """
-        limits, own = self._limits, self._siblings.own
-        own.sessions = len(self._sessions) + 1
+        limits, own_slot = self._limits, self._siblings.own
+        own_slot.sessions = len(self._sessions) + 1
         places = limits.connections_max
         if purpose in (Purpose.AUXILIARY, Purpose.QUESTION):
             places += min(AUXILIARY_MAX, limits.refusals_max // 4)  # Descriptors may be scarce.
+        # `held_count` visits every session, so a cheaper test precedes it.
         if self._siblings.count_sessions() > places:
             reason = f"{limits.connections_max} connections are open"
         elif len(self._sessions) >= limits.held_max and self.held_count >= limits.held_max:
             reason = f"{limits.held_max} connections wait for a database"
         else:
             return ""
-        own.sessions = len(self._sessions)
+        own_slot.sessions = len(self._sessions)
         return reason
 
     def _start(self, work: Work, side: ClientSide) -> None:
@@ -267,15 +269,15 @@ class Listeners:
         self.counts.opened += 1
         try:
             outcome = await session.run()
-            self._note(session, outcome)
+            self._record_outcome(session, outcome)
         except Exception as error:  # noqa: BLE001 - one session must not stop the others.
             self._events(Event("router-session-failed", {"error": repr(error)}))
         finally:
             self._sessions.discard(session)
             self._siblings.own.sessions = len(self._sessions)
 
-    def _note(self, session: AnySession, outcome: Outcome) -> None:
-        _add(self.counts, session)
+    def _record_outcome(self, session: AnySession, outcome: Outcome) -> None:
+        _add_traffic(self.counts, session)
         if outcome.refused is not None:
             self.counts.refused += 1
             self._events(Event("router-refused", {"reason": outcome.refused}))
@@ -332,7 +334,8 @@ class Listeners:
             side.close()
 
 
-def _add(counts: Counts, session: AnySession) -> None:
+def _add_traffic(counts: Counts, session: AnySession) -> None:
+    """Add a session's bytes to `counts`, and count it as held if it had to wait for a database."""
     inbound, outbound = session.byte_counts
     counts.from_clients_bytes += inbound
     counts.to_clients_bytes += outbound
@@ -359,6 +362,7 @@ class _NewConnection:
             self._advance()
 
     def _advance(self) -> None:
+        """Admit a client of a public port at once. On the peer port, wait for the header."""
         ends = ends_of(self.side)
         if self._port_kind is not PortKind.PEER:
             self._enter(Arrival(Intent(self._port_kind.value), ends, None))
@@ -373,6 +377,10 @@ class _NewConnection:
             self._read_header(early)
 
     def _read_header(self, early: bytearray) -> None:
+        """Admit or reject a connection to the peer port, once its PROXY header is complete.
+
+        An app router must prove the key in its record. Any other sender must be a node's router.
+        """
         try:
             header = decode(bytes(early))
         except Rejected as error:
@@ -383,13 +391,13 @@ class _NewConnection:
         if header.forwarded is None:
             self._refuse("the header does not come from a router")
             return
-        name = header.forwarded.app_name
-        record = self._listeners.app_router(name, header) if name else None
-        if record is None and (name or not self._listeners.is_router(self.side, header)):
+        app_name = header.forwarded.app_name
+        record = self._listeners.app_router(app_name, header) if app_name else None
+        if record is None and (app_name or not self._listeners.is_router(self.side, header)):
             self._refuse("the sender is not a router of this cluster")
             return
         del early[: header.byte_count]
-        ends = ends_of(self.side) if name else header.ends  # Only a node may name a client.
+        ends = ends_of(self.side) if app_name else header.ends  # Only a node may name a client.
         self._enter(Arrival(header.forwarded.intent, ends, header.forwarded, record))
 
     def _enter(self, arrival: Arrival) -> None:
@@ -401,6 +409,7 @@ class _NewConnection:
         self._listeners.reject_peer(self.side, reason)
 
     def _end(self) -> None:
+        """Stop waiting for a PROXY header."""
         self._is_done = True
         if self._timer is not None:
             self._timer.cancel()

@@ -34,6 +34,8 @@ text. The last entry therefore has none, since it would be only the generic HY00
 def error_packet(refusal: Refusal, message: str) -> bytes:
     code, sql_state = _CODES[refusal]
     text = message.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore").encode()
+    # An ERR packet: 0xff, the code, any SQLSTATE after a "#", and the text. Its header has the
+    # payload's length and the sequence number 0.
     payload = b"\xff" + code.to_bytes(2, "little") + (sql_state and b"#" + sql_state) + text
     return len(payload).to_bytes(3, "little") + b"\x00" + payload
 
@@ -54,5 +56,5 @@ class MySqlSession(Session):
     once would run into its `connect_timeout`.
     """
 
-    def _server_side(self, _found: Destination) -> ServerSide:
+    def _server_side(self, _destination: Destination) -> ServerSide:
         return LoginWatcher(self, continues_login)

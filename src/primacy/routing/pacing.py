@@ -32,8 +32,9 @@ class Pacer:
     async def take_turn(self, *, is_forwarded: bool) -> ExitStack:
         """Wait for a turn, which lasts until the result is closed.
 
-        This router's own clients join the queue in the same small numbers as another router's.
-        Otherwise that router would get no answer until all of them were served, and give up.
+        Another router forwards only a limited number of clients at a time, so `_own_turns` limits
+        how many of this router's own clients may queue for `turns`. Otherwise the forwarded clients
+        would wait behind all of them, and their router would give up.
         """
         with ExitStack() as turn:
             for queue in (self.turns,) if is_forwarded else (self._own_turns, self.turns):
@@ -45,7 +46,10 @@ class Pacer:
         self.answered_at_s = asyncio.get_running_loop().time()
 
     def extended(self, deadline_s: float, timeout_s: float) -> float:
-        """Postpone a deadline until the server has answered nobody for `timeout_s`."""
+        """Postpone a deadline until the server has answered nobody for `timeout_s`.
+
+        The result is never earlier than `deadline_s`, and at most `EXTENSION_MAX_S` later.
+        """
         return max(deadline_s, min(self.answered_at_s + timeout_s, deadline_s + EXTENSION_MAX_S))
 
     @asynccontextmanager
@@ -54,15 +58,15 @@ class Pacer:
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
-        def check() -> None:
+        def postpone_or_expire() -> None:
             nonlocal timer
             if (until_s := self.extended(deadline_s, timeout_s)) > loop.time():
-                timer = loop.call_at(until_s, check)
+                timer = loop.call_at(until_s, postpone_or_expire)
             elif not limit.expired():
                 limit.reschedule(until_s)
 
         async with asyncio.timeout(None) as limit:
-            timer = loop.call_at(self.extended(deadline_s, timeout_s), check)
+            timer = loop.call_at(self.extended(deadline_s, timeout_s), postpone_or_expire)
             try:
                 yield limit
             finally:

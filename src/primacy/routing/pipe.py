@@ -101,10 +101,10 @@ class Side(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
-        found = transport.get_extra_info("socket")
-        if found is not None:
-            found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._silence = SilenceWatch(found, self._silent_s, self._on_silence)
+        sock = transport.get_extra_info("socket")
+        if sock is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._silence = SilenceWatch(sock, self._silent_s, self._on_silence)
         if self._holds:
             transport.pause_reading()
         self._on_change()

@@ -54,11 +54,7 @@ class CommitWatcher(ServerSide):
 
 
 class PostgresSession(Session):
-    """A client connection to PostgreSQL.
-
-    The base class finds a server and copies the bytes. `found` is the server's destination, which
-    has an `epoch` only if it is the primary.
-    """
+    """"""
 
     client_speaks_first = True
 
@@ -92,17 +88,17 @@ class PostgresSession(Session):
     async def _pass_on(self, cancel_request: bytes) -> None:
         """Deliver a cancel request only once, since a repetition could hit the next statement."""
         context, question = self._context, replace(self._question(), is_auxiliary=True)
-        found = route(question, context.view(), context.policy, now_s=self._now_s())
-        if isinstance(found, Destination) and await may_cancel(context, found):
-            await self._send(cancel_request, found, Purpose.AUXILIARY)
+        destination = route(question, context.view(), context.policy, now_s=self._now_s())
+        if isinstance(destination, Destination) and await may_cancel(context, destination):
+            await self._send(cancel_request, destination, Purpose.AUXILIARY)
 
-    def _server_side(self, found: Destination) -> ServerSide:
+    def _server_side(self, destination: Destination) -> ServerSide:
         """Only the router beside the primary watches for cancelled commits."""
         # Otherwise the router that opened the connection reads the messages itself.
         is_read_here = self._purpose is Purpose.CLIENT
-        if isinstance(found, ToDatabase) and found.epoch is not None and is_read_here:
+        if isinstance(destination, ToDatabase) and destination.epoch is not None and is_read_here:
             return CommitWatcher(self)
-        return super()._server_side(found)
+        return super()._server_side(destination)
 
     async def _reach(self) -> str | None:
         """Find a server as usual, unless the client only brings a cancel request."""

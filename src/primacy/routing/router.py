@@ -417,8 +417,9 @@ class Router:
     async def _confirm(self, tasks: asyncio.TaskGroup) -> None:
         """Confirm the view with a linearizable read in every quarter of the TTL.
 
-        A read stays open for as long as its answer could confirm anything. While one is overdue,
-        another is given up early, because that makes the store's client try a different member.
+        A read may take a whole TTL, after which its answer would be too old to confirm anything. If
+        one is still open after its period, the next period adds a read with a short timeout,
+        because a timeout makes the store's client try a different member.
         """
         ttl_s = self._settings.policy.ttl_s
         await self._clock.sleep(min(RECONNECT_MAX_S, ttl_s / 4))

@@ -52,7 +52,7 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_listening: bool = True
 
 
-_ADDED = (
+_SUMMED_FIELDS = (
     *("open_connections", "held_connections", "opened", "held", "refused", "cut"),
     *("from_clients_bytes", "to_clients_bytes", "sessions", "held_replies"),
 )
@@ -86,7 +86,7 @@ async def read_router_status(path: Path) -> RouterStatus | None:
             unreachable=total.unreachable or other.unreachable,
             busy=max(total.busy, other.busy),
             was_saturated=total.was_saturated or other.was_saturated,
-            **{name: getattr(total, name) + getattr(other, name) for name in _ADDED},
+            **{name: getattr(total, name) + getattr(other, name) for name in _SUMMED_FIELDS},
         )
     return total
 

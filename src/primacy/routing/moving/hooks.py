@@ -39,7 +39,7 @@ class EngineHooks(ABC):
         """Send what makes a new server connection answer."""
 
     @abstractmethod
-    async def _log_in(self, found: Destination) -> None:
+    async def _log_in(self, destination: Destination) -> None:
         """Log in, and either tell the client or restore the state and compare it.
 
         Raises `ConnectionError` if another attempt may succeed, and `Unmovable` if not.
@@ -50,7 +50,7 @@ class EngineHooks(ABC):
         """Read the state. Return False if a later attempt may succeed. Raises `Unmovable`."""
 
     @abstractmethod
-    async def _is_accepting(self, found: Destination) -> bool:
+    async def _is_accepting(self, destination: Destination) -> bool:
         """Whether the server that has just ended this session still accepts new ones."""
 
     @abstractmethod

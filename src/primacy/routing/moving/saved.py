@@ -1,10 +1,18 @@
-"""Whether what was last read of a session's state is still true. No I/O."""
+"""Tracks whether the state that the router last read from a session is still current. No I/O.
+
+A *reading* asks the server for the session's state, such as its settings, so that the router can
+restore it on another server.
+"""
 
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 
 class SavedState:
-    """Any request may change the state, so a reading is valid only until the next one."""
+    """Any request may change the state, so a reading is valid only until the next one.
+
+    `position` rises with the client's requests. Each event is stored as the position at which it
+    happened, so it counts only until the client sends something more.
+    """
 
     def __init__(self) -> None:
         self.position = 0

@@ -1,4 +1,4 @@
-"""Lets sessions that move together share one answer of a server."""
+"""Lets sessions that ask a server the same question at about the same time share one answer."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
@@ -33,6 +33,7 @@ class SharedReadings(Generic[T]):
             self._entries.clear()
         entry, since_s = self._entries.setdefault(key, _Entry()), clock.now_s() - age_s
         async with entry.turn:
+            # `latest` is the time at which a reading began, and its result.
             if entry.latest is None or entry.latest[0] <= since_s:
                 entry.latest = (clock.now_s(), await read())
             return entry.latest[1]

@@ -127,8 +127,8 @@ class Backend:
 
     async def log_in(self, credentials: Credentials) -> None:
         """Return once the server is ready for a query, or raise `ServerError`."""
-        while (found := await self._read_greeting(b"RZ")).kind == b"R":
-            request, data = int.from_bytes(found.body[:4]), found.body[4:]
+        while (message := await self._read_greeting(b"RZ")).kind == b"R":
+            request, data = int.from_bytes(message.body[:4]), message.body[4:]
             if request == Auth.SASL and sasl.MECHANISM in data.split(b"\0"):
                 await self._scram(credentials)
             elif request == Auth.MD5:
@@ -154,16 +154,16 @@ class Backend:
         while len(self.greeting) < LOGIN_MESSAGES_MAX:
             header = await self.link.read(messages.HEADER.size)
             length = messages.body_length(header, messages.LOGIN_MESSAGE_BYTES_MAX)
-            found = Message(header[:1], await self.link.read(length))
-            if found.kind in awaited:
-                return found
-            if found.kind == b"E":
-                raise ServerError(found)
-            if found.kind == b"K":
-                self.cancel_key = found.body
-            elif found.kind == b"S":
-                self._note_parameter(found.body)
-            self.greeting.append(found)
+            message = Message(header[:1], await self.link.read(length))
+            if message.kind in awaited:
+                return message
+            if message.kind == b"E":
+                raise ServerError(message)
+            if message.kind == b"K":
+                self.cancel_key = message.body
+            elif message.kind == b"S":
+                self._note_parameter(message.body)
+            self.greeting.append(message)
         raise messages.violation("the login does not end")
 
     def _note_parameter(self, body: bytes) -> None:
@@ -203,53 +203,54 @@ class Backend:
     async def _collect_until(
         self,
         last_kind: bytes,
-        left_count: int,
+        remaining_count: int,
         on_notification: Callable[[bytes], None] | None,
-        left_bytes: int,
+        remaining_bytes: int,
     ) -> Result:
-        """Collect answers until `left_count` messages of `last_kind` have arrived.
+        """Collect answers until `remaining_count` messages of `last_kind` have arrived.
 
-        Rows beyond `left_bytes` are skipped. Unless a Sync was sent, an error ends the answers.
+        Rows beyond `remaining_bytes` are skipped. Unless a Sync was sent, an error ends the
+        answers.
         """
         result = Result()
-        while left_count and (last_kind == b"Z" or result.error is None):
+        while remaining_count and (last_kind == b"Z" or result.error is None):
             header = await self.link.read(messages.HEADER.size)
             kind, length = header[:1], messages.body_length(header, 1 << 31)
-            left_bytes -= length
+            remaining_bytes -= length
             # Beyond the limit, skip rows and their descriptions. Skip others only if they are huge.
-            if left_bytes < 0 and length > (0 if kind in b"DT" else RESULT_BYTES_MAX):
+            if remaining_bytes < 0 and length > (0 if kind in b"DT" else RESULT_BYTES_MAX):
                 result.is_truncated = True
                 await self.link.skip(length)
                 continue
-            found = Message(kind, await self.link.read(length) if length else b"")
-            left_count -= kind == last_kind
+            message = Message(kind, await self.link.read(length) if length else b"")
+            remaining_count -= kind == last_kind
             if kind == b"A" and on_notification is not None:
-                on_notification(bytes(found))
+                on_notification(bytes(message))
             elif length or kind == b"n":
-                self._collect(found, result)
+                self._add_to_result(message, result)
         return result
 
-    def _collect(self, found: Message, result: Result) -> None:
-        match found.kind:
+    def _add_to_result(self, message: Message, result: Result) -> None:
+        match message.kind:
             case b"D":
-                result.rows.append([each or b"" for each in messages.decode_values(found.body)])
+                result.rows.append([each or b"" for each in messages.decode_values(message.body)])
             case b"T" | b"n":
-                result.columns.append(messages.decode_columns(found.body))
-                result.description = found.body
+                result.columns.append(messages.decode_columns(message.body))
+                result.description = message.body
             # A length of -1 means that the result is NULL.
-            case b"V" if not found.body.startswith(b"\xff"):
-                result.rows.append([found.body[4:]])
+            case b"V" if not message.body.startswith(b"\xff"):
+                result.rows.append([message.body[4:]])
             case b"Z":
-                result.status = found.body
+                result.status = message.body
             case b"S":
-                self._note_parameter(found.body)
-            case b"N" if found.body.endswith(CANCELLED_COMMIT):
-                result.interruption = messages.decode_report(found.body)
+                self._note_parameter(message.body)
+            case b"N" if message.body.endswith(CANCELLED_COMMIT):
+                result.interruption = messages.decode_report(message.body)
             case b"E":
-                report = messages.decode_report(found.body)
+                report = messages.decode_report(message.body)
                 if report.is_fatal:
-                    raise ServerError(found)
+                    raise ServerError(message)
                 if result.error is None:
-                    result.error, result.error_message = report, bytes(found)
+                    result.error, result.error_message = report, bytes(message)
             case _:
                 pass

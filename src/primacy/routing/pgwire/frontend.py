@@ -35,7 +35,7 @@ class Frontend:
         """Answer requests for encryption, and return the request that follows them."""
         link = self._link
         # A client may make each of these once. S accepts one, and N declines it.
-        requests = {SSL_REQUEST, GSS_REQUEST}
+        encryption_requests = {SSL_REQUEST, GSS_REQUEST}
         while True:
             while len(link.buffer) < HEADER_BYTES:
                 await link.wait()
@@ -44,9 +44,9 @@ class Frontend:
                 self._start_tls(self._tls)  # The client uses sslnegotiation=direct.
                 continue
             packet = await link.read(messages.first_packet_length(head))
-            if link.tls is not None or packet[4:] not in requests:
+            if link.tls is not None or packet[4:] not in encryption_requests:
                 return messages.decode_first_packet(packet)
-            requests.remove(packet[4:])
+            encryption_requests.remove(packet[4:])
             if packet[4:] == SSL_REQUEST and self._tls:
                 link.write(b"S")
                 self._start_tls(self._tls)

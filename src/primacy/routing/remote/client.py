@@ -41,7 +41,7 @@ class RemoteCluster:
         self._name = name
         self._key = key
         self._network = network
-        self._turn = 0
+        self._failure_count = 0
         """Counts the failed requests, and so selects the node to ask."""
         self.peers = peers
         self.silence_s = REQUEST_S
@@ -76,8 +76,8 @@ class RemoteCluster:
 
     async def _batches(self, link: Link) -> AsyncIterator[WatchBatch]:
         """Yield the changes, until another request gives up on this node, which may be cut off."""
-        turn = self._turn
-        while turn == self._turn:
+        earlier_failures = self._failure_count
+        while earlier_failures == self._failure_count:
             async with asyncio.timeout(self.silence_s):
                 reply = await _reply(link)
             # Any other reply is only a sign of life.
@@ -92,12 +92,12 @@ class RemoteCluster:
             return reply
 
     @asynccontextmanager
-    async def _request(self, request: Request, wanted: NodeId | None) -> AsyncIterator[Link]:
-        """Send a request to `wanted`, or else to the current node, and yield the connection."""
-        turn = self._turn
-        node = wanted or sorted(self.peers)[turn % len(self.peers)]
-        # Assume failure until the block has ended. Only the current node's counts.
-        has_failed = wanted is None
+    async def _request(self, request: Request, target: NodeId | None) -> AsyncIterator[Link]:
+        """Send a request to `target`, or else to the current node, and yield the connection."""
+        earlier_failures = self._failure_count
+        node = target or sorted(self.peers)[earlier_failures % len(self.peers)]
+        # Assume failure until the block has ended. Only a failure of the current node counts.
+        has_failed = target is None
         try:
             with closing(Link(lambda: None, None)) as link:
                 async with asyncio.timeout(REQUEST_S):
@@ -114,8 +114,8 @@ class RemoteCluster:
                 f"the router of {node}: {reason or 'no answer'}", hint="See `primacy status`."
             ) from None
         finally:
-            if has_failed and turn == self._turn:
-                self._turn += 1
+            if has_failed and earlier_failures == self._failure_count:
+                self._failure_count += 1
 
 
 async def _reply(link: Link) -> Reply:

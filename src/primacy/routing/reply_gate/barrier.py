@@ -57,12 +57,12 @@ class Barrier:
 
     async def commit(self) -> None:
         """Return once the replicas have acknowledged a new commit, or raise `OSError`."""
-        usual, fallback = DATABASES
+        main_database, fallback_database = DATABASES
         try:
             async with self._turn:
                 with suppress(ServerError):  # The database may have been dropped or closed.
-                    return await self._commit_in(usual)
-                return await self._commit_in(fallback)
+                    return await self._commit_in(main_database)
+                return await self._commit_in(fallback_database)
         except PrimacyError as error:
             raise ConnectionError(error.what) from error
 

@@ -58,12 +58,12 @@ class ReplyGate:
         self._must_reopen = False
         self._may_look = False
         """False while a thread has the witness, or is about to get it."""
-        self._cleared = 0
+        self._cleared_doubts = 0
         """The number of doubts that barriers have cleared."""
         self._unsearched: list[_Chunk] = []
         """The chunks for which step 1 has to be done in a thread."""
         self._held: list[tuple[int, _Chunk]] = []
-        """The other chunks, each with the value of `_cleared` that releases it."""
+        """The other chunks, each with the value of `_cleared_doubts` that releases it."""
         self._search_wanted = asyncio.Event()
         self._barrier_wanted = asyncio.Event()
         self._next_barrier_ended: asyncio.Event | None = None
@@ -95,11 +95,11 @@ class ReplyGate:
         if not (self._may_look and self._witness.look()):
             self._unsearched.append(_Chunk(server, data))
             self._search_wanted.set()
-        elif self._witness.doubts == self._cleared:
+        elif self._witness.doubts == self._cleared_doubts:
             return True
         else:
             self._held.append((self._witness.doubts, _Chunk(server, data)))
-            self._clear_doubts()
+            self._request_barrier_if_needed()
         server.hold(PauseReason.REPLY_GATE)
         return False
 
@@ -118,6 +118,11 @@ class ReplyGate:
             tasks.create_task(self._commit_barriers())
 
     async def _follow_log(self) -> None:
+        """Search the log for doubts, at intervals and for the chunks in `_unsearched`.
+
+        `Witness.look` does not block, and returns False if it could not finish. `catch_up` then
+        does the rest in a thread.
+        """
         loop = asyncio.get_running_loop()
         while True:
             timer = loop.call_later(FOLLOW_EVERY_S, self._search_wanted.set)
@@ -133,11 +138,11 @@ class ReplyGate:
                 self._may_look = not self._must_reopen
             self._held += [(self._witness.doubts, chunk) for chunk in chunks]
             self._release()
-            self._clear_doubts()
+            self._request_barrier_if_needed()
 
-    def _clear_doubts(self) -> None:
-        """Ask for a barrier if one is needed."""
-        if self._epoch is not None and self._witness.doubts > self._cleared:
+    def _request_barrier_if_needed(self) -> None:
+        """Start a barrier if this node is the primary and some doubts are not cleared."""
+        if self._epoch is not None and self._witness.doubts > self._cleared_doubts:
             self._closed_since_s = self._closed_since_s or self._clock.now_s()
             self._barrier_wanted.set()
 
@@ -148,7 +153,7 @@ class ReplyGate:
             self._barrier_wanted.clear()
             doubts = self._witness.doubts
             ended, self._next_barrier_ended = self._next_barrier_ended, None
-            if doubts == self._cleared and ended is None:
+            if doubts == self._cleared_doubts and ended is None:
                 continue
             try:
                 await self._barrier()
@@ -157,12 +162,12 @@ class ReplyGate:
                 await self._clock.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_MAX_S)
             else:
-                self._cleared, pause_s = doubts, RETRY_FIRST_S
+                self._cleared_doubts, pause_s = doubts, RETRY_FIRST_S
                 self._closed_since_s, self._barrier_error = None, ""
                 self._release()
             if ended is not None:
                 ended.set()
-            self._clear_doubts()
+            self._request_barrier_if_needed()
 
     def _release(self) -> None:
         """Deliver the chunks whose doubts are cleared, and drop those of closed connections.
@@ -171,7 +176,7 @@ class ReplyGate:
         """
         held, self._held = self._held, []
         for doubts, chunk in held:
-            if doubts <= self._cleared:
+            if doubts <= self._cleared_doubts:
                 asyncio.get_running_loop().call_soon(chunk.server.resume_with, chunk.data)
             elif chunk.server.is_open:
                 self._held.append((doubts, chunk))

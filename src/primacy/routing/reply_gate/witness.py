@@ -30,10 +30,10 @@ class Witness:
         self.doubts = 0
         self._path = path
         self._file: int | None = None
-        self._kept = b""
-        self._kept_offset = 0
+        self._tail = b""
+        self._tail_offset = 0
         self._buffer = bytearray(READ_BYTES)
-        self._without_waiting = 0
+        self._nowait_flag = 0
         """The flag that makes a read fail instead of waiting for the disk, if it is supported."""
 
     def look(self) -> bool:
@@ -42,10 +42,10 @@ class Witness:
             return False
         try:
             for _ in range(READS_PER_LOOK):
-                count = os.preadv(file, (self._buffer,), self._kept_offset, self._without_waiting)
+                count = os.preadv(file, (self._buffer,), self._tail_offset, self._nowait_flag)
                 # The read has returned only the remembered bytes, so there seems to be no new text.
-                if count == len(self._kept) and self._buffer.startswith(self._kept):
-                    end = self._kept_offset + count
+                if count == len(self._tail) and self._buffer.startswith(self._tail):
+                    end = self._tail_offset + count
                     # Such a read also stops short before a page that is not in memory.
                     is_inside_page = end % mmap.PAGESIZE != 0
                     return is_inside_page or os.fstat(file).st_size == end
@@ -72,29 +72,29 @@ class Witness:
 
     def _search_to_end(self, file: int) -> bool:
         size = os.fstat(file).st_size  # The server may write faster than this reads.
-        while self._search(count := os.preadv(file, (self._buffer,), self._kept_offset)):
-            if count < READ_BYTES or self._kept_offset >= size:
+        while self._search(count := os.preadv(file, (self._buffer,), self._tail_offset)):
+            if count < READ_BYTES or self._tail_offset >= size:
                 return True
         return False
 
     def _search(self, count: int) -> bool:
         """Take the `count` bytes in the buffer. Return False unless they continue the known log."""
-        if not self._buffer.startswith(self._kept, 0, count):
+        if not self._buffer.startswith(self._tail, 0, count):
             return False
-        unseen_from = max(0, len(self._kept) - len(WARNING) + 1)
+        unseen_from = max(0, len(self._tail) - len(WARNING) + 1)
         if self._buffer.find(WARNING, unseen_from, count) >= 0:
             self.doubts += 1
-        kept_from = max(0, count - KEPT_BYTES)
-        self._kept = bytes(self._buffer[kept_from:count])
-        self._kept_offset += kept_from
+        tail_start = max(0, count - KEPT_BYTES)
+        self._tail = bytes(self._buffer[tail_start:count])
+        self._tail_offset += tail_start
         return True
 
     def _open_at_end(self) -> None:
         self.close()
         self._file = file = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
-        self._kept_offset = max(0, os.fstat(file).st_size - KEPT_BYTES)
-        self._kept = os.pread(file, KEPT_BYTES, self._kept_offset)
-        self._without_waiting = os.RWF_NOWAIT if _supports_nowait(file) else 0
+        self._tail_offset = max(0, os.fstat(file).st_size - KEPT_BYTES)
+        self._tail = os.pread(file, KEPT_BYTES, self._tail_offset)
+        self._nowait_flag = os.RWF_NOWAIT if _supports_nowait(file) else 0
 
 
 def _supports_nowait(file: int) -> bool:

@@ -20,7 +20,8 @@ class Effect(Enum):
     """The session cannot move for as long as it has that state."""
 
 
-def _all(effect: Effect, names: bytes | frozenset[bytes]) -> dict[bytes, Effect]:
+def _with_effect(effect: Effect, names: bytes | frozenset[bytes]) -> dict[bytes, Effect]:
+    """Map each name to `effect`. The names may be given as one text, separated by spaces."""
     return dict.fromkeys(names.split() if isinstance(names, bytes) else names, effect)
 
 
@@ -43,14 +44,14 @@ The router must have seen each of them, and its release.
 """
 
 STATEMENTS: Mapping[bytes, Effect] = {
-    **_all(Effect.NONE, server_lists.STATELESS_STATEMENTS),
+    **_with_effect(Effect.NONE, server_lists.STATELESS_STATEMENTS),
     # What these run has counters of its own.
-    **_all(Effect.NONE, b"call_procedure compound_sql execute_immediate execute_sql"),
-    **_all(Effect.MOVES, b"set_option set_role change_db"),
-    **_all(Effect.MOVES, b"prepare_sql dealloc_sql stmt_prepare stmt_close"),
+    **_with_effect(Effect.NONE, b"call_procedure compound_sql execute_immediate execute_sql"),
+    **_with_effect(Effect.MOVES, b"set_option set_role change_db"),
+    **_with_effect(Effect.MOVES, b"prepare_sql dealloc_sql stmt_prepare stmt_close"),
     # MySQL counts temporary tables with the others, and MariaDB temporary sequences.
-    **_all(Effect.ENDS, b"create_temporary_table create_table create_sequence"),
-    **_all(Effect.ENDS, frozenset(HOLDING)),
+    **_with_effect(Effect.ENDS, b"create_temporary_table create_table create_sequence"),
+    **_with_effect(Effect.ENDS, frozenset(HOLDING)),
 }
 
 # ---- system variables
@@ -84,12 +85,12 @@ READ_APART = frozenset(
 """They move, but other statements change them too, so they are not simply read and assigned."""
 
 VARIABLES: Mapping[bytes, Effect] = {
-    **_all(Effect.MOVES, server_lists.MOVABLE_VARIABLES | READ_APART),
-    **_all(Effect.ENDS, frozenset(NEUTRAL_VALUES)),
+    **_with_effect(Effect.MOVES, server_lists.MOVABLE_VARIABLES | READ_APART),
+    **_with_effect(Effect.ENDS, frozenset(NEUTRAL_VALUES)),
     # A session cannot assign these.
-    **_all(Effect.NONE, b"external_user proxy_user gtid_owned in_transaction statement_id"),
-    **_all(Effect.NONE, b"max_allowed_packet max_user_connections net_buffer_length"),
-    **_all(Effect.NONE, b"resultset_metadata error_count warning_count last_gtid"),
+    **_with_effect(Effect.NONE, b"external_user proxy_user gtid_owned in_transaction statement_id"),
+    **_with_effect(Effect.NONE, b"max_allowed_packet max_user_connections net_buffer_length"),
+    **_with_effect(Effect.NONE, b"resultset_metadata error_count warning_count last_gtid"),
 }
 
 CHARACTER_SETS = (b"character_set_client", b"character_set_results", b"collation_connection")
@@ -119,10 +120,10 @@ UNMOVABLE_FUNCTIONS = frozenset(
 """Any use of these ends a session in its next move."""
 
 FUNCTIONS: Mapping[bytes, Effect] = {
-    **_all(Effect.NONE, server_lists.STATELESS_FUNCTIONS),
-    **_all(Effect.NONE, b"release_lock release_all_locks nextval setval connection_id"),
-    **_all(Effect.MOVES, b"last_insert_id found_rows"),
+    **_with_effect(Effect.NONE, server_lists.STATELESS_FUNCTIONS),
+    **_with_effect(Effect.NONE, b"release_lock release_all_locks nextval setval connection_id"),
+    **_with_effect(Effect.MOVES, b"last_insert_id found_rows"),
     # The last two end a session only if it asks for a value that has stayed behind.
-    **_all(Effect.ENDS, b"get_lock row_count lastval"),
-    **_all(Effect.ENDS, UNMOVABLE_FUNCTIONS),
+    **_with_effect(Effect.ENDS, b"get_lock row_count lastval"),
+    **_with_effect(Effect.ENDS, UNMOVABLE_FUNCTIONS),
 }

@@ -42,6 +42,7 @@ def _is_counted_as_set(payload: bytes) -> bool:
     The router detects assignments by stored code from the part of that counter which it cannot
     explain. Counting too many of its own would hide one, so doubtful commands are left out.
     """
+    # These begin `SET @@name`, the assignment of a user variable, SET NAMES and SET TRANSACTION.
     is_assignment = payload[1:7] in (b"SET @@", b"SET @`", b"SET NA", b"SET TR")
     return payload[0] == Command.SET_OPTION or (payload[0] == Command.QUERY and is_assignment)
 
@@ -112,8 +113,8 @@ class Channel:
         first = await self.read_answer()
         if first[0] in (OK, EOF):
             return Result([], [], *packets.decode_ok(first))
-        columns, _ = await self._read_part()
-        rows, end = await self._read_part()
+        columns, _ = await self._read_until_eof()
+        rows, end = await self._read_until_eof()
         return Result(columns, list(map(packets.decode_row, rows)), *packets.decode_ok(end))
 
     async def prepare(self, text: bytes) -> tuple[int, int]:
@@ -124,17 +125,17 @@ class Channel:
         # The definitions of the parameters and of the columns follow, if there are any.
         for count in (number(first, 7, 2), number(first, 5, 2)):
             if count:
-                await self._read_part()
+                await self._read_until_eof()
         return number(first, 1, 4), number(first, 5, 2)
 
-    async def _read_part(self) -> tuple[list[bytes], bytes]:
+    async def _read_until_eof(self) -> tuple[list[bytes], bytes]:
         """Return the packets before the next EOF packet, and the EOF packet itself.
 
         A packet of nine or more bytes with the same first byte is a row.
         """
         payloads = []
-        left_bytes = RESULT_BYTES_MAX
-        while (payload := await self.read_answer(left_bytes))[0] != EOF or len(payload) >= 9:
+        remaining_bytes = RESULT_BYTES_MAX
+        while (payload := await self.read_answer(remaining_bytes))[0] != EOF or len(payload) >= 9:
             payloads.append(payload)
-            left_bytes -= len(payload)
+            remaining_bytes -= len(payload)
         return payloads, payload

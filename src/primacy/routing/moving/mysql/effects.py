@@ -185,25 +185,28 @@ def effects_of(terms: Sequence[Term], *, may_call_by_name: bool = False) -> Effe
     """
     # Neither a function such as `REPLACE(...)` nor `FOR UPDATE` is a write.
     words = [b"" if term.follower == CALLED else term.keyword for term in terms]
-    writes = any(w in _WRITING and words[i - 1 : i] != [b"for"] for i, w in enumerate(words))
-    named = [term for term in terms if term.prefix in (b"", b".")]
-    names = {folded(term.name) for term in named}
-    if writes or may_call_by_name:
+    is_write = any(
+        word in _WRITING and words[index - 1 : index] != [b"for"]
+        for index, word in enumerate(words)
+    )
+    name_terms = [term for term in terms if term.prefix in (b"", b".")]
+    names = {folded(term.name) for term in name_terms}
+    if is_write or may_call_by_name:
         names |= {name + WRITTEN for name in names}
-    names |= {folded(term.name) + CALLED for term in named if term.follower == CALLED}
-    traits = {Trait.WRITES} if writes else set()
+    names |= {folded(term.name) + CALLED for term in name_terms if term.follower == CALLED}
+    traits = {Trait.WRITES} if is_write else set()
     if b"get_lock" + CALLED in names:
         traits.add(Trait.LOCKS)
     settings, variables = _assigned_variables(terms, words, traits)
-    read, drawn = _sequences(terms)
+    sequences_read, sequences_drawn = _sequences(terms)
     return Effects(
         names=frozenset(names),
         settings=frozenset(settings),
         variables=frozenset(variables),
         tables=frozenset(_temporary_tables(terms, words, traits)),
         prepared=frozenset(_statement_names(terms, words, traits)),
-        sequences_read=frozenset(read),
-        sequences_drawn=frozenset(drawn),
+        sequences_read=frozenset(sequences_read),
+        sequences_drawn=frozenset(sequences_drawn),
         traits=frozenset(traits),
     )
 
@@ -229,12 +232,12 @@ def values_read(terms: Sequence[Term]) -> frozenset[Value]:
 def inherited_values(statements: Iterable[Sequence[Term]]) -> frozenset[Value]:
     """Return the values that a body reads before one of its own statements has replaced them."""
     inherited: set[Value] = set()
-    unchanged = {Value.INSERT_ID, Value.FOUND_ROWS}
+    not_yet_replaced = {Value.INSERT_ID, Value.FOUND_ROWS}
     for terms in statements:
-        inherited |= values_read(terms) & unchanged
+        inherited |= values_read(terms) & not_yet_replaced
         for term in terms:
             if term.follower != CALLED or term.keyword == b"select":
-                unchanged.discard(_REPLACED_BY.get(term.keyword))
+                not_yet_replaced.discard(_REPLACED_BY.get(term.keyword))
     return frozenset(inherited)
 
 
@@ -267,11 +270,8 @@ def _assigned_variables(
         has_set_clause |= word in _WITH_SET_CLAUSE
         is_output |= word in _WITH_OUTPUT or (word == b"into" and not has_set_clause)
         is_output &= word != b"from"
-        if (
-            word == b"set"
-            and not has_set_clause
-            and term_at(terms, index - 1).keyword != b"character"
-        ):
+        is_set_verb = word == b"set" and not has_set_clause
+        if is_set_verb and term_at(terms, index - 1).keyword != b"character":
             is_in_set = following.keyword != b"statement"
             settings |= _set_by_keyword(terms[index + 1 : index + 3], traits)
         is_target = term.follower == b":=" or (is_in_set and term.follower == b"=")
@@ -345,6 +345,7 @@ def _sequences(terms: Sequence[Term]) -> tuple[set[Name], set[Name]]:
         if word not in (b"nextval", b"lastval", b"currval", b"next", b"previous"):
             continue
         if term.prefix == b"." and word in (b"nextval", b"currval"):
+            # The name precedes `.NEXTVAL`, and has two terms if it includes a database.
             name = name_at(terms[:index], index - 1 - (terms[index - 1].prefix == b"."))
         elif term.follower == CALLED and word in (b"nextval", b"lastval") and not term.prefix:
             name = name_at(terms, index + 1)

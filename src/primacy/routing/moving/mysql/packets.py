@@ -101,12 +101,17 @@ def read_length(data: bytes, offset: int) -> tuple[int, int]:
 
 
 def decode_ok(payload: bytes) -> tuple[int, int]:
-    """Return the status and the warning count of an OK or EOF packet."""
+    """Return the status and the warning count of an OK or EOF packet.
+
+    After its first byte, an EOF packet has the warning count and the status. An OK packet has two
+    length-encoded integers, the affected rows and the insert ID, and then the status and the
+    warning count.
+    """
     if payload[:1] == b"\xfe":
         return number(payload, 3, 2), number(payload, 1, 2)
     if len(payload) >= 7 and payload[1] < LOCAL_FILE and payload[2] < LOCAL_FILE:  # The usual case.
         return payload[3] | payload[4] << 8, payload[5] | payload[6] << 8
-    offset = read_length(payload, read_length(payload, 1)[1])[1]
+    _, offset = read_length(payload, read_length(payload, 1)[1])  # Skip the two integers.
     return number(payload, offset, 2), number(payload, offset + 2, 2)
 
 
@@ -126,11 +131,15 @@ def with_certificate_proof(ok: bytes, proof: bytes) -> bytes:
 
 
 def has_certificate_proof(ok: bytes) -> bool:
-    """MariaDB 11.4 and later end the OK packet of a TLS login with a hash of 64 digits."""
+    """Whether an OK packet has the hash of 64 digits that MariaDB 11.4 adds after a TLS login.
+
+    The hash is in the packet's message, which has the length 0x41 and begins with the byte 1.
+    """
     return ok[7:9] == b"\x41\x01" and len(ok) >= 73
 
 
 def decode_error(payload: bytes) -> tuple[int, str]:
+    """Return an error packet's code and text, skipping any `#` and SQLSTATE between them."""
     text = payload[9:] if payload[3:4] == b"#" else payload[3:]
     return number(payload, 1, 2), text.decode(errors="replace")
 
@@ -219,15 +228,14 @@ class Response:
     def limited_to(self, capabilities: int) -> "Response":
         """Return the response without the capabilities that the client was not offered."""
         # The lowest bit is not a real capability. It only tells MySQL's clients from MariaDB's.
-        kept = (self.capabilities & (capabilities | 1)).to_bytes(4, "little")
-        own = bytes([self.head[28] & OFFERED_BY_MARIADB, 0, 0, 0])
+        flags = (self.capabilities & (capabilities | 1)).to_bytes(4, "little")
+        mariadb_flags = bytes([self.head[28] & OFFERED_BY_MARIADB, 0, 0, 0])
         attributes = self.attributes
-        if (
-            attributes and self.capabilities & Capability.CONNECT_ATTRIBUTES
-        ):  # A compression level may follow them.
+        # Drop any compression level that follows the attributes.
+        if attributes and self.capabilities & Capability.CONNECT_ATTRIBUTES:
             length, start = read_length(attributes, 0)
             attributes = attributes[: start + length]
-        return replace(self, head=kept + self.head[4:28] + own, attributes=attributes)
+        return replace(self, head=flags + self.head[4:28] + mariadb_flags, attributes=attributes)
 
     def encrypted(self, *, is_on: bool) -> "Response":
         """Return the response with the capability SSL set or cleared."""
@@ -263,6 +271,8 @@ def decode_response(payload: bytes) -> Response:
 
 def decode_change_user(payload: bytes, login: Response) -> Response:
     """Return the client's login with the account, database and character set of the command."""
+    # The command has the user, the proof after its length, the database and two bytes of collation.
+    # The login method and the attributes may follow. Byte 8 of `head` is the collation.
     user, _, rest = payload[1:].partition(b"\0")
     size = number(rest, 0, 1)
     database, _, tail = rest[1 + size :].partition(b"\0")

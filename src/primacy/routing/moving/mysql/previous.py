@@ -25,7 +25,7 @@ from primacy.routing.moving.reasons import Ended, Unmovable
 FOLLOW_UPS_MAX = 3
 """How many questions about the previous statement a drain lets through."""
 
-_BRIEF = frozenset((Value.ROW_COUNT, Value.FOUND_ROWS, Value.CONDITIONS, Value.LAST_GTID))
+_SHORT_LIVED = frozenset((Value.ROW_COUNT, Value.FOUND_ROWS, Value.CONDITIONS, Value.LAST_GTID))
 """The values that almost any further statement replaces, so that a client asks for them at once."""
 _COPIES_ID = frozenset((b"select", b"duplicate"))
 """INSERT ... SELECT and ON DUPLICATE KEY UPDATE can report a key that was not generated."""
@@ -53,12 +53,13 @@ class Previous:
         self.has_changed_one_row = False
         """The lost ROW_COUNT() is 1, which the router can bring about again."""
         self.has_conditions = self.has_new_warnings = False
-        """The server, or a former one, keeps warnings or an error for SHOW WARNINGS."""
+        """Whether SHOW WARNINGS should list anything, and whether the last request has warned."""
         self.follow_ups = 0
+        """How many follow-ups the client has sent in a row."""
         self.asked: set[Value] = set()
         self.reads_sequences = self.has_asked_id = False
         self.sequences: set[Name] | None = None
-        """After a move, those whose previous value the current server has."""
+        """The sequences whose previous value is right on this server. None before any move."""
         self.sequence_readers: Mapping[bytes, frozenset[Name]] = {}
         """What the stored routines and views of each name may read."""
         self._value_readers: Mapping[bytes, frozenset[Value]] = {}
@@ -70,7 +71,7 @@ class Previous:
     @property
     def asks_follow_ups(self) -> bool:
         """Whether the session has ever asked about a previous statement."""
-        return not _BRIEF.isdisjoint(self.asked)
+        return not _SHORT_LIVED.isdisjoint(self.asked)
 
     def expected(self, *, has_sequences: bool) -> Expected:
         """Say how likely a follow-up is. `has_sequences` means that an insert may draw from one."""
@@ -109,13 +110,13 @@ class Previous:
         """Return the sequences that the request may read, and that may have no value here."""
         if self.sequences is None:
             return set()
-        read = set(request.effects.sequences_read)
+        sequences_read = set(request.effects.sequences_read)
         for name in self.sequence_readers.keys() & request.effects.names:
-            read |= self.sequence_readers[name]
-        drawn = {each.within(database) for each in request.effects.sequences_drawn}
-        unknown = {each.within(database) for each in read} - self.sequences
+            sequences_read |= self.sequence_readers[name]
+        sequences_drawn = {each.within(database) for each in request.effects.sequences_drawn}
+        unknown = {each.within(database) for each in sequences_read} - self.sequences
         if not unknown and len(self.sequences) < ITEMS_MAX:
-            self.sequences |= drawn
+            self.sequences |= sequences_drawn
         return unknown
 
     def on_request(self, request: Request) -> None:
@@ -174,4 +175,4 @@ def left_behind(what: str) -> Unmovable:
 
 
 def _is_question(request: Request) -> bool:
-    return not _BRIEF.isdisjoint(request.asks) or bool(request.effects.sequences_read)
+    return not _SHORT_LIVED.isdisjoint(request.asks) or bool(request.effects.sequences_read)

@@ -47,10 +47,10 @@ A = TypeVar("A", bound=questions.Answer)
 LISTS_TEMPORARY_TABLES = 110200
 """From this version on, MariaDB shows a session its temporary tables."""
 
-_ALWAYS = (*catalog.CHARACTER_SETS, b"autocommit")
+_ALWAYS_RESTORED = (*catalog.CHARACTER_SETS, b"autocommit")
 """The client has chosen them at its login, or sees them in every answer."""
 _NO_LIMIT = b"%d" % (2**64 - 1)
-_PLAIN = {
+_OVERRIDES = {
     b"sql_mode": b"''",
     b"max_join_size": _NO_LIMIT,
     b"sql_big_selects": b"1",
@@ -111,21 +111,25 @@ class Reading:
 
     async def run(self) -> State:
         """Return the session's state. Raises `Unmovable` or `ServerError`."""
-        server, read = self._server, State(character_sets=self._facts.character_sets)
+        server, session_state = self._server, State(character_sets=self._facts.character_sets)
         query = state.select([b"ROW_COUNT()", b"FOUND_ROWS()", b"@@timestamp"])
-        first = await server.query(state.unlimited(query, self._engine))
-        if first.status & packets.IN_TRANSACTION:
+        first_result = await server.query(state.unlimited(query, self._engine))
+        if first_result.status & packets.IN_TRANSACTION:
             raise Unmovable(Ended.TRANSACTION, "a failed statement left a transaction open")
-        read.row_count, read.found_rows = (int(each or 0) for each in first.rows[0][:2])
-        overridden = await self._make_plain()
+        row_count, found_rows, timestamp = first_result.rows[0][:3]
+        session_state.row_count, session_state.found_rows = (
+            int(row_count or 0),
+            int(found_rows or 0),
+        )
+        overridden = await self._override_settings()
         await self._read_counters()
-        read.next_transaction = await self._read_next_transaction()
-        read.settings = await self._read_settings(overridden)
+        session_state.next_transaction = await self._read_next_transaction()
+        session_state.settings = await self._read_settings(overridden)
         await self._check_temporary_tables()
         await self._check_named_statements()
-        read.variables = await self._read_variables()
-        await self._read_rest(read, earlier_time=first.rows[0][2])
-        return read
+        session_state.variables = await self._read_variables()
+        await self._read_remaining_values(session_state, earlier_time=timestamp)
+        return session_state
 
     async def unused_sequences(self, sequences: Mapping[bytes, Sequence[bytes]]) -> set[Name]:
         """Return those in the session's databases from which it has not drawn. Call it last."""
@@ -137,16 +141,16 @@ class Reading:
                 unused.update(name for name, last in zip(names, row, strict=True) if last is None)
         return unused
 
-    async def _make_plain(self) -> dict[bytes, bytes]:
+    async def _override_settings(self) -> dict[bytes, bytes]:
         """Override the settings that could disturb the further queries, and return their values."""
-        plain = {**_PLAIN, state.time_limit_of(self._engine): b"0"}
-        own = await state.read_settings(self._server, [*_ALWAYS, *plain])
-        clauses = (b"@@session.%b = %b" % each for each in plain.items())
+        overrides = {**_OVERRIDES, state.time_limit_of(self._engine): b"0"}
+        original_values = await state.read_settings(self._server, [*_ALWAYS_RESTORED, *overrides])
+        clauses = (b"@@session.%b = %b" % each for each in overrides.items())
         # The router's own SET must not look like an unseen one of the session.
-        counted = self._server.set_count
+        earlier_set_count = self._server.set_count
         await self._server.query(b"SET NAMES utf8mb4, " + b", ".join(clauses))
-        self._facts.explained[b"set_option"] += self._server.set_count - counted
-        return own
+        self._facts.explained[b"set_option"] += self._server.set_count - earlier_set_count
+        return original_values
 
     async def _read_counters(self) -> None:
         """Read the `Com_` counters, and narrow `reach` by them.
@@ -196,7 +200,7 @@ class Reading:
         return b", ".join(clauses)
 
     async def _read_settings(self, overridden: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the system variables to restore. `overridden` is the result of `_make_plain`."""
+        """Return the system variables to restore. `overridden` is from `_override_settings`."""
         if self.has_unseen_assignments:
             await self._find_unseen_assignments(overridden)
         if b"max_join_size" in self.chosen:  # Assigning it changes the other.
@@ -204,28 +208,29 @@ class Reading:
         await self._check_neutral(sorted(self.chosen & catalog.NEUTRAL_VALUES.keys()))
         self.chosen = {name for name in self.chosen if catalog.VARIABLES[name] is Effect.MOVES}
         self.chosen -= catalog.READ_APART
-        names = sorted(self.chosen | set(_ALWAYS))
+        names = sorted(self.chosen | set(_ALWAYS_RESTORED))
         others = await state.read_settings(self._server, [n for n in names if n not in overridden])
         return {name: others.get(name) or overridden[name] for name in names}
 
     async def _find_unseen_assignments(self, overridden: dict[bytes, bytes]) -> None:
         """Add to `chosen` the variables that differ from the global ones, or that code names.
 
-        `overridden` has the session's own values of the variables that `_make_plain` has read.
+        `overridden` has the session's own values, as `_override_settings` has read them.
         """
-        named = self.reach.possible.settings
-        changed = _CHANGED_ON_MARIADB if self._engine == "mariadb" else _CHANGED_ON_MYSQL
-        query = changed % b"', '".join(named) + ALL_ROWS
-        listed = {row[0] or b"" for row in (await self._server.query(query)).rows}
-        configured = await state.read_settings(self._server, list(overridden), b"global")
+        named_in_code = self.reach.possible.settings
+        template = _CHANGED_ON_MARIADB if self._engine == "mariadb" else _CHANGED_ON_MYSQL
+        query = template % b"', '".join(named_in_code) + ALL_ROWS
+        changed_names = {row[0] or b"" for row in (await self._server.query(query)).rows}
+        global_values = await state.read_settings(self._server, list(overridden), b"global")
         # The listing shows the router's overrides, so judge those by the session's own values.
-        listed -= overridden.keys() - named
-        listed |= {name for name, value in overridden.items() if value != configured[name]}
-        for name in sorted(listed):
+        changed_names -= overridden.keys() - named_in_code
+        changed_names |= {
+            name for name, value in overridden.items() if value != global_values[name]
+        }
+        for name in sorted(changed_names):
             if name in catalog.VARIABLES:
-                self.chosen.update(
-                    [name] if catalog.NEUTRAL_VALUES.get(name, b"") is not None else []
-                )
+                if catalog.NEUTRAL_VALUES.get(name, b"") is not None:
+                    self.chosen.add(name)
             elif await self._is_session_variable(name):
                 raise Unmovable(
                     Ended.SETTING,
@@ -258,16 +263,16 @@ class Reading:
         """Raise `Unmovable` if the session has a temporary table, or may have one."""
         counters, origin, possible = self._counters, self._facts.origin, self.reach.possible
         if self._engine == "mysql":
-            may_have = counters[b"create_table"]
+            creation_count = counters[b"create_table"]
         else:
-            may_have = counters[b"create_temporary_table"] + counters[b"create_sequence"]
-        if not may_have:
+            creation_count = counters[b"create_temporary_table"] + counters[b"create_sequence"]
+        if not creation_count:
             return
         for table in sorted(possible.tables):
             if await self._is_temporary(table):
                 raise Unmovable(Ended.TEMPORARY, f"it has the temporary table {table}")
-        if (listed := await self._list_temporary_tables()) is not None:
-            if listed:
+        if (table_count := await self._list_temporary_tables()) is not None:
+            if table_count:
                 raise Unmovable(Ended.TEMPORARY, "it has a temporary table")
             return
         # MySQL has no counter for temporary tables alone, so there only computed SQL is an
@@ -302,17 +307,17 @@ class Reading:
         A statement's name cannot be computed, so trying to deallocate each name in the code finds
         all.
         """
-        names, known = self.reach.possible.prepared, self._facts.statements.by_name
+        names, statements_by_name = self.reach.possible.prepared, self._facts.statements.by_name
         is_unseen = self._is_unexplained(b"prepare_sql")
         if is_unseen and not names:
             raise Unmovable(Ended.STATEMENT, "stored code that is gone may have run PREPARE")
-        for name in sorted(names if is_unseen else names & known.keys()):
+        for name in sorted(names if is_unseen else names & statements_by_name.keys()):
             try:
                 await self._server.query(b"DEALLOCATE PREPARE " + quoted(name))
             except ServerError as error:
                 if error.code != _UNKNOWN_STATEMENT:
                     raise
-                self._facts.statements.forget(known.pop(name, None))
+                self._facts.statements.forget(statements_by_name.pop(name, None))
             else:
                 if is_unseen:
                     shown = name.decode(errors="replace")
@@ -343,8 +348,10 @@ class Reading:
         answer = await self._inspect(questions.ListVariables, questions.Variables)
         return answer.names if answer else None
 
-    async def _read_rest(self, read: State, earlier_time: bytes | None) -> None:
-        """Read the remaining values into `read`, and release the session's locks to count them.
+    async def _read_remaining_values(
+        self, session_state: State, earlier_time: bytes | None
+    ) -> None:
+        """Read the remaining values into `session_state`, and release its locks to count them.
 
         If `@@timestamp` has not advanced since `earlier_time`, the session has fixed it with SET.
         """
@@ -359,16 +366,18 @@ class Reading:
             self._server, [*expressions, state.position_of(self._engine), *state.IDENTITY]
         )
         lock_count, time, insert_id, finds_inserted, packet_bytes_max, position = row[:6]
-        read.position, read.identity = position or b"", tuple(row[6:])
-        request_bytes = 1 + len(state.set_variables(read.variables))  # With the command's code.
+        session_state.position, session_state.identity = position or b"", tuple(row[6:])
+        request_bytes = 1 + len(
+            state.set_variables(session_state.variables)
+        )  # With the command's code.
         if request_bytes >= int(packet_bytes_max or 0):
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")
         # The third value of the identity is LAST_INSERT_ID().
-        if finds_inserted == b"1" and read.identity[2] != b"0":
+        if finds_inserted == b"1" and session_state.identity[2] != b"0":
             raise Unmovable(Ended.OTHER_STATE, "it has inserted a row under sql_auto_is_null")
         if time == earlier_time:
-            read.settings |= state.decode_settings([b"timestamp"], [time])
+            session_state.settings |= state.decode_settings([b"timestamp"], [time])
         if insert_id != b"0":
-            read.settings |= state.decode_settings([b"insert_id"], [insert_id])
+            session_state.settings |= state.decode_settings([b"insert_id"], [insert_id])

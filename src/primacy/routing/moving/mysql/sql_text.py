@@ -62,7 +62,7 @@ _SAVEPOINTS = frozenset(b"savepoint release rollback".split())
 _ORDINARY = _QUERIES | _WRITES | _SAVEPOINTS | {b"do", b"begin", b"start", b"commit", b"show", b""}
 _BLOCKS = frozenset(b"if case loop while repeat for declare".split())
 _STORED = frozenset(b"function procedure trigger event view package".split())
-_WITH_TEXT = frozenset(b"set prepare execute kill".split())
+_NEEDS_LITERALS = frozenset(b"set prepare execute kill".split())
 _WITH_FROM = frozenset(b"extract trim substring substr mid dual".split())
 """The words that explain a FROM without a table: `DUAL`, and functions such as `TRIM(a FROM b)`."""
 _LOG_ON = re.compile(rb"sql_log_bin\s*=\s*'?(1|on|true)'?\s*(,|for\b)", re.IGNORECASE)
@@ -165,11 +165,10 @@ def read(text: bytes, reader: Reader) -> Request:
     code = reader.code(normalised)
     if request := _by_code.requests.get((reader, code)) or _by_text.requests.get((reader, text)):
         return request
-    request = _bulk(code, reader) or _request(code, normalised, reader)
+    request = _read_bulk(code, reader) or _request(code, normalised, reader)
     is_alter = b"alter" in request.effects.names
-    if is_alter and (
-        tables := tables_with_volatile_defaults(normalised.decode("latin-1"), reader.syntax)
-    ):
+    tables = is_alter and tables_with_volatile_defaults(normalised.decode("latin-1"), reader.syntax)
+    if tables:
         steps = tuple(replace(step, volatile_tables=tuple(tables)) for step in request.steps)
         request = replace(request, steps=steps, may_bypass_log=True)
     is_replacing = b"create" in request.effects.names and b"replace" in request.effects.names
@@ -207,7 +206,7 @@ def read_beginning(text: bytes, reader: Reader) -> Request:
     return request if is_judged else replace(request, is_block=True)
 
 
-def _bulk(code: bytes, reader: Reader) -> Request | None:
+def _read_bulk(code: bytes, reader: Reader) -> Request | None:
     """Read a long, ordinary statement from its distinct terms. Return None for any other.
 
     Such a statement, for example a large INSERT, repeats few terms.
@@ -215,7 +214,7 @@ def _bulk(code: bytes, reader: Reader) -> Request | None:
     if len(code) <= REMEMBERED_BYTES_MAX or b";" in code.rstrip(b"; \t\r\n"):
         return None
     terms = reader.terms(code, is_distinct=True)
-    request = of_steps([_step(terms)])
+    request = of_steps([_step_from_terms(terms)])
     depends_on_order = request.asks or any(term.prefix.startswith(b"@") for term in terms)
     return request if request.is_ordinary and not depends_on_order else None
 
@@ -236,15 +235,15 @@ def _request(code: bytes, normalised: bytes, reader: Reader) -> Request:
         )
     if defined_kind and defined_kind != b"view":  # What follows may be its body.
         request = of_steps([Step(verb, Effects(), frozenset(), uses_table=False)])
-        return replace(request, after_definition=_block(parts[1:]) if parts[1:] else None)
+        return replace(request, after_definition=_read_block(parts[1:]) if parts[1:] else None)
     if any(map(_opens_block, parts)):
-        return _block(parts)
-    if any(term_at(terms, 0).keyword in _WITH_TEXT for terms in parts):
+        return _read_block(parts)
+    if any(term_at(terms, 0).keyword in _NEEDS_LITERALS for terms in parts):
         pieces = ((piece, reader.terms(reader.code(piece))) for piece in reader.pieces(normalised))
         steps = [step for piece, terms in pieces if terms for step in _steps(piece, terms, reader)]
-        request = of_steps(steps or [_step([])])
+        request = of_steps(steps or [_step_from_terms([])])
     else:
-        request = of_steps([_step(terms) for terms in parts])
+        request = of_steps([_step_from_terms(terms) for terms in parts])
     if Trait.LOCKS in request.effects.traits:
         return replace(request, lock_names=_lock_names(normalised, reader))
     return request
@@ -264,7 +263,7 @@ def of_steps(steps: list[Step]) -> Request:
     return Request(tuple(steps), effects, asks, is_ordinary, may_bypass_log=may_bypass_log)
 
 
-def _block(parts: list[list[Term]]) -> Request:
+def _read_block(parts: list[list[Term]]) -> Request:
     """Read a compound statement as one step. `parts` has the terms of each statement in it."""
     effects = merged(effects_of(terms, may_call_by_name=True) for terms in parts)
     if any(term_at(terms, 0).keyword == b"use" for terms in parts):
@@ -289,7 +288,7 @@ def _opens_block(terms: list[Term]) -> bool:
     return first.keyword in _BLOCKS or first.keyword == b"end"
 
 
-def _step(terms: list[Term]) -> Step:
+def _step_from_terms(terms: list[Term]) -> Step:
     kind = term_at(terms, 0).keyword
     effects = Effects() if kind in _SAVEPOINTS else effects_of(terms)
     words = [term.keyword for term in terms]
@@ -305,15 +304,18 @@ def _step(terms: list[Term]) -> Step:
 
 def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
     """Read a statement whose literals may matter. `EXECUTE IMMEDIATE` yields what it runs."""
-    step = _step(terms)
+    step = _step_from_terms(terms)
+    # In MariaDB's `SET STATEMENT a = 1 FOR statement`, the step is the statement after FOR.
     if step.kind == b"set" and step.word(1) == b"statement":
-        inner = next((i + 1 for i, term in enumerate(terms) if term.keyword == b"for"), 0)
-        step = _step(terms[inner:]) if inner else step
-        if any(term.name.lower() == LOG_SWITCH for term in terms[:inner]):
+        inner_at = next((i + 1 for i, term in enumerate(terms) if term.keyword == b"for"), 0)
+        step = _step_from_terms(terms[inner_at:]) if inner_at else step
+        if any(term.name.lower() == LOG_SWITCH for term in terms[:inner_at]):
             step = replace(step, skips_log=not _LOG_ON.search(text))
         step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
         return [
-            replace(step, text=text) if step.kind != b"set" else _block([terms[inner:]]).steps[0]
+            replace(step, text=text)
+            if step.kind != b"set"
+            else _read_block([terms[inner_at:]]).steps[0]
         ]
     if step.kind == b"set":
         step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
@@ -322,10 +324,10 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
         return [replace(step, text=text, number=_kill_number(text, terms, reader))]
     if step.kind == b"prepare":
         # The form is PREPARE name FROM 'text'.
-        source = _literal(text, reader, at=3)
+        source = _string_literal(text, reader, at=3)
         return [replace(step, text=text, inner=None if source is None else read(source, reader))]
     if step.word(0) == b"execute" and step.word(1) == b"immediate":
-        source = _literal(text, reader, at=2)
+        source = _string_literal(text, reader, at=2)
         inner_request = None if source is None else read(source, reader)
         if inner_request is not None:
             effects = merged([effects_of(terms[2:]), inner_request.effects])
@@ -336,7 +338,7 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
     return [step]
 
 
-def _literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
+def _string_literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
     """Return the value of the token `at` if it is a string, and the expression ends with it."""
     tokens = code_of(text, reader.syntax)[at:]
     if not tokens or tokens[0].kind != "string" or (tokens[1:] and tokens[1].keyword != "USING"):
@@ -349,12 +351,10 @@ def _unquoted(literal: str, reader: Reader) -> bytes:
     # The second pattern never matches, but still provides group 1.
     escape = r"\\(.)" if reader.has_escapes else r"(?!)()"
 
-    def character(match: re.Match[str]) -> str:
+    def unescape(match: re.Match[str]) -> str:
         return _ESCAPES.get(match[1], match[1]) if match[1] else quote
 
-    return re.sub(f"(?s){escape}|{re.escape(quote * 2)}", character, literal[1:-1]).encode(
-        "latin-1"
-    )
+    return re.sub(f"(?s){escape}|{re.escape(quote * 2)}", unescape, literal[1:-1]).encode("latin-1")
 
 
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
@@ -412,16 +412,17 @@ def _values_turning_checks_off(statement: bytes, reader: Reader) -> Iterator[tup
     """Yield the start and end of each value that turns the session's `unique_checks` off."""
     tokens = code_of(statement, reader.syntax) if _CHECKS_OFF.search(statement) else []
     words = [each.text.upper().strip("`") for each in tokens]
+    # Only a SET statement is searched, and of `SET STATEMENT ... FOR` only the part before FOR.
     for index in range(len(words) if words[:1] == ["SET"] else 0):
         if words[index] == "FOR":
             return
         before = "".join(words[max(index - 2, 0) : index])
         # The global setting, or a user variable of the same name.
-        is_other = "GLOBAL" in before or (before.endswith("@") and before != "@@")
-        if words[index] == "UNIQUE_CHECKS" and not is_other:
+        is_other_variable = "GLOBAL" in before or (before.endswith("@") and before != "@@")
+        if words[index] == "UNIQUE_CHECKS" and not is_other_variable:
             at = tokens[index].start + (tokens[index].kind == "quoted")
-            if found := _CHECKS_OFF.match(statement, at):
-                yield found.span(1)
+            if match := _CHECKS_OFF.match(statement, at):
+                yield match.span(1)
 
 
 def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
@@ -444,11 +445,11 @@ def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
 def continued(kind: bytes, part: bytes, reader: Reader) -> Request:
     """Read a further part of a statement that begins with the word `kind`."""
     code = reader.code(reader.normalised(kind + b" " + part))
-    if request := _bulk(code, reader):
+    if request := _read_bulk(code, reader):
         return request
     parts = [terms for piece in reader.pieces(code) if (terms := reader.terms(piece))]
-    request = of_steps([_step(terms) for terms in parts or [[]]])
-    return request if request.is_ordinary else _block(parts)
+    request = of_steps([_step_from_terms(terms) for terms in parts or [[]]])
+    return request if request.is_ordinary else _read_block(parts)
 
 
 def _is_utf8(text: bytes) -> bool:

@@ -111,6 +111,7 @@ class Tracker:
         self.held_bytes, self.errand = 0, None
         if not is_draining and self._is_one_command(data):
             return self._pass_one_command(data)
+        # These bytes came in earlier chunks, so the caller cannot offer them again.
         earlier_bytes = len(self._client_head)
         if earlier_bytes:
             self._client_head += data
@@ -172,6 +173,7 @@ class Tracker:
         return not self._must_hold(data, 0)
 
     def _stream(self, part: bytes) -> bytes:
+        """Account for the next part of a packet that has been partly sent, and return that part."""
         self._client_left -= len(part)
         if not self._is_uploading:
             self.commands.on_more(part, is_last=not (self._client_left or self._client_continues))
@@ -186,12 +188,12 @@ class Tracker:
             self._client_left, self._client_continues = length, length == PAYLOAD_BYTES_MAX
             return data[:HEADER_BYTES] + self._stream(payload)
         try:
-            outcome = self.commands.on_command(payload, is_whole=length == len(payload))
+            payload_or_errand = self.commands.on_command(payload, is_whole=length == len(payload))
         except Unmovable as obstacle:
             self.refuse(obstacle.with_traceback(None))
             return b""
-        if not isinstance(outcome, bytes):
-            self.errand = outcome
+        if not isinstance(payload_or_errand, bytes):
+            self.errand = payload_or_errand
             return b""
         self._client_left, self._client_continues = (
             length - len(payload),
@@ -201,12 +203,12 @@ class Tracker:
         # This is COM_QUIT.
         if payload[:1] == b"\x01":
             self.has_quit = self.is_over = True
-        if outcome is payload:
+        if payload_or_errand is payload:
             return data
-        length += len(outcome) - len(payload)
-        if length >= PAYLOAD_BYTES_MAX and len(outcome) != len(payload):
+        length += len(payload_or_errand) - len(payload)
+        if length >= PAYLOAD_BYTES_MAX and len(payload_or_errand) != len(payload):
             raise packets.violation("the parameter types do not fit into the packet")
-        return length.to_bytes(3, "little") + data[3:4] + outcome
+        return length.to_bytes(3, "little") + data[3:4] + payload_or_errand
 
     # ---- from the server
 
@@ -223,14 +225,14 @@ class Tracker:
             if not self._awaited:  # The server announces that it is closing the connection.
                 self.is_over = True
             elif length and not self._server_continues:
-                awaited, first = self._awaited[0], data[start]
+                awaited, first_byte = self._awaited[0], data[start]
                 # Within a result, only an EOF or an error matters. Rows pass without a look.
-                if not awaited.ends_left or first >= EOF:
+                if not awaited.ends_left or first_byte >= EOF:
                     if self.is_primary_leaving and self._is_too_late(data, offset):
                         return data[:offset]
                     head = data[start : start + min(length, ANSWER_HEAD_BYTES)]
-                    if (changed := self._on_answer(awaited, head)) is not head:
-                        data = data[:start] + changed + data[start + len(head) :]
+                    if (replacement := self._on_answer(awaited, head)) is not head:
+                        data = data[:start] + replacement + data[start + len(head) :]
             self._server_continues = length == PAYLOAD_BYTES_MAX
             offset = start + length
         if offset >= size or is_opaque:
@@ -259,8 +261,8 @@ class Tracker:
         A result set has two EOF packets, after its columns and after its rows. The answer to
         PREPARE has one after its parameters and one after its columns, if it has any.
         """
-        first = head[0]
-        if first == ERROR:
+        first_byte = head[0]
+        if first_byte == ERROR:
             self.commands.on_error(self._awaited.popleft(), number(head, 1, 2))
         elif awaited.ends_left:
             if len(head) < 9:  # A longer packet is a row that begins with a long value.
@@ -275,10 +277,11 @@ class Tracker:
             return self.commands.on_prepared(awaited, head)
         elif awaited.shape is Shape.ONE_PACKET:
             self._awaited.popleft()
-        elif first in (OK, EOF):
+        elif first_byte in (OK, EOF):
             self._on_end_of_result(awaited, head)
         else:
-            self._is_uploading = first == packets.LOCAL_FILE
+            # The server asks for a local file, or begins a result set with its two EOF packets.
+            self._is_uploading = first_byte == packets.LOCAL_FILE
             awaited.ends_left = 0 if self._is_uploading else 2
         return head
 

@@ -95,12 +95,12 @@ class ClientLogin:
 
     def confirm(self) -> None:
         """Tell the client that the server has accepted it."""
-        first = self._negotiation() if self._may_ask else b""
+        before_ok = self._negotiation() if self._may_ask else b""
         self._may_ask = False
         if self._exchange is not None and self._keys is not None:
-            first += messages.authentication(Auth.SASL_FINAL, self._exchange.final(self._keys))
-        rest = b"".join(bytes(each) for each in self.greeting if each.kind != b"v")
-        self._client.write(first + messages.authentication(Auth.OK) + rest + messages.READY)
+            before_ok += messages.authentication(Auth.SASL_FINAL, self._exchange.final(self._keys))
+        after_ok = b"".join(bytes(each) for each in self.greeting if each.kind != b"v")
+        self._client.write(before_ok + messages.authentication(Auth.OK) + after_ok + messages.READY)
         self.greeting = []
 
     @asynccontextmanager

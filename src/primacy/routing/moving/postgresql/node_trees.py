@@ -39,8 +39,8 @@ def read_tree(tree: bytes, functions: Mapping[bytes, bytes], findings: Findings)
             findings.add_unknown_code()
         elif name in (b"set_config", b"current_setting"):
             # None stands for an argument that is computed or absent, and `ANY` for any value.
-            given: list[bytes | None] = [*_constants(tree, call.end()), None, None, None]
-            setting, value, is_local = given[:3]
+            arguments: list[bytes | None] = [*_constants(tree, call.end()), None, None, None]
+            setting, value, is_local = arguments[:3]
             if name == b"set_config":
                 findings.add_setting(setting, value or ANY, is_local=is_local == b"true")
             # A name with a dot is a custom setting, which the server cannot list.
@@ -53,16 +53,15 @@ def _constants(tree: bytes, start: int) -> Iterator[bytes | None]:
     depth = 0
     for mark in _MARK.finditer(tree, start):
         if mark[0] == b"{" and not depth:
+            # The first group is the OID of the type, and the second has the value's bytes.
             constant = _CONSTANT.match(tree, mark.start())
             data = bytes(int(each) & 0xFF for each in constant[2].split()) if constant else b""
             if constant and constant[1] == _BOOLEAN:
                 yield b"true" if any(data) else b"false"
+            elif constant and constant[1] in _TEXT_TYPES:
+                yield data[_LENGTH_BYTES:].lower()
             else:
-                yield (
-                    data[_LENGTH_BYTES:].lower()
-                    if constant and constant[1] in _TEXT_TYPES
-                    else None
-                )
+                yield None
         elif mark[0] == b")" and not depth:
             return
         depth += (mark[0] == b"{") - (mark[0] == b"}")

@@ -99,7 +99,7 @@ class Probe:
         """Sets aside a role that may see less than the one that logged in."""
 
     async def rows(self, batch: bytes, bytes_max: int = RESULT_BYTES_MAX) -> Rows:
-        """Run shielded queries. Raises `ProbeFailed`."""
+        """Run a batch under `SHIELD` and without timeouts. Raises `ProbeFailed`."""
         shield = self.no_timeouts + self.own_encoding + self.login_role + SHIELD
         return await self.unshielded_rows(shield + batch, bytes_max)
 

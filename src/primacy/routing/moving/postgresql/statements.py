@@ -64,7 +64,11 @@ class Need(NamedTuple):
 
 
 class LiteralSettings:
-    """Follows the settings that decide how a statement's constants are read."""
+    """Follows the settings that decide how a statement's constants are read.
+
+    `unreported` merges the assignments that last for the session, for the transaction, and until
+    the request ends and the server reports them. The shortest-lived value wins.
+    """
 
     def __init__(self) -> None:
         self.reported: Settings = ()
@@ -163,15 +167,15 @@ class StatementBook:
         """Return the missing statements that the SQL commands of a request refer to."""
         needs: list[Need] = []
         settings: dict[bytes, bytes | None] = {}
-        replaced: set[bytes] = set()
+        seen_names: set[bytes] = set()
         for step in usage.steps:
             if not isinstance(step, Command):
                 if step.name in _RESOLVING_NAMES:
                     settings[step.name] = step.value
             elif step.verb is Verb.DEALLOCATE_ALL:
                 break
-            elif step.name not in replaced and (statement := self.find(step.name)):
-                replaced.add(step.name)
+            elif step.name not in seen_names and (statement := self.find(step.name)):
+                seen_names.add(step.name)
                 if step.verb is Verb.EXECUTE and not depth:
                     needs += self.needs_of(statement.usage, depth=1)
                 needs.append(Need(statement, step.verb is Verb.EXECUTE, tuple(settings.items())))

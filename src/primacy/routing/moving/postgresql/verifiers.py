@@ -30,23 +30,23 @@ class Verifiers(ABC):
     """
 
     def __init__(self) -> None:
-        self._known: dict[bytes, bytes] = {}
+        self._by_role: dict[bytes, bytes] = {}
         self.turn: AbstractAsyncContextManager[None] = asyncio.Lock()
 
     async def find(
         self, role: bytes, is_right: Callable[[bytes], object], node: NodeId, connect: Connect
     ) -> bytes | None:
         """Return the role's stored password if `is_right` accepts it. Raises `OSError`."""
-        if (known := self._known.get(role)) and is_right(known):
-            return known
+        if (cached := self._by_role.get(role)) and is_right(cached):
+            return cached
         async with self.turn:
-            if (known := self._known.get(role)) and is_right(known):
-                return known
+            if (cached := self._by_role.get(role)) and is_right(cached):
+                return cached
             stored = await self.read(role, node, connect)
-            if len(self._known) >= ROLES_KEPT:
-                self._known.clear()
+            if len(self._by_role) >= ROLES_KEPT:
+                self._by_role.clear()
             if stored:
-                self._known[role] = stored
+                self._by_role[role] = stored
         return stored if stored and is_right(stored) else None
 
     @abstractmethod
