@@ -112,6 +112,7 @@ class AccessOptions:
             return
         config = loaded(self.config)
         async with current_singles(config) as singles, store_of(config) as store:
+            # `singles` has a client for each store member by itself.
             examine = examiner(config, store)
             context = ControlContext(store, roster(config), SystemClock(), singles, examine)
             yield StoreAccess(context, ENGINES[config.cluster.engine])
@@ -135,7 +136,7 @@ class AccessOptions:
 def _cluster_ca(config: Path | None) -> Path | None:
     """The CA of the configuration file, which `--api` uses but does not require."""
     try:
-        found = loaded(config)
+        cluster = loaded(config)
     except Rejected:
         return None
-    return None if found.tls.mode == "off" else found.directory / found.tls.ca_file
+    return None if cluster.tls.mode == "off" else cluster.directory / cluster.tls.ca_file

@@ -59,27 +59,27 @@ def admin_socket(config: Config) -> Iterator[Path]:
     if config.cluster.engine == "postgresql":
         socket /= f".s.PGSQL.{config.node(node).database_port}"
     if not is_deployed(config):
-        yield _on_this_host(config, node, socket)
+        yield _local_socket_path(config, node, socket)
         return
-    on_host = config.model_copy(update={"directory": Path()}).state_dir(node) / socket
+    remote_socket = config.model_copy(update={"directory": Path()}).state_dir(node) / socket
     ssh = logins_for(config)[config.node(node).host].command
-    # The relay runs in a thread. `entrance` gets its local socket, and `is_over` ends it.
-    entrance: Future[Path] = Future()
-    is_over: Future[None] = Future()
+    # The relay runs in a thread, which sets `local_socket` and then waits for `stop_request`.
+    local_socket: Future[Path] = Future()
+    stop_request: Future[None] = Future()
 
     async def relay() -> None:
-        async with relayed(ssh, on_host, lambda text: complain(printable(text))) as path:
-            entrance.set_result(path)
-            await asyncio.wrap_future(is_over)
+        async with relayed(ssh, remote_socket, lambda text: complain(printable(text))) as path:
+            local_socket.set_result(path)
+            await asyncio.wrap_future(stop_request)
 
     relaying = spawn(lambda: run_to_end(relay()))
     # If the relay ends before it has a socket, its result raises the reason.
-    either: list[Future[Any]] = [entrance, relaying]
-    wait(either, return_when=FIRST_COMPLETED)
+    futures: list[Future[Any]] = [local_socket, relaying]
+    wait(futures, return_when=FIRST_COMPLETED)
     try:
-        yield entrance.result() if entrance.done() else cast(Path, relaying.result())
+        yield local_socket.result() if local_socket.done() else cast(Path, relaying.result())
     finally:
-        is_over.set_result(None)
+        stop_request.set_result(None)
         wait([relaying])
 
 
@@ -92,7 +92,7 @@ async def _primary(config: Config) -> str:
     return primary.node
 
 
-def _on_this_host(config: Config, node: str, socket: Path) -> Path:
+def _local_socket_path(config: Config, node: str, socket: Path) -> Path:
     """Return a path to the primary's socket, or raise `Rejected` if it cannot be opened here.
 
     The directory is named by a descriptor, because its own path may be too long for a socket.
@@ -118,11 +118,11 @@ async def _run_beside_relay(command: Invocation) -> int:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGINT, lambda: None)  # The terminal tells the client too.
     for number in (signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, partial(_pass_on, client, number))
+        loop.add_signal_handler(number, partial(_forward_signal, client, number))
     status = await client.wait()
     return status if status >= 0 else 128 - status  # As a shell reports a fatal signal.
 
 
-def _pass_on(client: asyncio.subprocess.Process, number: int) -> None:
+def _forward_signal(client: asyncio.subprocess.Process, number: int) -> None:
     with suppress(ProcessLookupError):
         client.send_signal(number)

@@ -47,17 +47,17 @@ async def current_singles(config: Config) -> AsyncIterator[Mapping[NodeId, Store
 
 
 async def _adopt_newest(config: Config, members: Mapping[NodeId, Store]) -> bool:
-    """Return whether the nodes have changed.
+    """Give `config` the members' newest node list, and return whether that has changed it.
 
     The members are asked directly, because the leader may be a node that `config` lacks.
     """
-    version = config.cluster.nodes_version
+    initial_version = config.cluster.nodes_version
     texts: set[str] = set()
 
     async def ask(member: Store, deadline: asyncio.Timeout) -> None:
         with suppress(PrimacyError):
-            found = await member.range(CONFIG_KEY, is_serializable=True)
-            texts.update(decoded(ConfigRecord, item.value).text for item in found.items)
+            result = await member.range(CONFIG_KEY, is_serializable=True)
+            texts.update(decoded(ConfigRecord, item.value).text for item in result.items)
             if not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time() + OTHERS_WITHIN_S)
 
@@ -66,8 +66,11 @@ async def _adopt_newest(config: Config, members: Mapping[NodeId, Store]) -> bool
             for member in members.values():
                 tasks.create_task(ask(member, deadline))
     for text in texts:
-        stored, _ = parsed(text, config.directory)
-        if stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version:
-            adopt_nodes(config, stored)
+        stored_config, _ = parsed(text, config.directory)
+        if (
+            stored_config is not None
+            and stored_config.cluster.nodes_version > config.cluster.nodes_version
+        ):
+            adopt_nodes(config, stored_config)
             reach(config)  # New nodes may need SSH tunnels too.
-    return config.cluster.nodes_version != version
+    return config.cluster.nodes_version != initial_version

@@ -43,46 +43,50 @@ class FittedTable:
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         transposed = zip_longest(self.columns, *self.rows, fillvalue="")
-        every = [_Column(name, cells) for name, *cells in transposed]
+        all_columns = [_Column(name, cells) for name, *cells in transposed]
         if self.title:
             yield Text(self.title, style="table.title")
-        for count in range(len(self.optional) + 1):
-            shown = [each for each in every if each.name not in self.optional[:count]]
+        for omitted_count in range(len(self.optional) + 1):
+            shown = [each for each in all_columns if each.name not in self.optional[:omitted_count]]
             if (widths := _widths(shown, options.max_width)) is not None:
                 yield _grid(shown, widths)
                 return
         yield self._list()
 
     def _list(self) -> Table:
-        made = Table(box=None, pad_edge=False, show_header=False)
-        made.add_column(style="bold", overflow="fold")
-        made.add_column(overflow="fold")
+        grid = Table(box=None, pad_edge=False, show_header=False)
+        grid.add_column(style="bold", overflow="fold")
+        grid.add_column(overflow="fold")
         for number, row in enumerate(self.rows):
             if number:
-                made.add_row()
+                grid.add_row()
             for name, cell in zip(self.columns, row, strict=False):
-                made.add_row(Text(name), Text(cell))
-        return made
+                grid.add_row(Text(name), Text(cell))
+        return grid
 
 
 def _widths(columns: Sequence[_Column], available: int) -> list[int] | None:
-    """Share the spare width, serving first the columns that need little. None if none is spare."""
+    """Return the width of each column, or None if even the least widths do not fit.
+
+    The spare width is shared equally. Columns that need little come first, so that the others get
+    what they leave.
+    """
     widths = [each.least_width for each in columns]
     spare = available - sum(widths) - GAP * (len(columns) - 1)
     if spare < 0:
         return None
-    needs = sorted((each.full_width - widths[place], place) for place, each in enumerate(columns))
-    for served, (need, place) in enumerate(needs):
-        given = min(need, spare // (len(needs) - served))
-        widths[place] += given
-        spare -= given
+    needs = sorted((each.full_width - widths[index], index) for index, each in enumerate(columns))
+    for served, (need, index) in enumerate(needs):
+        extra_width = min(need, spare // (len(needs) - served))
+        widths[index] += extra_width
+        spare -= extra_width
     return widths
 
 
 def _grid(columns: Sequence[_Column], widths: Sequence[int]) -> Table:
-    made = Table(box=None, pad_edge=False)
+    grid = Table(box=None, pad_edge=False)
     for column, width in zip(columns, widths, strict=True):
-        made.add_column(Text(column.name), overflow="fold", width=width)
+        grid.add_column(Text(column.name), overflow="fold", width=width)
     for row in zip(*(each.cells for each in columns), strict=True):
-        made.add_row(*map(Text, row))
-    return made
+        grid.add_row(*map(Text, row))
+    return grid

@@ -211,7 +211,7 @@ def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
     return {key: int(Node.model_fields[key].default) for key in keys}
 
 
-def _tree(text: str) -> dict[str, object]:
+def _parse_toml(text: str) -> dict[str, object]:
     try:
         return tomllib.loads(text.encode().decode())
     except ValueError as error:  # An argument was not valid UTF-8.
@@ -222,7 +222,7 @@ def _tree(text: str) -> dict[str, object]:
 
 def checked(text: str, directory: Path) -> Config:
     """Parse the configuration. Raises `ConfigRejected` with every mistake."""
-    config, problems = parse(_tree(text), directory)
+    config, problems = parse(_parse_toml(text), directory)
     if problems or config is None:
         raise ConfigRejected("the command line", tuple(problems))
     return config
@@ -230,13 +230,10 @@ def checked(text: str, directory: Path) -> Config:
 
 def completed(options: InitOptions, directory: Path) -> InitOptions:
     """Fill in what depends on the nodes: the state directory, the objectives and TLS."""
-    if {host for _, host in (*options.nodes, *options.witnesses)} <= {
-        "127.0.0.1",
-        "::1",
-        "localhost",
-    }:
+    given_hosts = {host for _, host in (*options.nodes, *options.witnesses)}
+    if given_hosts <= {"127.0.0.1", "::1", "localhost"}:
         options = replace(options, state_dir=options.state_dir or "state")
-    draft, problems = parse(_tree(rendered(options)), directory)  # This normalises the hosts.
+    draft, problems = parse(_parse_toml(rendered(options)), directory)  # This normalises the hosts.
     if draft is None:
         return options  # The caller's validation reports the problems.
     # TLS is needed unless all addresses are loopback ones. "::1" stands in for no `listen`.

@@ -75,6 +75,7 @@ class GivenFiles:
             raise Rejected("it is a pipe", hint="Save its content in a file.")
         option.check(path)
         text = read_text(path)
+        # Credentials can name a key file. Copy that too, and make them name the copy.
         if option.key == "backup.credentials_file":
             for setting, key_file in key_files(resolved_credentials(path)).items():
                 copy = self._add(Path(key_file), STORAGE_KEY_FILE, read_text(Path(key_file)))

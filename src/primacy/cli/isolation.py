@@ -32,9 +32,9 @@ def isolation(source: Path | None, *, isolate: bool | None) -> Isolate:
     return bool(isolate)
 
 
-def _ask(active: list[str]) -> bool:
+def _ask(active_features: list[str]) -> bool:
     complain("The restored data would act as the original did, through:")
-    for each in active:
+    for each in active_features:
         complain(f"  {each}")
     complain("Answer yes for a staging copy, and no if this cluster replaces the original.")
     return typer.confirm("Turn these off?", default=None, err=True)

@@ -166,7 +166,7 @@ def main() -> None:
     try:
         flush_output()
     except OSError as error:
-        code = code or _explained(error)
+        code = code or _report_error(error)
     gc.freeze()  # Spares the collection of every imported module at exit.
     sys.exit(code)
 
@@ -184,15 +184,16 @@ def exit_code_of(arguments: Sequence[str]) -> int:
         with as_caller(arguments), allowing_tunnels(arguments):
             _application_for(arguments)(args=list(arguments), prog_name="primacy")
     except SystemExit as end:
-        return end.code if isinstance(end.code, int) else EXIT_NOT_NOW if end.code else 0
+        # The code can also be None for success, or the text of an error.
+        return end.code if isinstance(end.code, int) else (EXIT_NOT_NOW if end.code else 0)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except Exception as error:  # noqa: BLE001 - users get a message instead of a traceback.
-        return _explained(_cause(error))
+        return _report_error(_first_cause(error))
     return 0
 
 
-def _explained(error: BaseException) -> int:
+def _report_error(error: BaseException) -> int:
     """Print the message for an error, and return its exit code."""
     from primacy.cli.format import complain
     from primacy.cli.systems import is_due_to_system
@@ -223,18 +224,18 @@ def _explained(error: BaseException) -> int:
         case _ if isinstance(error.__context__, KeyboardInterrupt):
             return EXIT_INTERRUPTED  # Python wraps an interrupt that arrives in a class definition.
         case _:
-            complain(_bug(error))
+            complain(_bug_report(error))
             return EXIT_BUG
 
 
-def _cause(error: BaseException) -> BaseException:
+def _first_cause(error: BaseException) -> BaseException:
     """Return the first error inside the exception groups that task groups raise."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
-def _bug(error: BaseException) -> str:
+def _bug_report(error: BaseException) -> str:
     import tempfile
     import traceback
 
@@ -248,8 +249,8 @@ def _bug(error: BaseException) -> str:
         ) as file:
             file.write(text)
         where = f"in {file.name}"
-    except OSError as full:
-        where = f"here, since it could not be saved ({full.strerror}):\n{text}"
+    except OSError as write_error:
+        where = f"here, since it could not be saved ({write_error.strerror}):\n{text}"
     return f"this is a bug in primacy: {kind}: {error}. The traceback is {where}"
 
 

@@ -71,7 +71,7 @@ class Invocation:
     """The password travels here, because every user of the host can see the arguments."""
 
     def replace_process(self) -> NoReturn:
-        """Become the client, which so gets the terminal and the signals."""
+        """Replace this process with the client, which thereby gets the terminal and signals."""
         os.execve(self.arguments[0], self.arguments, environment() | self.variables)
 
 
@@ -180,8 +180,8 @@ def mysql(config: Config, login: Login, commands: Sequence[str]) -> Invocation:
 def _find(names: Sequence[str], beside_server: Path | None, package: str) -> str:
     """Return the first of these programs that exists, preferring the server's own directory."""
     for name in names:
-        own = shutil.which(name, path=beside_server) if beside_server else None
-        if program := own or shutil.which(name):
+        server_program = shutil.which(name, path=beside_server) if beside_server else None
+        if program := server_program or shutil.which(name):
             return program
     raise Rejected(
         f"`primacy sql` opens {names[0]} on this cluster, and that program was not found",

@@ -117,10 +117,10 @@ def _login_steps(config: Config, path: Path, user: str) -> list[str]:
             f"Open a SQL shell: `primacy sql --config {path.name}{login}`.",
             "Add SQL users with `primacy user add NAME`.",
         ]
-    run = config.state_dir(config.members[0]).with_name("PRIMARY") / "run"
+    run_directory = config.state_dir(config.members[0]).with_name("PRIMARY") / "run"
     ports = {config.node(name).database_port for name in config.data_nodes}
     client = engine.admin_command.format(
-        socket=shlex.quote(str(run / engine.admin_socket)),
+        socket=shlex.quote(str(run_directory / engine.admin_socket)),
         port=ports.pop() if len(ports) == 1 else "DATABASE_PORT",
     )
     where = "On the primary's host, as root or primacy's user, with its node name for PRIMARY:"

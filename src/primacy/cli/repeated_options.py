@@ -39,9 +39,9 @@ def refuse_lost_values(root: Any, words: list[str]) -> None:  # Any: typer's cla
     for option in subjects:
         option.multiple = True
     context = probe.context_class(probe, resilient_parsing=True)  # The real parser reports errors.
-    given, _, _ = probe.make_parser(context).parse_args(words[depth:])
+    values_by_option, _, _ = probe.make_parser(context).parse_args(words[depth:])
     for option in subjects:
-        values = given.get(option.name)
+        values = values_by_option.get(option.name)
         if isinstance(values, list) and len(set(values)) > 1:
             raise Rejected(
                 f"{option.opts[0]} takes one value, but was given {len(values)}",

@@ -65,11 +65,11 @@ class _Root(TyperGroup):
 
 def _add_common_spellings(command: Any, *, creates_config: bool = False) -> None:
     """Accept `-y` for every `--yes`, and `--dir` wherever `--config` names an existing cluster."""
-    taken = {option for parameter in command.params for option in parameter.opts}
+    existing_options = {option for parameter in command.params for option in parameter.opts}
     for parameter in command.params:
-        if "--yes" in parameter.opts and "-y" not in taken:
+        if "--yes" in parameter.opts and "-y" not in existing_options:
             parameter.opts.append("-y")
-        if "--config" in parameter.opts and "--dir" not in taken and not creates_config:
+        if "--config" in parameter.opts and "--dir" not in existing_options and not creates_config:
             parameter.opts.append("--dir")
     for name, each in getattr(command, "commands", {}).items():
         _add_common_spellings(each, creates_config=isinstance(command, _Root) and name == "init")

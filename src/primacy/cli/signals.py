@@ -26,13 +26,13 @@ def run_until_terminated(
     While `child_has_keyboard` is true, Ctrl-C and Ctrl-\\ are left to the child, which also
     gets them. Signals that the caller ignores, as `nohup` does, stay ignored.
     """
-    numbers = {signal.Signals[name] for name in STOPPING}
-    numbers -= {each for each in numbers - {signal.SIGTERM} if _is_ignored(each)}
+    handled_signals = {signal.Signals[name] for name in STOPPING}
+    handled_signals -= {each for each in handled_signals - {signal.SIGTERM} if _is_ignored(each)}
     polled_signals = set()
     if child_has_keyboard and has_terminal() and hasattr(signal, "sigtimedwait"):
-        polled_signals = numbers & {signal.SIGINT, signal.SIGQUIT}
+        polled_signals = handled_signals & {signal.SIGINT, signal.SIGQUIT}
     stop_signals: list[int] = []
-    typed_signals: set[int] = set()
+    terminal_signals: set[int] = set()
 
     async def run() -> int:
         loop = asyncio.get_running_loop()
@@ -43,14 +43,14 @@ def run_until_terminated(
                 stop_signals.append(number)
                 task.cancel()
 
-        for number in numbers:
+        for number in handled_signals:
             loop.add_signal_handler(number, stop, number)
         while not task.done():
             child_had_keyboard = bool(child_has_keyboard and child_has_keyboard())
             await asyncio.wait([task], timeout=KEYBOARD_POLL_S if polled_signals else None)
             while polled_signals and (delivery := signal.sigtimedwait(polled_signals, 0)):
                 is_from_terminal = not delivery.si_pid
-                typed_signals.update([delivery.si_signo] if is_from_terminal else [])
+                terminal_signals.update([delivery.si_signo] if is_from_terminal else [])
                 if not (is_from_terminal and child_had_keyboard):
                     stop(delivery.si_signo)
         return task.result()
@@ -62,9 +62,8 @@ def run_until_terminated(
         code = 128 + (stop_signals or [signal.SIGTERM])[0]
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    return (
-        _die_of_ctrl_c() if code == 128 + signal.SIGINT and signal.SIGINT in typed_signals else code
-    )
+    was_ctrl_c = code == 128 + signal.SIGINT and signal.SIGINT in terminal_signals
+    return _die_of_ctrl_c() if was_ctrl_c else code
 
 
 def _die_of_ctrl_c() -> int:

@@ -73,11 +73,11 @@ def _default(
 @app.command()
 def show(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the certificates that the nodes use and when they expire."""
-    cluster = _with_tls(config)
+    cluster = _config_with_tls(config)
     ca = cluster.directory / cluster.tls.ca_file
     admin = cluster.directory / cluster.tls.admin_file
     rows = [_row("ca", each, ca) for each in read_certificates(ca)]
-    reported = run_to_end(_reported(cluster))
+    reported = run_to_end(_reported_certificates(cluster))
     for node in cluster.members:
         if node in reported:
             certificate = x509.load_pem_x509_certificate(reported[node])
@@ -99,12 +99,12 @@ def init(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     cluster = loaded(config)
     bundles.create_certificates(cluster)
     bundles.create_secret(cluster.directory / (cluster.api.token_file or bundles.TOKEN_FILE))
-    made = [str(_bundle(config, node, None)) for node in cluster.members]
+    bundle_paths = [str(_write_bundle(config, node, None)) for node in cluster.members]
     if as_json:
-        echo_json({"bundles": made})
+        echo_json({"bundles": bundle_paths})
     else:
         echo("Copy each bundle into the configuration directory of its host:")
-        echo("\n".join(f"  {each}" for each in made))
+        echo("\n".join(f"  {each}" for each in bundle_paths))
         echo(
             "Then use `primacy config apply` to set tls.mode to allow, prefer and require in turn."
         )
@@ -126,7 +126,7 @@ def issue(
     cluster = loaded(config)
     authority = bundles.authority_of(cluster)
     if node:
-        path = _bundle(config, node, days)
+        path = _write_bundle(config, node, days)
     else:
         holder = Identity(Kind.USER if user else Kind.ADMIN, checked_file_name(user or admin))
         path = cluster.directory / "tls" / f"{holder.kind.name.lower()}-{holder.name}.pem"
@@ -148,7 +148,7 @@ def rotate(
     as_json: JsonOption = False,
 ) -> None:
     """Give the running nodes new keys and certificates, without a restart."""
-    cluster = _with_tls(config)
+    cluster = _config_with_tls(config)
     if node and ca:
         raise Rejected("a new CA concerns every node", hint="Leave out --node.")
     if node:
@@ -164,13 +164,13 @@ def rotate(
     if needs_ssh and ca:
         rotated = run_to_end(restore_access(cluster, complain, new_ca=True))
     elif is_key_lost:
-        _run(cluster, nodes, timeout_s, Rotation.add_authority)
+        _run_rotation_step(cluster, nodes, timeout_s, Rotation.add_authority)
         rotated = []
     else:
         if needs_ssh:
             run_to_end(restore_access(cluster, complain, new_ca=False))
             run_to_end(_await_access(cluster, nodes, timeout_s))
-        _run(
+        _run_rotation_step(
             cluster, nodes, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca)
         )
     if as_json:
@@ -235,16 +235,16 @@ def retire(
     *, timeout_s: TimeoutOption = 60.0, config: ConfigOption = None, as_json: JsonOption = False
 ) -> None:
     """Stop trusting earlier CAs, and with them every certificate that they issued."""
-    cluster = _with_tls(config)
+    cluster = _config_with_tls(config)
     bundles.authority_of(cluster)  # Raises unless the CA's key is here.
-    _run(cluster, cluster.members, timeout_s, Rotation.retire)
+    _run_rotation_step(cluster, cluster.members, timeout_s, Rotation.retire)
     if as_json:
         echo_json({"is_done": True})
     else:
         echo("The nodes now trust only the current CA.")
 
 
-def _run(
+def _run_rotation_step(
     config: Config,
     nodes: Sequence[NodeId],
     timeout_s: float,
@@ -276,7 +276,7 @@ def _run(
         os.close(lock)
 
 
-def _with_tls(config: Path | None) -> Config:
+def _config_with_tls(config: Path | None) -> Config:
     cluster = current_config(config)
     if cluster.tls.mode == "off":
         raise Rejected(
@@ -285,12 +285,12 @@ def _with_tls(config: Path | None) -> Config:
     return cluster
 
 
-def _bundle(config: Path | None, node: str, days: int | None) -> Path:
+def _write_bundle(config: Path | None, node: str, days: int | None) -> Path:
     path = path_of(config)
     return bundles.write_bundle(loaded(config), read_text(path), node, name=path.name, days=days)
 
 
-async def _reported(config: Config) -> dict[NodeId, bytes]:
+async def _reported_certificates(config: Config) -> dict[NodeId, bytes]:
     """Return the certificates that the nodes have reported so far, without waiting for more."""
     try:
         async with store_of(config) as store:
@@ -309,12 +309,12 @@ def _row(
     """Describe a certificate for `show`. `pem` is the whole file of a node's certificate."""
     expires = certificate.not_valid_after_utc
     # A node's file can have successors, later certificates to which it moves by itself.
-    last = max(each.not_valid_after_utc for each in (certificate, *successors_in(pem)))
+    last_expiry = max(each.not_valid_after_utc for each in (certificate, *successors_in(pem)))
     return {
         "holder": holder,
         "expires": expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
         "days_left": (expires - datetime.now(UTC)).days,
-        "renewed_until": last.strftime("%Y-%m-%d") if last > expires else "-",
+        "renewed_until": last_expiry.strftime("%Y-%m-%d") if last_expiry > expires else "-",
         "issuer": certificate.issuer.rfc4514_string().partition(",")[0].removeprefix("CN="),
         "serial": f"{certificate.serial_number:x}",
         "source": str(source),

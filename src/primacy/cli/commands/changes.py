@@ -50,8 +50,8 @@ def changes(  # noqa: PLR0913 - one parameter per option.
     if password_file is not None:
         options["password"] = read_first_line(password_file)
     url = url or _configured_url(config, user)
-    with feed.changes(url, after, follow=follow, tables=table or (), **options) as found:
-        for change in found:
+    with feed.changes(url, after, follow=follow, tables=table or (), **options) as stream:
+        for change in stream:
             if as_json:
                 echo_json(_as_json(msgspec.structs.asdict(change)), is_compact=True)
             else:

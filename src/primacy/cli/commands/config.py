@@ -38,8 +38,8 @@ def check(*, file: FileArgument, is_json: JsonOption = False) -> None:
     """Validate FILE and report all errors, without changing anything."""
     text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)
     config = validate(text, file.absolute().parent, str(file))
-    if refused := server_setting_problems(config):
-        raise ConfigRejected(str(file), tuple(refused))
+    if problems := server_setting_problems(config):
+        raise ConfigRejected(str(file), tuple(problems))
     notes = warnings(config)
     if is_json:
         echo_json({"is_valid": True, "notes": notes})
@@ -65,12 +65,12 @@ def apply(
     Use it for database settings, durability, routers, timing, priorities and locations. To change
     names, addresses, directories, programs or hooks, stop the cluster and edit each host's file.
     """
-    before = loaded(config)
+    current = loaded(config)
     text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)
-    plan = plan_change(before, path_of(config), text, str(file))
-    if is_deployed(before):
-        run_to_end(directory.send_new_files(before, plan.after, complain))
-    replace_outdated(before)  # A local cluster's forwarder must understand the new settings.
+    plan = plan_change(current, path_of(config), text, str(file))
+    if is_deployed(current):
+        run_to_end(directory.send_new_files(current, plan.after, complain))
+    replace_outdated(current)  # A local cluster's forwarder must understand the new settings.
     progress = Progress()
     applying = apply_plan(
         plan,

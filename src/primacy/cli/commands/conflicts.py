@@ -61,7 +61,7 @@ def set_rule(
         target, dot, column = target.partition(".")
         if dot and not column:
             raise Rejected("the column's name is missing", hint="Write TABLE or TABLE.COLUMN.")
-    with _site(config) as site:
+    with _open_site(config) as site:
         if rule:
             site.set_rule(target, column, rule)
         rules = site.rules()
@@ -88,11 +88,12 @@ def list_conflicts(
 ) -> None:
     """List the losing versions and withheld rows that this site has kept, newest first."""
     settings = loaded(config)
-    # MariaDB's links keep their own records. They withhold no rows, so `_site` refuses that option.
+    # MariaDB's links keep their own records. They withhold no rows, so `_open_site` refuses
+    # --withheld for them.
     if settings.engine.links_use_binlog and not withheld:
         _list_mariadb(settings, only, limit, as_json=as_json)
         return
-    with _site(config) as site:
+    with _open_site(config) as site:
         records = site.conflicts(only, limit, only_withheld=withheld)
         total = site.withheld_count() if withheld else site.linked_state().conflicts
     if as_json:
@@ -164,8 +165,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     values = _assignments(texts or [], typed or [])
     if values and everything and only is None:
         raise Rejected("values can be changed in only one table at a time", hint="Add --table.")
-    with _site(config) as site:
-        count = _for_each(site, ids, only, lambda number: site.restore(number, values))
+    with _open_site(config) as site:
+        count = _for_each(site, ids, only, lambda row_id: site.restore(row_id, values))
         remaining = site.withheld_count()
         withheld_rows = site.conflicts(only_withheld=True)
     if as_json:
@@ -175,9 +176,9 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     groups: dict[tuple[str, str], list[str]] = {}
     for each in reversed(withheld_rows):
         groups.setdefault((each.table, each.reason), []).append(str(each.id))
-    for (name, reason), numbers in groups.items():
-        id_list = ", ".join(numbers[:SHOWN_IDS_MAX])
-        if len(numbers) > SHOWN_IDS_MAX:
+    for (name, reason), row_ids in groups.items():
+        id_list = ", ".join(row_ids[:SHOWN_IDS_MAX])
+        if len(row_ids) > SHOWN_IDS_MAX:
             id_list += ", ..."
         echo(printable(f"    {name} ({id_list}): {reason}"))
 
@@ -193,7 +194,7 @@ def discard(
 ) -> None:
     """Delete withheld rows for good, at all sites. Rows that refer to them stay withheld."""
     _check_selection(ids, only, everything=everything)
-    with _site(config) as site:
+    with _open_site(config) as site:
         count = _for_each(site, ids, only, site.discard)
         remaining = site.withheld_count()
     if as_json:
@@ -222,30 +223,29 @@ def _for_each(
     if ids:
         with site.transaction():
             withheld_ids = set(site.withheld_ids())
-            for number in dict.fromkeys(ids):
+            for row_id in dict.fromkeys(ids):
                 # Skip a row that has just been restored together with its parent. An id that was
                 # never withheld is passed on, for `act` to report.
-                if number not in withheld_ids or site.is_withheld(number):
-                    count += act(number)
+                if row_id not in withheld_ids or site.is_withheld(row_id):
+                    count += act(row_id)
         return count
     if table_name is not None:
         site.check_table(table_name)
     ids = site.withheld_ids(table_name)
-    for done, number in enumerate(ids):
+    for done, row_id in enumerate(ids):
         show(f"{done} of {len(ids)} rows")
         with suppress(NotRestorable):
-            count += act(number) if site.is_withheld(number) else 0
+            count += act(row_id) if site.is_withheld(row_id) else 0
     return count
 
 
 def _assignments(texts: list[str], json_texts: list[str]) -> dict[str, Value]:
     """Parse the COLUMN=VALUE arguments of --set, which are text, and of --set-json."""
     values: dict[str, Value] = {}
-    for assignment, parse in [(each, str) for each in texts] + [
-        (each, _from_json) for each in json_texts
-    ]:
-        column, sign, text = assignment.partition("=")
-        if not sign or not column or column in values:
+    with_parsers = [(each, str) for each in texts] + [(each, _from_json) for each in json_texts]
+    for assignment, parse in with_parsers:
+        column, equals, text = assignment.partition("=")
+        if not equals or not column or column in values:
             what = (
                 f"column {column} is set twice"
                 if column in values
@@ -282,7 +282,7 @@ def clear(
     as_json: JsonOption = False,
 ) -> None:
     """Delete conflict records of this site that you have reviewed. Withheld rows are kept."""
-    with _site(config) as site:
+    with _open_site(config) as site:
         count = site.clear_conflicts(through)
         withheld = site.withheld_count()
     if as_json:
@@ -321,7 +321,7 @@ def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool
 
 
 @contextmanager
-def _site(path: Path | None) -> Iterator[Site]:
+def _open_site(path: Path | None) -> Iterator[Site]:
     config = loaded(path)
     if not config.engine.is_builtin:
         raise Rejected(

@@ -47,8 +47,8 @@ def cron(  # noqa: PLR0913 - one parameter per option.
     parsed = Schedule(schedule, timezone)
     check_program(command)
     grace_s = GRACE_S if grace_s is None else grace_s
-    new_run = partial(Command, command, grace_s=grace_s, leftovers=Leftovers.AWAIT)
-    work = _run_ticks(chosen_store(store, config), name, parsed, new_run, as_json=as_json)
+    new_command = partial(Command, command, grace_s=grace_s, leftovers=Leftovers.AWAIT)
+    work = _run_ticks(chosen_store(store, config), name, parsed, new_command, as_json=as_json)
     raise typer.Exit(run_until_terminated(work))
 
 
@@ -56,7 +56,7 @@ async def _run_ticks(
     opening: OpeningStore,
     name: str,
     schedule: Schedule,
-    new_run: Callable[[], Command],
+    new_command: Callable[[], Command],
     *,
     as_json: bool,
 ) -> int:
@@ -70,7 +70,7 @@ async def _run_ticks(
         time = tick.time.isoformat()
         try:
             report("started", tick=time, token=tick.token)
-            code = await new_run().run({"PRIMACY_TICK": time, TOKEN_VARIABLE: str(tick.token)})
+            code = await new_command().run({"PRIMACY_TICK": time, TOKEN_VARIABLE: str(tick.token)})
             # The code is None if the command had to be stopped.
             report("finished", tick=time, exit_code=128 + signal.SIGTERM if code is None else code)
         finally:

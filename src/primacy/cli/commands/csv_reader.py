@@ -40,9 +40,9 @@ class CsvReader:
         for signature, what in _OTHER_FORMATS.items():
             if head.startswith(signature):
                 raise Rejected(f"{name} is {what}", hint="Save or export its data as CSV.")
-        mark, marked = encoding_of(head)
-        file.read(len(mark))
-        self._encoding = marked if mark else encoding or marked
+        byte_order_mark, detected_encoding = encoding_of(head)
+        file.read(len(byte_order_mark))
+        self._encoding = detected_encoding if byte_order_mark else encoding or detected_encoding
         try:
             self._text = io.TextIOWrapper(file, self._encoding, "surrogateescape", newline="")
         except LookupError:
@@ -113,13 +113,13 @@ class CsvReader:
             try:
                 line = self._text.readline(RECORD_CHARS_MAX + 1)
             except UnicodeError:
-                line = "\udc80"  # `_check` reports this as an invalid byte.
+                line = "\udc80"  # `_check_line` reports this as an invalid byte.
             if not line or line == "\x1a":  # DOS programs end a file with Ctrl-Z.
                 return
-            self._check(line, number)
+            self._check_line(line, number)
             yield line
 
-    def _check(self, line: str, number: int) -> None:
+    def _check_line(self, line: str, number: int) -> None:
         place = f"{self._name}, line {number}"
         self._record_chars += len(line)
         if self._record_chars > RECORD_CHARS_MAX:

@@ -103,12 +103,12 @@ def dismiss_command(
 
 
 def _row(answer: DivergedAnswer) -> list[str]:
-    least = "" if answer.is_certain else "at least "
+    qualifier = "" if answer.is_certain else "at least "
     return [
         answer.id,
         answer.node,
         when(answer.saved_at_s),
-        f"{least}{answer.count}",
+        f"{qualifier}{answer.count}",
         "all: replaced data" if answer.why_replaced else ", ".join(answer.tables) or "-",
         answer.ended or "not rejoined yet",
         "-" if answer.dismissed_at_s is None else when(answer.dismissed_at_s),
@@ -118,11 +118,11 @@ def _row(answer: DivergedAnswer) -> list[str]:
 def _facts(answer: DivergedAnswer) -> str:
     if answer.why_replaced:
         return diverged_line(answer)
-    own = f" (and {answer.own_count} of primacy's own)" if answer.own_count else ""
+    extra = f" (and {answer.own_count} of primacy's own)" if answer.own_count else ""
     where = f"written while {answer.node} was a replica in" if answer.is_errant else "not in"
     why = (f"\ncould not be undone row by row: {answer.obstacle}") if answer.obstacle else ""
     return (
-        f"{answer.count} transaction(s){own} on {answer.node}, {answer.first} to {answer.last}:"
+        f"{answer.count} transaction(s){extra} on {answer.node}, {answer.first} to {answer.last}:"
         f" {where} epoch {answer.epoch} and later; its data was"
         f" {answer.ended or 'not replaced yet'}"
         f"{why}\nsaved in: {answer.path}\n"

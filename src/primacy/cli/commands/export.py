@@ -37,15 +37,15 @@ def export(
     as_json: JsonOption = False,
 ) -> None:
     """Write a consistent copy of the database to a plain SQLite file, while writes continue."""
-    found = current_config(config)
-    if not found.engine.is_builtin:
+    cluster = current_config(config)
+    if not cluster.engine.is_builtin:
         raise Rejected(
-            f"`primacy export` needs the SQLite engine; this cluster runs {found.cluster.engine}",
+            f"`primacy export` needs the SQLite engine; this cluster runs {cluster.cluster.engine}",
             hint="Use that database's own dump program.",
         )
     check_target(file, may_replace=force)
-    settings = export_settings(found)
-    donor = NodeId(node) if node else run_to_end(_primary(found))
+    settings = export_settings(cluster)
+    donor = NodeId(node) if node else run_to_end(_primary(cluster))
     settings.check_peer(donor)
     show = progress_printer()
 

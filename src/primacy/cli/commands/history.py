@@ -79,7 +79,7 @@ def why(
     query = bodies.DecisionsQuery(last=last, node=node)
     answer = run_to_end(_read(AccessOptions(config, api, token_file), operations.DECISIONS, query))
     if is_json:
-        decided = {name: made for name, made in answer.nodes.items() if made}
+        decided = {name: decisions for name, decisions in answer.nodes.items() if decisions}
         echo_json(as_json(DecisionsAnswer(nodes=decided))["nodes"])
         return
     for line in decision_lines(answer):
@@ -117,12 +117,12 @@ def decision_lines(answer: DecisionsAnswer) -> Iterator[str]:
 
 
 def decision_line(decision: DecisionAnswer) -> str:
-    at = f"{decision.node}: {when(decision.at_s)} epoch {decision.epoch}:"
+    prefix = f"{decision.node}: {when(decision.at_s)} epoch {decision.epoch}:"
     if decision.action == WAIT:
-        return f"{at} no action: {decision.reason}"
+        return f"{prefix} no action: {decision.reason}"
     steps_s = {verb_of(action): took_s for action, took_s in decision.steps_s.items()}
-    taken = f" (earlier steps: {steps(steps_s)})" if steps_s else ""
-    return f"{at} {verb_of(decision.action)}, because {decision.reason}{taken}"
+    earlier_steps = f" (earlier steps: {steps(steps_s)})" if steps_s else ""
+    return f"{prefix} {verb_of(decision.action)}, because {decision.reason}{earlier_steps}"
 
 
 def history_row(record: EpochAnswer) -> list[str]:

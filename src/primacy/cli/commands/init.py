@@ -174,9 +174,9 @@ def init(  # noqa: PLR0913 - one parameter per option.
     options = InitOptions(
         name=name,
         engine=engine,
-        nodes=_pairs("--node", node, problems),
-        witnesses=_pairs("--witness", witness or [], problems),
-        sites=_pairs("--site", site or [], problems, form="NAME=SITE, such as a=east"),
+        nodes=_parse_pairs("--node", node, problems),
+        witnesses=_parse_pairs("--witness", witness or [], problems),
+        sites=_parse_pairs("--site", site or [], problems, form="NAME=SITE, such as a=east"),
         dr_site=dr_site,
         profile=profile,
         preset=preset,
@@ -227,8 +227,8 @@ def _option_problems(options: InitOptions, path: Path) -> Iterator[Problem]:
         yield Problem("--tls", "", "cannot be combined with --insecure")
     if options.backup is None and any(key.startswith("backup.") for key in options.files):
         yield Problem("--backup", "", "is needed with the backup's key or credentials")
-    for both in sorted(nodes & witnesses):
-        yield Problem("--witness", repr(both), "is also named by --node")
+    for duplicate in sorted(nodes & witnesses):
+        yield Problem("--witness", repr(duplicate), "is also named by --node")
     for unknown in sorted(dict(options.sites).keys() - nodes - witnesses):
         yield Problem("--site", repr(unknown), "is not the name of a node")
     if options.preset and len(nodes) < 2:
@@ -250,10 +250,10 @@ def _create(
     """
     source = options.source
     user = options.user
-    given = GivenFiles(path.parent)
-    given.read(files)
-    options = replace(options, files=given.names)
-    problems = [*problems, *given.problems, *_option_problems(options, path)]
+    secret_files = GivenFiles(path.parent)
+    secret_files.read(files)
+    options = replace(options, files=secret_files.names)
+    problems = [*problems, *secret_files.problems, *_option_problems(options, path)]
     problems += _user_problems(user, options.engine, path.parent)
     if problems:
         raise ConfigRejected("the command line", tuple(problems))
@@ -269,7 +269,7 @@ def _create(
             isolate=options.isolate,
         ):
             complain(f"note: {warning}")
-    given.write()
+    secret_files.write()
     is_new_secret = _write_files(config, path, text, options)
     if source:
         confirm_seed(config.directory)
@@ -298,17 +298,19 @@ def _print_result(
     preset = options.preset
     steps = next_steps(config, path, user=options.user)
     notes = [*warnings(config), *(f"left out of the preset: {each}." for each in options.unmet)]
-    bundled = config.members if config.tls.mode != "off" else ()
+    bundled_nodes = config.members if config.tls.mode != "off" else ()
     settings = config.durability.model_dump(exclude_unset=True)
     if as_json:
-        chosen = preset and {"name": preset, **asdict(PRESETS[preset]), "settings": settings}
+        preset_facts = preset and {"name": preset, **asdict(PRESETS[preset]), "settings": settings}
         echo_json(
             {
                 "config": str(path),
                 "secret": str(config.secret_path),
                 "is_new_secret": is_new_secret,
-                "bundles": {name: str(path.parent / bundles.BUNDLES / name) for name in bundled},
-                **({"preset": chosen} if preset else {}),
+                "bundles": {
+                    name: str(path.parent / bundles.BUNDLES / name) for name in bundled_nodes
+                },
+                **({"preset": preset_facts} if preset else {}),
                 "warnings": notes,
                 "next": steps,
             }
@@ -325,22 +327,22 @@ def _print_result(
     echo(first_step(config, path))
 
 
-def _pairs(
+def _parse_pairs(
     option: str,
-    given: Sequence[str],
+    arguments: Sequence[str],
     problems: list[Problem],
     *,
     form: str = "NAME=HOST, such as a=10.0.0.1",
 ) -> tuple[tuple[str, str], ...]:
     """Split `NAME=VALUE` arguments, and append any mistakes to `problems`."""
     pairs: dict[str, str] = {}
-    for each in given:
-        name, equals, host = each.partition("=")
-        if not (name and equals and host):
+    for each in arguments:
+        name, equals, value = each.partition("=")
+        if not (name and equals and value):
             problems.append(Problem(option, repr(each), f"must be {form}"))
         elif name in pairs:
             problems.append(Problem(option, repr(each), f"{name} is named twice"))
-        pairs[name] = host
+        pairs[name] = value
     return tuple(pairs.items())
 
 

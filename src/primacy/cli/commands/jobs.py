@@ -23,12 +23,12 @@ def list_jobs(
 ) -> None:
     if context.invoked_subcommand is not None:
         return
-    found = run_to_end(describe_jobs(loaded(config), None))
+    jobs = run_to_end(describe_jobs(loaded(config), None))
     if is_json:
-        echo_json(list(found))
-    elif found:
+        echo_json(list(jobs))
+    elif jobs:
         columns = ("id", "started (UTC)", "job", "state", "steps", "detail")
-        console().print(table(columns, [_row(job) for job in found]))
+        console().print(table(columns, [_row(job) for job in jobs]))
     else:
         echo("There are no jobs.")
 

@@ -40,13 +40,13 @@ def get(
     as_json: JsonOption = False,
 ) -> None:
     """Print a key's value. Exits with 1 if the key does not exist."""
-    found = run_to_end(_range(chosen_store(store, config), key, is_prefix=False))
-    if not found.items:
+    result = run_to_end(_range(chosen_store(store, config), key, is_prefix=False))
+    if not result.items:
         if as_json:
             echo_json(None)
         complain(f"there is no key {key}")
         raise typer.Exit(1)
-    item = found.items[0]
+    item = result.items[0]
     if as_json:
         echo_json(shown(item))
     else:
@@ -63,11 +63,11 @@ def list_(
     as_json: JsonOption = False,
 ) -> None:
     """Print the keys below a prefix, in order."""
-    found = run_to_end(_range(chosen_store(store, config), prefix, is_prefix=True))
+    result = run_to_end(_range(chosen_store(store, config), prefix, is_prefix=True))
     if as_json:
-        echo_json({"revision": found.revision, "items": [shown(each) for each in found.items]})
+        echo_json({"revision": result.revision, "items": [shown(each) for each in result.items]})
         return
-    for item in found.items:
+    for item in result.items:
         echo(printable(item.key))
 
 
@@ -81,7 +81,7 @@ def put(
     as_json: JsonOption = False,
 ) -> None:
     """Set a key."""
-    _check_free(key)
+    _check_writable(key)
     result = run_to_end(
         _txn(
             chosen_store(store, config),
@@ -103,7 +103,7 @@ def delete(
     as_json: JsonOption = False,
 ) -> None:
     """Remove a key. A missing key is not an error."""
-    _check_free(key)
+    _check_writable(key)
     result = run_to_end(_txn(chosen_store(store, config), Txn(then=(Delete(key),))))
     count = sum(each.count for each in result.results if isinstance(each, Done))
     if as_json:
@@ -145,8 +145,8 @@ def shown(item: KeyValue) -> dict[str, Json]:
 async def _watch(opening: OpeningStore, prefix: str, start: Revision, *, is_json: bool) -> None:
     async with opening as store:
         if start == 0:
-            now = await store.range(prefix, is_prefix=True)
-            start = Revision(now.revision + 1)
+            current = await store.range(prefix, is_prefix=True)
+            start = Revision(current.revision + 1)
         async with store.watch(prefix, is_prefix=True, from_revision=start) as batches:
             async for batch in batches:
                 for change in batch.changes:
@@ -172,7 +172,7 @@ async def _txn(opening: OpeningStore, txn: Txn) -> TxnResult:
         return await store.txn(txn)
 
 
-def _check_free(key: str) -> None:
+def _check_writable(key: str) -> None:
     if key.startswith(PREFIX):
         raise Rejected(
             f"{key} is managed by the agents and cannot be changed directly",

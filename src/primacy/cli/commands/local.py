@@ -182,7 +182,7 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
     if as_json:
         echo_json(facts.result())
     else:
-        _introduce(cluster, facts.result())
+        _print_introduction(cluster, facts.result())
 
 
 def down(
@@ -283,7 +283,7 @@ def parse_setting(text: str) -> dict[str, Any]:
         return nested(key.strip(), value.strip())
 
 
-def _introduce(cluster: Cluster, facts: dict[str, Any]) -> None:
+def _print_introduction(cluster: Cluster, facts: dict[str, Any]) -> None:
     """Print how to reach the cluster, and some commands to try."""
     facts |= {f"{tag} url": url for tag, url in facts.pop("tag_urls", {}).items()}
     echo("The cluster is ready.\n")

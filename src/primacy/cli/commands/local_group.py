@@ -53,7 +53,7 @@ def up_group(
     if as_json:
         echo_json(group.describe())
     else:
-        _introduce(group)
+        _print_introduction(group)
 
 
 def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) -> None:
@@ -113,7 +113,7 @@ def _running(group: Group) -> list[str]:
     ]
 
 
-def _introduce(group: Group) -> None:
+def _print_introduction(group: Group) -> None:
     facts = group.describe()
     members = facts.pop(group.record.kind)
     echo(f"The {group.record.kind} are ready.\n")

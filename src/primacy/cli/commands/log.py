@@ -59,8 +59,8 @@ def dump_command(  # noqa: PLR0913 - one parameter per option.
     is_json: JsonOption = False,
 ) -> None:
     """Print the records in order. With --json, print one object per line."""
-    found = inspection.records(inspection.log_directory(directory), after=after, file=file)
-    for each in islice(found, limit):
+    records = inspection.records(inspection.log_directory(directory), after=after, file=file)
+    for each in islice(records, limit):
         lines = list(sql_of_record(each.header, each.payload)) if sql else []
         if is_json:
             statements: dict[str, Json] = {"sql": list[Json](lines)} if sql else {}
@@ -89,25 +89,25 @@ def find_command(
     is_json: JsonOption = False,
 ) -> None:
     """Find one record by GTID, index, time, or file and offset."""
-    where = inspection.log_directory(directory)
+    log_directory = inspection.log_directory(directory)
     match gtid, index, time, place:
         case str(), None, None, None:
-            found = inspection.find_gtid(where, GtidSet.parse(gtid))
+            record = inspection.find_gtid(log_directory, GtidSet.parse(gtid))
         case None, int(), None, None:
-            found = inspection.find_index(where, index)
+            record = inspection.find_index(log_directory, index)
         case None, None, str(), None:
-            found = inspection.find_time(where, _microseconds(time))
+            record = inspection.find_time(log_directory, _parse_time_us(time))
         case None, None, None, str():
-            found = inspection.find_place(where, *_place(place))
+            record = inspection.find_place(log_directory, *_parse_place(place))
         case _:
             raise Rejected(
                 "exactly one search option is required",
                 hint="Give one of --gtid, --index, --time, --place.",
             )
     if is_json:
-        echo_json(record_json(found, has_payload=False))
+        echo_json(record_json(record, has_payload=False))
     else:
-        echo(record_line(found))
+        echo(record_line(record))
 
 
 def record_line(found: Found) -> str:
@@ -138,8 +138,8 @@ def record_json(found: Found, *, has_payload: bool) -> dict[str, Json]:
 
 
 def report_json(report: Report) -> dict[str, Json]:
-    made: dict[str, Json] = msgspec.to_builtins(report)
-    return {**made, "is_sound": report.damage is None}
+    fields: dict[str, Json] = msgspec.to_builtins(report)
+    return {**fields, "is_sound": report.damage is None}
 
 
 def _file_row(report: FileReport) -> list[str]:
@@ -153,7 +153,7 @@ def _file_row(report: FileReport) -> list[str]:
     return [report.file, *sizes, report.before, report.end, state]
 
 
-def _microseconds(text: str) -> int:
+def _parse_time_us(text: str) -> int:
     try:
         at = datetime.fromisoformat(text)
     except ValueError as error:
@@ -164,7 +164,7 @@ def _microseconds(text: str) -> int:
     return int(at.timestamp()) * 1_000_000 + at.microsecond
 
 
-def _place(text: str) -> tuple[str, int]:
+def _parse_place(text: str) -> tuple[str, int]:
     file, colon, offset = text.rpartition(":")
     if not colon or not (offset.isascii() and offset.isdigit()) or len(offset) > 18:
         raise Rejected(

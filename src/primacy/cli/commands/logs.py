@@ -129,10 +129,10 @@ def _reader(config: Config, node: str | None, token_file: Path | None) -> LogRea
 
 
 def _client(config: Config, node: str, token_file: Path | None) -> ApiClient:
-    listen, own = config.api.listen, config.node(node)
+    listen, node_config = config.api.listen, config.node(node)
     # On one machine, an API that listens on a loopback address is reached at that address.
-    is_beside = listen and is_loopback(listen) and is_loopback(own.host)
-    address = Address(listen if is_beside else own.host, own.api_port)
+    is_same_machine = listen and is_loopback(listen) and is_loopback(node_config.host)
+    address = Address(listen if is_same_machine else node_config.host, node_config.api_port)
     if token_file is None and config.api.token_file:
         token_file = config.directory / config.api.token_file
     if config.tls.mode == "require":

@@ -61,18 +61,18 @@ class Participant:
     async def run(self, argv: list[str], grace_s: float | None = None) -> int:
         """Run the command whenever this process leads, and return its exit code when it exits."""
         grace_s = GRACE_S if grace_s is None else grace_s
-        reported: deque[str] = deque(maxlen=PEERS_MAX)
+        reported_reasons: deque[str] = deque(maxlen=PEERS_MAX)
 
         def warn(event: Event) -> None:
             why = str(event.fields.get("why"))
-            if event.name == "connection-refused" and why not in reported:
-                reported.append(why)
+            if event.name == "connection-refused" and why not in reported_reasons:
+                reported_reasons.append(why)
                 self._print(f"refused a peer ({why}). Use the same --algorithm and ids everywhere")
 
-        joined = peer_election(
+        participation = peer_election(
             self.algorithm, self.node_id, self.peers, timeout_s=self.timeout_s, events=warn
         )
-        async with joined as election, asyncio.TaskGroup() as tasks:
+        async with participation as election, asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(self._report(election))
             while (code := await self._lead_once(election, Command(argv, grace_s=grace_s))) is None:
                 self._print("no longer the leader; the command was stopped")
@@ -80,6 +80,11 @@ class Participant:
             return code
 
     async def _lead_once(self, election: PeerElection, command: Command) -> int | None:
+        """Wait to be elected, and run the command. Return None if it had to be stopped.
+
+        The command's deadline is extended continually, so its guard stops it if this process is
+        suspended.
+        """
         clock = SystemClock()
 
         async def extend() -> None:
@@ -104,8 +109,8 @@ class Participant:
 
     async def _report(self, election: PeerElection) -> None:
         async for leader in election.changes():
-            own = " (this process)" if leader == self.node_id else ""
-            text = "waiting for a leader" if leader is None else f"the leader is {leader}{own}"
+            suffix = " (this process)" if leader == self.node_id else ""
+            text = "waiting for a leader" if leader is None else f"the leader is {leader}{suffix}"
             self._print(text, leader=leader)
 
     def _print(self, detail: str, **fields: int | None) -> None:

@@ -67,7 +67,7 @@ def restore_in_place(
     if not dry_run:
         if preview is not None and not yes:
             _confirm(config)
-        facts |= run_to_end(_run(config, goal, show))
+        facts |= run_to_end(_run_restore_job(config, goal, show))
         facts["warnings"] = [*warnings, *facts["warnings"]]
     if as_json:
         echo_json(facts)
@@ -130,11 +130,11 @@ def discard_lines(preview: Preview) -> Iterator[str]:
     else:
         yield f"This discards more than this list of the current history, which ends at {end}:"
     count = f"{preview.transactions:,} transaction{'s' if preview.transactions != 1 else ''}"
-    first = f", the first at {format_time(preview.first_s)}" if preview.first_s else ""
+    first_note = f", the first at {format_time(preview.first_s)}" if preview.first_s else ""
     if preview.is_complete and not preview.is_earlier_history:
-        yield f"  {count}{first}"
+        yield f"  {count}{first_note}"
     elif preview.transactions:
-        yield f"  at least {count}{first}"
+        yield f"  at least {count}{first_note}"
     elif preview.is_complete:
         yield "  no archived transactions"
     else:
@@ -169,7 +169,7 @@ def _confirm(config: Config) -> None:
         raise Rejected("nothing was changed", hint="To restore without being asked, pass --yes.")
 
 
-async def _run(config: Config, goal: Goal, show: Report) -> dict[str, Any]:
+async def _run_restore_job(config: Config, goal: Goal, show: Report) -> dict[str, Any]:
     """Create or continue the job, wait for it and for a new base backup, and return the facts."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())

@@ -47,9 +47,9 @@ def files_for(
     """Add the key and the credentials of a configured cluster whose archive is at or in `url`."""
     with suppress(Rejected, OSError):
         cluster = loaded(config)
-        place = parse_location(cluster.backup.url, cluster.directory)
-        name = place.url.partition("?")[0].split("/")[-1]
-        if place in (parse_location(url), parse_location(below(url, name))):
+        location = parse_location(cluster.backup.url, cluster.directory)
+        name = location.url.partition("?")[0].split("/")[-1]
+        if location in (parse_location(url), parse_location(below(url, name))):
             files = [cluster.backup.key_file, cluster.backup.credentials_file]
             key, credentials = (cluster.directory / each if each else None for each in files)
             return key_file or key, credentials_file or credentials
@@ -72,16 +72,16 @@ def database_archive(
     if url is None:
         return None
     key_file, credentials_file = files_for(url, config, key_file, credentials_file)
-    given = {"credentials_file": str(credentials_file.absolute())} if credentials_file else {}
-    with closing(storage_of(Backup(url=url).model_copy(update=given), Path())) as storage:
+    overrides = {"credentials_file": str(credentials_file.absolute())} if credentials_file else {}
+    with closing(storage_of(Backup(url=url).model_copy(update=overrides), Path())) as storage:
         try:
             # These objects show that the URL is itself an archive, and not a folder of archives.
             if storage.exists(LABEL) or storage.list(HEADS):
                 holders = [url] if is_holder and storage.list(POINTS) else []
             else:
                 folders = storage.folders("")[:FOLDERS_MAX]
-                holders = [below(url, e) for e in folders if storage.list(f"{e}/{POINTS}")]
-                archives = [e for e in folders if storage.exists(f"{e}/{LABEL}")]
+                holders = [below(url, name) for name in folders if storage.list(f"{name}/{POINTS}")]
+                archives = [name for name in folders if storage.exists(f"{name}/{LABEL}")]
                 if archives and not holders:
                     raise Rejected(
                         f"{url} holds the archives {', '.join(archives)}, but no restore point",

@@ -40,7 +40,10 @@ class ShrinkProgress:
         consensus: Algorithm = "raft",
         assembly: Assembly = genuine,
     ) -> None:
-        """Shrink the run. Raises `Rejected` if the seed violates no invariant."""
+        """Shrink the run, and set `first`, `smallest` and `effort` for `lines` and `as_json`.
+
+        Raises `Rejected` if the seed violates no invariant.
+        """
         deadline_s = self._clock.now_s() + self._within_s
         self.first, self.smallest, self.effort = shrink_seed(
             self._seed,
@@ -54,6 +57,7 @@ class ShrinkProgress:
         self._path.write_bytes(encoded(self.smallest.record))
 
     def _report(self, name: str, outcome: Outcome | None, effort: Effort) -> None:
+        """Take the result of one attempt. `outcome` is None unless it is a smaller failing run."""
         now_s = self._clock.now_s()
         if outcome is not None:
             self._path.write_bytes(encoded(outcome.record))

@@ -89,7 +89,7 @@ def replay(  # noqa: PLR0913 - one parameter per option.
     """Repeat the run of one seed exactly, or the run saved in a choices file."""
     from primacy.sim import run as simulator
 
-    saved = None if choices is None else _choices_in(choices, seed)
+    saved_choices = None if choices is None else _choices_in(choices, seed)
     report_progress = complain if as_json else echo
     verdict = simulator.replay(
         seed,
@@ -97,22 +97,22 @@ def replay(  # noqa: PLR0913 - one parameter per option.
         engine=engine,
         consensus=consensus,
         listener=report_progress if trace else None,
-        choices=saved,
+        choices=saved_choices,
     )
     command = verdict.replay_command if choices is None else _replay_command(seed, choices)
-    found = None if verdict.broken is None else verdict.broken.name
-    if saved is not None and saved.broken != found:
+    broken_name = None if verdict.broken is None else verdict.broken.name
+    if saved_choices is not None and saved_choices.broken != broken_name:
         complain(
-            f"{choices} was saved with {saved.broken or 'nothing'} broken; now it is"
-            f" {found or 'nothing'}: the code or the file has changed"
+            f"{choices} was saved with {saved_choices.broken or 'nothing'} broken; now it is"
+            f" {broken_name or 'nothing'}: the code or the file has changed"
         )
     if as_json:
         echo_json(verdict_json(verdict) | {"replay": command})
-    elif saved is None:
+    elif saved_choices is None:
         echo(str(verdict))
     else:
-        ended = "no violation" if verdict.broken is None else str(verdict.broken)
-        echo(f"seed {seed} with {choices} ({saved}): at {verdict.at_s:.3f} s {ended}")
+        ending = "no violation" if verdict.broken is None else str(verdict.broken)
+        echo(f"seed {seed} with {choices} ({saved_choices}): at {verdict.at_s:.3f} s {ending}")
     raise typer.Exit(0 if verdict.broken is None else 1)
 
 

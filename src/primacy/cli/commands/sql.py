@@ -131,7 +131,7 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
     if database:
         raise Rejected("this cluster or URL has only one database", hint="Leave --database out.")
     is_from_config = url is None
-    url = _url(url, config, user, is_read=is_read or bool(tag))
+    url = _resolve_url(url, config, user, is_read=is_read or bool(tag))
     connection = _connect(tag_url(loaded(config), tag, url) if tag else url, password_file)
     try:
         shell = _shell(connection, is_json=as_json)
@@ -201,7 +201,7 @@ def _cluster_with_own_client(config: Path | None, tag: str) -> Config | None:
     return None if is_sharded else cluster
 
 
-def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
+def _resolve_url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
     """Return the URL that was given, or else that of the configured cluster or sharded database.
 
     With neither, it is `DEFAULT_URL`. Raises `Rejected` if the argument is SQL or a file name.
@@ -220,6 +220,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
         from_file = f"To start a cluster from it, run: primacy up --from {shlex.quote(url)}"
         hint = hints.get(url.rpartition(".")[2], from_file)
         raise Rejected("the argument must be a URL, but this is a file name", hint=hint)
+    # No option asks for a configuration file, and either a URL is given or no such file exists.
     if config is None and not user and not is_read and (url or not path_of(None).exists()):
         if not url:
             complain(f"no cluster is configured here (see `primacy up`); trying {DEFAULT_URL}")

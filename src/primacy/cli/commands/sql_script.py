@@ -24,7 +24,7 @@ class ScriptRunner:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._depth = 0
-        self._once: tuple[Path, str] | None = None
+        self._next_output: tuple[Path, str] | None = None
         """The file for the output of the next statement or command, and its encoding."""
 
     def run(self, text: str) -> None:
@@ -45,7 +45,7 @@ class ScriptRunner:
             case [".once", name] | [".once", "--bom" | "-bom", name] as words if (
                 name[0] not in "|-"
             ):
-                self._once = path_named(name), "utf-8-sig" if len(words) == 3 else "utf-8"
+                self._next_output = path_named(name), "utf-8-sig" if len(words) == 3 else "utf-8"
             case [".read", name] if not name.startswith("|"):
                 with self._redirected_once():
                     self._read(path_named(name))
@@ -76,11 +76,12 @@ class ScriptRunner:
 
         An existing file is replaced only when the whole output has been written.
         """
-        if (once := self._once) is None:
+        if (next_output := self._next_output) is None:
             yield
             return
-        self._once = None
-        path, encoding = once
+        self._next_output = None
+        path, encoding = next_output
+        # A device or a pipe is written directly. A file is written as a draft, and then renamed.
         is_device = path.exists() and not path.is_file()
         path = path if is_device else path.resolve()
         draft = path if is_device else path.with_name(f".{path.name}.part")

@@ -79,7 +79,7 @@ def status(
                 "--direct-url reads only the configuration", hint="Use it with --config."
             )
         return _print_direct_urls(loaded(config), is_json=as_json_)
-    show = _watch if watch else _once
+    show = _watch if watch else _print_once
     is_healthy = run_to_end(show(AccessOptions(config, api, token_file), is_json=as_json_))
     raise typer.Exit(0 if is_healthy else 1)
 
@@ -94,7 +94,7 @@ def _print_direct_urls(config: Config, *, is_json: bool) -> None:
     return complain('note: see "Without a router" in the guide to clients for what they give up.')
 
 
-async def _once(options: AccessOptions, *, is_json: bool) -> bool:
+async def _print_once(options: AccessOptions, *, is_json: bool) -> bool:
     """Print the status once, and return whether the cluster is healthy."""
     async with options.connect() as access:
         fields, text = await _read(access)
@@ -149,9 +149,9 @@ def finding_lines(answer: ClusterAnswer) -> Iterator[Text]:
             yield Text(f"{label} {printable(message)}", style=style)
             if remedy := remedies.get(message):
                 yield Text(f"  Remedy: {printable(remedy)}")
-    others = [each.name for each in answer.findings if not (each.is_problem or is_note(each))]
-    if others:
-        yield Text(f"`primacy doctor` has advice on: {', '.join(dict.fromkeys(others))}")
+    other_checks = [each.name for each in answer.findings if not (each.is_problem or is_note(each))]
+    if other_checks:
+        yield Text(f"`primacy doctor` has advice on: {', '.join(dict.fromkeys(other_checks))}")
 
 
 def headline(answer: ClusterAnswer) -> list[str]:
@@ -187,8 +187,8 @@ def headline(answer: ClusterAnswer) -> list[str]:
         lines.append(f"last proven restore: {when(proof.finished_s)} UTC, {proof.outcome}")
     if change is not None:
         # Only the agent that claimed the epoch knows whether its promotion allowed a loss.
-        is_known = change.kind in ("failover", "start") and "claiming" in change.steps_s
-        is_safe = is_known and not (change.may_have_lost or change.accepted_loss)
+        is_loss_known = change.kind in ("failover", "start") and "claiming" in change.steps_s
+        is_safe = is_loss_known and not (change.may_have_lost or change.accepted_loss)
         fate = "set aside, none of them acknowledged" if is_safe else "lost"
         loss = f"; {change.lost_count} transactions {fate}" if change.lost_count else ""
         lines.append(f"last change: {when(change.at_s)} UTC, {change.kind} to {change.node}{loss}")
@@ -293,8 +293,8 @@ def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list
         node.health,
         str(node.epoch),
         _position(node),
-        _yes(node.io_thread) if is_replica else "-",
-        _yes(node.sql_thread) if is_replica else "-",
+        _yes_or_no(node.io_thread) if is_replica else "-",
+        _yes_or_no(node.sql_thread) if is_replica else "-",
         _behind(node),
         seconds(node.heartbeat_age_s) if is_replica else "-",
         "yes" if node.is_in_sync_set else "-",
@@ -312,8 +312,8 @@ def _position(node: NodeAnswer) -> str:
     if node.applied == str(ORIGIN) != node.received:  # Its server does not answer.
         return f"at least {node.received}"
     ranges = (node.position or "-").split(",")
-    older = [] if len(ranges) <= RANGES_SHOWN_MAX else [".."]
-    return ",".join([*older, *ranges[-RANGES_SHOWN_MAX:]])
+    ellipsis = [] if len(ranges) <= RANGES_SHOWN_MAX else [".."]
+    return ",".join([*ellipsis, *ranges[-RANGES_SHOWN_MAX:]])
 
 
 def _behind(node: NodeAnswer) -> str:
@@ -324,5 +324,5 @@ def _behind(node: NodeAnswer) -> str:
     return f"{node.behind_transactions}{size}"
 
 
-def _yes(value: bool | None) -> str:  # noqa: FBT001 - the only argument.
+def _yes_or_no(value: bool | None) -> str:  # noqa: FBT001 - the only argument.
     return "yes" if value else "no"

@@ -77,23 +77,23 @@ def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> 
 
     stored = run_to_end(read())
     # The configured token is listed too, unless it has been revoked. It has no stored record.
-    named = (
+    tokens_by_name = (
         {}
         if stored.is_revoked(default)
         else {tokens.DEFAULT: Token("", is_read_only=False, added_s=0)}
     )
-    named |= stored.named
+    tokens_by_name |= stored.named
     if as_json:
         echo_json(
             [
                 {"name": name, "is_read_only": each.is_read_only, "added_s": each.added_s or None}
-                for name, each in named.items()
+                for name, each in tokens_by_name.items()
             ]
         )
         return
     rows = [
         [name, "read-only" if each.is_read_only else "all", when(each.added_s)]
-        for name, each in named.items()
+        for name, each in tokens_by_name.items()
     ]
     console().print(table(("token", "rights", "added"), rows))
 
@@ -117,6 +117,8 @@ def _write_new(path: Path, secret: str) -> None:
 
 
 def _change(config: Config, change: Callable[[Tokens], Tokens]) -> list[NodeId]:
+    """Apply `change` to the stored tokens, and return the nodes that have not applied it yet."""
+
     async def run() -> list[NodeId]:
         async with store_of(config) as store:
             records = Records(store, config.base_secret(), SystemClock())

@@ -67,9 +67,9 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
             "exactly one of --bin-dir, --finish and --rollback is required",
             hint="Begin with `primacy upgrade --bin-dir PATH --check`.",
         )
-    settings, show = loaded(config), complain if as_json else echo
+    cluster, show = loaded(config), complain if as_json else echo
     # Show what a rollback would discard first, so that a refusal without --accept-loss has it too.
-    discards = Context().run(run_to_end, show_discards(settings, show)) if rollback else None
+    discards = Context().run(run_to_end, show_discards(cluster, show)) if rollback else None
     if rollback != accept_loss:
         raise Rejected(
             "a rollback discards every write since the upgrade",
@@ -78,22 +78,22 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
     facts: dict[str, Any] = {"is_done": False}
     if bin_dir is None:
         action = "finish" if finish else "rollback"
-        facts = run_to_end(_run(settings, path_of(config), show, action=action))
+        facts = run_to_end(_run(cluster, path_of(config), show, action=action))
         facts |= {"discards": discards} if rollback else {}
     else:
         bin_dir = bin_dir.rstrip("/") or bin_dir
         # In a context of its own, so that the audit trail records only a confirmed upgrade.
         proposal = Context().run(
-            run_to_end, _propose(settings, path_of(config), bin_dir, is_check=check)
+            run_to_end, _propose(cluster, path_of(config), bin_dir, is_check=check)
         )
         if proposal is not None:
             facts |= msgspec.to_builtins(proposal)
             _present(proposal, show, as_json=as_json)
         if not check and (proposal is None or proposal.method != "none"):
             if proposal is not None and not yes:
-                _confirm(settings)
+                _confirm(cluster)
             result = run_to_end(
-                _run(settings, path_of(config), show, bin_dir=bin_dir, proposal=proposal)
+                _run(cluster, path_of(config), show, bin_dir=bin_dir, proposal=proposal)
             )
             facts |= result | {"warnings": [*facts.get("warnings", []), *result["warnings"]]}
     if as_json:
@@ -127,12 +127,12 @@ def _present(proposal: Proposal, show: Report, *, as_json: bool) -> None:
 
 
 def _proposal_lines(proposal: Proposal) -> Iterator[str]:
-    running = ", ".join(sorted(set(filter(None, proposal.running.values()))))
+    old_versions = ", ".join(sorted(set(filter(None, proposal.running.values()))))
     pause = f"about {math.ceil(proposal.pause_s)} s"
     if proposal.method == "none":
         yield f"Every node already runs version {proposal.version} from {proposal.bin_dir}."
     elif proposal.method:
-        yield f"From version {running} to {proposal.version} in {proposal.bin_dir}."
+        yield f"From version {old_versions} to {proposal.version} in {proposal.bin_dir}."
     if proposal.method == "rolling":
         yield f"The replicas go first. Writes then pause for one switchover, {pause}."
     elif proposal.method == "convert":

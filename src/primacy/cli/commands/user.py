@@ -38,8 +38,10 @@ PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line
 def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the SQL users and the store users with their rights."""
     cluster = current_config(config)
-    sql = sorted(_run(cluster, lambda records: users.sql_users(cluster, records)).items())
-    store = _run(cluster, lambda records: users.store_users(records.store)).items()
+    sql_users = sorted(
+        _with_records(cluster, lambda records: users.sql_users(cluster, records)).items()
+    )
+    store_users = _with_records(cluster, lambda records: users.store_users(records.store)).items()
     if as_json:
         sql_json: Json = [
             {
@@ -47,9 +49,11 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
                 "is_read_only": user.is_read_only,
                 "has_old_password": bool(user.old_verifier),
             }
-            for name, user in sql
+            for name, user in sql_users
         ]
-        store_json = [{"name": name, "read": g.read, "write": g.write} for name, g in store]
+        store_json = [
+            {"name": name, "read": each.read, "write": each.write} for name, each in store_users
+        ]
         echo_json({"sql": sql_json, "store": store_json})
         return
     rows = [
@@ -58,9 +62,9 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
             "SQL, two passwords" if user.old_verifier else "SQL",
             "read-only" if user.is_read_only else "read-write",
         ]
-        for name, user in sql
+        for name, user in sql_users
     ]
-    rows += [[name, "store", _described(grants)] for name, grants in store]
+    rows += [[name, "store", _described(grants)] for name, grants in store_users]
     console().print(table(("user", "kind", "rights"), rows))
 
 
@@ -117,13 +121,15 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
     verifier = new_verifier(password) if password_file else None
 
     def change(user: User | None) -> User:
-        was = _existing(name, user)
-        rights = was.is_read_only if read_only is None else read_only
+        current = _require_user(name, user)
+        is_read_only = current.is_read_only if read_only is None else read_only
         if keep_old:
-            return _with_second_password(name, was, password)._replace(is_read_only=rights)
+            return _with_second_password(name, current, password)._replace(
+                is_read_only=is_read_only
+            )
         # A new password without --keep-old also ends any older one.
-        old = None if verifier or drop_old else was.old_verifier
-        return User(verifier or was.verifier, rights, old)
+        old_verifier = None if verifier or drop_old else current.old_verifier
+        return User(verifier or current.verifier, is_read_only, old_verifier)
 
     _change_sql(config, name, change, "Changed", as_json=as_json)
 
@@ -133,7 +139,7 @@ def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOpti
     """Remove a SQL user and close its connections."""
 
     def change(user: User | None) -> None:  # A result of None removes the user.
-        _existing(name, user)
+        _require_user(name, user)
 
     _change_sql(config, name, change, "Removed", as_json=as_json)
 
@@ -151,9 +157,9 @@ def grant(
     if not read and not write:
         raise Rejected("no prefix was given", hint="Use --read PREFIX or --write PREFIX.")
 
-    def change(was: Grants) -> Grants:
-        reads = {*was.read, *(read or ())}
-        writes = {*was.write, *(write or ())}
+    def change(current: Grants) -> Grants:
+        reads = {*current.read, *(read or ())}
+        writes = {*current.write, *(write or ())}
         return Grants(tuple(sorted(reads)), tuple(sorted(writes)))
 
     _change_grants(config, name, change, as_json=as_json)
@@ -169,15 +175,15 @@ def revoke(
 ) -> None:
     """Take key prefixes away from a store user, also on its open connections."""
 
-    def change(was: Grants) -> Grants:
+    def change(current: Grants) -> Grants:
         # Without --prefix, nothing is left.
-        left = Grants(
-            tuple(each for each in was.read if prefix not in (None, each)),
-            tuple(each for each in was.write if prefix not in (None, each)),
+        remaining = Grants(
+            tuple(each for each in current.read if prefix not in (None, each)),
+            tuple(each for each in current.write if prefix not in (None, each)),
         )
-        if left == was:
+        if remaining == current:
             raise NotFound(f"{name} has no such grant", hint="See `primacy user list`.")
-        return left
+        return remaining
 
     _change_grants(config, name, change, as_json=as_json)
 
@@ -197,7 +203,9 @@ def _change_sql(
     `password` is a generated one that must be shown.
     """
     cluster = current_config(config)
-    pending = _run(cluster, lambda records: users.change_sql_user(cluster, records, name, change))
+    pending = _with_records(
+        cluster, lambda records: users.change_sql_user(cluster, records, name, change)
+    )
     if cluster.users_path is None and cluster.tls.mode != "require":
         complain(
             "note: clients can still connect without a password."
@@ -216,7 +224,9 @@ def _change_grants(
 ) -> None:
     cluster = current_config(config)
     name = checked_file_name(name)
-    grants = _run(cluster, lambda records: users.change_grants(records.store, name, change))
+    grants = _with_records(
+        cluster, lambda records: users.change_grants(records.store, name, change)
+    )
     if cluster.tls.mode != "require":
         complain('note: until tls.mode = "require", a client without a certificate has all rights.')
     if as_json:
@@ -225,7 +235,7 @@ def _change_grants(
         echo(f"{name}: {_described(grants)}")
 
 
-def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
+def _with_records(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     async def run() -> T:
         async with store_of(config) as store:
             return await work(Records(store, config.base_secret(), SystemClock()))
@@ -233,7 +243,7 @@ def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     return run_to_end(run())
 
 
-def _existing(name: str, user: User | None) -> User:
+def _require_user(name: str, user: User | None) -> User:
     if user is None:
         raise NotFound(f"there is no SQL user {name!r}", hint="See `primacy user list`.")
     return user
@@ -244,15 +254,15 @@ def _with_second_password(name: str, user: User, password: str) -> User:
 
     The new verifier has the same salt, so that an unchanged password is recognised.
     """
-    new = verifier_of(password, salt=user.verifier.salt, iterations=user.verifier.iterations)
-    if new == user.verifier:
+    verifier = verifier_of(password, salt=user.verifier.salt, iterations=user.verifier.iterations)
+    if verifier == user.verifier:
         return user  # The command was repeated.
     if user.old_verifier is not None:
         raise Rejected(
             f"user {name} already has two passwords",
             hint=f"When no client uses the older one, run `primacy user set {name} --drop-old`.",
         )
-    return User(new, user.is_read_only, user.verifier)
+    return User(verifier, user.is_read_only, user.verifier)
 
 
 def _described(grants: Grants) -> str:

@@ -110,8 +110,9 @@ def _store_access(config: Config, database: ShardedUrl, files: dict[str, bytes])
 
 
 def _client_url(first_shard: str, hosts: list[str], port: int, ca: Path) -> str:
+    """Return the first shard's URL with the gateway's addresses and TLS options instead."""
     login, _, rest = first_shard.partition("?")[0].rpartition("@")
-    places = ",".join(f"[{each}]:{port}" if ":" in each else f"{each}:{port}" for each in hosts)
+    addresses = ",".join(f"[{each}]:{port}" if ":" in each else f"{each}:{port}" for each in hosts)
     options = f"sslmode=verify-full&sslrootcert={quote(str(ca.absolute()))}&connect_timeout=5"
     head = f"{login}@" if login else "postgresql://"
-    return f"{head}{places}/{rest.rpartition('/')[2]}?{options}"
+    return f"{head}{addresses}/{rest.rpartition('/')[2]}?{options}"

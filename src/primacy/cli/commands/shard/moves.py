@@ -165,9 +165,9 @@ class _Command:
     as_json: bool
 
     def run(self, choose: Callable[[Planner], None]) -> None:
-        least, most = PAUSE_RANGE_S
-        if not least <= self.max_pause_s <= most:
-            raise Rejected("--max-pause is out of range", hint=f"Use {least} to {most} seconds.")
+        min_s, max_s = PAUSE_RANGE_S
+        if not min_s <= self.max_pause_s <= max_s:
+            raise Rejected("--max-pause is out of range", hint=f"Use {min_s} to {max_s} seconds.")
         rows, job = with_store(self.url, partial(self._carry_out, choose))
         pauses_s = job.data.get("pauses_s", []) if job else []
         if self.as_json:

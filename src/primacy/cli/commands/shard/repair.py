@@ -70,7 +70,7 @@ def _repair_catalogs(database: ShardedUrl, *, is_approved: bool, as_json: bool) 
     plan = remainder = with_store(database, lambda store: operate(store, database, plan_repair))
     for line in plan.lines():
         show(line)
-    is_approved = bool(plan.statements) and (is_approved or _asks())
+    is_approved = bool(plan.statements) and (is_approved or _confirm())
     if is_approved:
         work = partial(repair_catalogs, plan, show)
         remainder = with_store(database, lambda store: operate(store, database, work))
@@ -88,5 +88,5 @@ def _repair_catalogs(database: ShardedUrl, *, is_approved: bool, as_json: bool) 
     raise typer.Exit(1 if remainder.differences else 0)
 
 
-def _asks() -> bool:
+def _confirm() -> bool:
     return sys.stdin.isatty() and typer.confirm("Make these changes?", err=True)

@@ -40,14 +40,18 @@ def status(
     work = partial(observe, count_rows=counts, drift=True)
 
     async def read(store: Store) -> ShardingStatus:
-        seen = await operate(store, database, work)
-        if counts and not seen.drift and not any(each.error for each in seen.shards.values()):
-            seen.copies = await asyncio.to_thread(compare_copies, database.render())
-        return await read_status(store, seen)
+        observation = await operate(store, database, work)
+        if (
+            counts
+            and not observation.drift
+            and not any(each.error for each in observation.shards.values())
+        ):
+            observation.copies = await asyncio.to_thread(compare_copies, database.render())
+        return await read_status(store, observation)
 
-    found = with_store(database, read)
+    sharding_status = with_store(database, read)
     if as_json:
-        echo_json(msgspec.to_builtins(found))
+        echo_json(msgspec.to_builtins(sharding_status))
     else:
-        console().print(render_shards(found))
-    raise typer.Exit(1 if found.problems else 0)
+        console().print(render_shards(sharding_status))
+    raise typer.Exit(1 if sharding_status.problems else 0)
