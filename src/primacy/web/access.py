@@ -63,14 +63,14 @@ class Access:
     def _with_token(
         self, authorization: str | None, token: str, *, is_read: bool
     ) -> Refusal | None:
-        given = authorization or ""
-        if not given.lower().startswith(BEARER):
+        header = authorization or ""
+        if not header.lower().startswith(BEARER):
             return (
                 HTTPStatus.UNAUTHORIZED,
                 "this request needs the API token",
                 "Send the header Authorization: Bearer TOKEN (on the command line: --token-file).",
             )
-        secret = given[len(BEARER) :].strip()
+        secret = header[len(BEARER) :].strip()
         try:
             # Without the list no token is accepted, because any of them may have been revoked.
             tokens = self.read_tokens()
@@ -89,10 +89,10 @@ class Access:
             )
         if hmac.compare_digest(secret.encode(), token.encode()) and not tokens.is_revoked(secret):
             return None
-        if (named := tokens.find(secret)) is None:
+        if (named_token := tokens.find(secret)) is None:
             hint = "See api.token_file and `primacy token list`."
             return HTTPStatus.UNAUTHORIZED, "the token is wrong", hint
-        if named.is_read_only and not is_read:
+        if named_token.is_read_only and not is_read:
             return HTTPStatus.FORBIDDEN, "the token is read-only", "Use a token with all rights."
         return None
 

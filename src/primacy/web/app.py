@@ -89,7 +89,7 @@ class Api:
             exception_handlers={
                 PrimacyError: of_error,
                 HTTPException: of_http_error,
-                Exception: self._of_bug,
+                Exception: self._handle_bug,
             },
         )
         application.router.routes += lab_routes(self.operations.admit_reader)
@@ -165,7 +165,7 @@ class Api:
     async def openapi(self, _request: Request) -> Response:
         return Response(self._document, media_type=JSON)
 
-    def _of_bug(self, request: Request, error: Exception) -> Response:
+    def _handle_bug(self, request: Request, error: Exception) -> Response:
         """Log an unexpected exception, and answer with status 500."""
         self._events(Event("api-failed", {"path": path_of(request), "reason": repr(error)}))
         problem = Problem(

@@ -68,7 +68,7 @@ class FactCollector:
         """
         self._node = node
         self._snapshots = snapshots
-        self._count = count
+        self._process_facts = count
         self._member = member
         self._clock = clock
         self._page = PageFactsReader(node.page)
@@ -101,17 +101,17 @@ class FactCollector:
             if snapshot is None
             else max(0.0, self._clock.now_s() - snapshot.at_s),
             page=self._page(),
-            process=self._count(),
+            process=self._process_facts(),
         )
 
     async def facts_with_member(self) -> Facts:
-        return replace(self.facts(), store=await self._status())
+        return replace(self.facts(), store=await self._member_status())
 
     async def facts_with_router(self) -> Facts:
         return replace(self.facts(), router=await read_router_status(self._node.router))
 
     async def all_facts(self) -> Facts:
-        facts = replace(await self.facts_with_router(), store=await self._status())
+        facts = replace(await self.facts_with_router(), store=await self._member_status())
         if facts.store:
             facts = replace(facts, backup=await self._backup(), comparison=await self._comparison())
         return replace(facts, site=await self._site()) if facts.is_primary else facts
@@ -137,7 +137,7 @@ class FactCollector:
         except (Unavailable, OutcomeUnknown, TimeoutError):
             return None
 
-    async def _status(self) -> StoreStatus | None:
+    async def _member_status(self) -> StoreStatus | None:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return await self._member.status()
@@ -166,9 +166,9 @@ class PageFactsReader:
         if page.boot != self._boot:
             return PageFacts(state="closed", epoch=page.epoch)
         # Read the clock after the page, so that a stall in between cannot extend the deadline.
-        left_s = max(0.0, (page.deadline_ns - boottime_ns()) / NS_PER_S)
+        remaining_s = max(0.0, (page.deadline_ns - boottime_ns()) / NS_PER_S)
         return PageFacts(
             state=page.state.name.lower(),
             epoch=page.epoch,
-            left_s=left_s if page.state is not PageState.CLOSED else 0.0,
+            left_s=remaining_s if page.state is not PageState.CLOSED else 0.0,
         )

@@ -26,10 +26,10 @@ READ_WITHIN_S = 5.0
 
 
 class LimitedProtocol(H11Protocol):
-    """One connection. `_late` is its timer for the headers, and `_stuck` that for unread output."""
+    """One HTTP connection, with a timer for late request headers and one for unread output."""
 
-    _late: asyncio.TimerHandle | None = None
-    _stuck: asyncio.TimerHandle | None = None
+    _header_timer: asyncio.TimerHandle | None = None
+    _output_timer: asyncio.TimerHandle | None = None
     quiet_since_s = 0.0
     """The loop's time when the connection was made or its last response was completed."""
 
@@ -41,7 +41,7 @@ class LimitedProtocol(H11Protocol):
         forever.
         """
         is_answering = self.conn.our_state in (h11.SEND_RESPONSE, h11.SEND_BODY)
-        return not is_answering and self._stuck is None and not self.transport.is_closing()
+        return not is_answering and self._output_timer is None and not self.transport.is_closing()
 
     def connection_made(  # type: ignore[override]  # uvicorn narrows the transport, as it may.
         self, transport: asyncio.Transport
@@ -54,15 +54,15 @@ class LimitedProtocol(H11Protocol):
         # Start the read timeout as soon as the kernel cannot take all output. Otherwise a client
         # could keep a closing connection open indefinitely.
         transport.set_write_buffer_limits(high=0)
-        self._arm()
+        self._start_header_timer()
 
     def _free_slot(self) -> bool:
         """Close the connection that has been idle longest. Return False if none is idle."""
         others = (each for each in self.connections if isinstance(each, LimitedProtocol))
-        quiet = [each for each in others if each is not self and each.is_quiet]
-        if quiet:
-            min(quiet, key=lambda each: each.quiet_since_s).transport.close()
-        return bool(quiet)
+        idle_connections = [each for each in others if each is not self and each.is_quiet]
+        if idle_connections:
+            min(idle_connections, key=lambda each: each.quiet_since_s).transport.close()
+        return bool(idle_connections)
 
     def on_response_complete(self) -> None:
         self.quiet_since_s = self.loop.time()
@@ -72,37 +72,36 @@ class LimitedProtocol(H11Protocol):
         super().data_received(data)
         # h11 calls the client idle until the headers of its next request are complete.
         if self.conn.their_state is not h11.IDLE:
-            self._disarm()
-        elif self._late is None:
-            self._arm()
+            self._cancel_header_timer()
+        elif self._header_timer is None:
+            self._start_header_timer()
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._stuck = self.loop.call_later(READ_WITHIN_S, self.transport.abort)
+        self._output_timer = self.loop.call_later(READ_WITHIN_S, self.transport.abort)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        if self._stuck is not None:
-            self._stuck.cancel()
-            self._stuck = None
+        if self._output_timer is not None:
+            self._output_timer.cancel()
+            self._output_timer = None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._disarm()
-        if self._stuck is not None:
-            self._stuck.cancel()
+        self._cancel_header_timer()
+        if self._output_timer is not None:
+            self._output_timer.cancel()
         super().connection_lost(exc)
 
-    def _arm(self) -> None:
-        """Start the timer for the request's headers."""
-        self._late = self.loop.call_later(HEAD_WITHIN_S, self._close)
+    def _start_header_timer(self) -> None:
+        self._header_timer = self.loop.call_later(HEAD_WITHIN_S, self._close)
 
-    def _disarm(self) -> None:
-        if self._late is not None:
-            self._late.cancel()
-            self._late = None
+    def _cancel_header_timer(self) -> None:
+        if self._header_timer is not None:
+            self._header_timer.cancel()
+            self._header_timer = None
 
     def _close(self) -> None:
         """Close the connection if the headers are still incomplete when their timer expires."""
-        self._late = None
+        self._header_timer = None
         if not self.transport.is_closing() and self.conn.their_state is h11.IDLE:
             self.transport.close()

@@ -101,10 +101,10 @@ async def cancel_on_disconnect(request: Request, work: Awaitable[T]) -> T:
         disconnect.cancel()
     if working.cancelled():
         raise _disconnected()
-    found = working.result()
-    if isinstance(found, PrimacyError):
-        raise found
-    return found
+    result = working.result()
+    if isinstance(result, PrimacyError):
+        raise result
+    return result
 
 
 def as_response(answer: msgspec.Struct, status: HTTPStatus = HTTPStatus.OK) -> Response:

@@ -164,8 +164,8 @@ class Facts:
         engine = self.snapshot.view.engine
         if engine.replication.is_diverged:
             return None
-        own = engine.received if is_received else engine.applied
-        return max(0, primary.received.sequence - own.sequence)
+        position = engine.received if is_received else engine.applied
+        return max(0, primary.received.sequence - position.sequence)
 
     @property
     def _reporting_primary(self) -> NodeStatus | None:

@@ -166,13 +166,13 @@ def _operation(operation: Operation[Any, Any]) -> Tree:
 
 def _errors(operation: Operation[Any, Any]) -> list[tuple[str, str]]:
     """Return an operation's other status codes, each with the name of its shared response."""
-    missing = _refusals("404") if operation.may_be_missing else []
+    not_found = _refusals("404") if operation.may_be_missing else []
     if operation.method == "POST":
         return _refusals(*REFUSALS)
     if operation.needs_token:
-        return [*_refusals("400", "401", "403"), *missing, *_refusals("503")]
-    invalid = [("400", "unclear")] if operation.parameters else []
-    return [*_refusals("503"), *invalid, *missing]
+        return [*_refusals("400", "401", "403"), *not_found, *_refusals("503")]
+    bad_parameter = [("400", "unclear")] if operation.parameters else []
+    return [*_refusals("503"), *bad_parameter, *not_found]
 
 
 def _refusals(*codes: str) -> list[tuple[str, str]]:

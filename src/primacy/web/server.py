@@ -125,7 +125,7 @@ class _ServerInstance:
         self._events = events
         self._server: DrainingServer | None = None
         self._is_stopped = False
-        self._accept: Factory | None = None
+        self._protocol_factory: Factory | None = None
 
     def run(self, on_end: Callable[[str], object], listener: socket.socket | None) -> None:
         share_priority()
@@ -150,11 +150,11 @@ class _ServerInstance:
         The filter drops the requests that arrived while this process was frozen. uvicorn always
         passes the same arguments, so the factory is built once.
         """
-        if self._accept is None:
+        if self._protocol_factory is None:
             http = partial(LimitedProtocol, **arguments)
             secured = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
-            self._accept = dropping_stale_input(secured, self._events)
-        return self._accept()
+            self._protocol_factory = dropping_stale_input(secured, self._events)
+        return self._protocol_factory()
 
     async def _serve(self, listener: socket.socket) -> None:
         freeze_watch()  # Start to detect freezes of this process before the first connection.
@@ -183,11 +183,11 @@ class RateLimited:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request on in its turn, unless it is refused or its client has gone."""
-        has_begun = False
+        has_responded = False
 
-        async def sending(message: Message) -> None:
-            nonlocal has_begun
-            has_begun = True
+        async def send_and_note(message: Message) -> None:
+            nonlocal has_responded
+            has_responded = True
             await send(message)
 
         is_browser = scope["path"].startswith(BROWSER_PATHS)
@@ -203,10 +203,10 @@ class RateLimited:
                 await limiter.turn()
             elif not await self._wait_for_turn(limiter, receive):
                 return
-            await (_oversized(scope) or self._app)(scope, receive, sending)
+            await (_oversized(scope) or self._app)(scope, receive, send_and_note)
         except asyncio.CancelledError:
-            if not has_begun:
-                await _stopping(scope)(scope, receive, send)
+            if not has_responded:
+                await _shutdown_response(scope)(scope, receive, send)
             raise
         finally:
             self._browser_requests -= is_browser
@@ -243,7 +243,7 @@ def _is_read(scope: Scope) -> bool:
     return scope["method"] in ("GET", "HEAD", "OPTIONS")
 
 
-def _stopping(scope: Scope) -> Response:
+def _shutdown_response(scope: Scope) -> Response:
     """Respond during shutdown: 503 to a read, and 202 to a change, whose outcome is unknown."""
     problem = Problem(
         error="this agent is stopping", hint="Use another node, or see `primacy history`."

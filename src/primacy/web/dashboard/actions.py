@@ -69,8 +69,8 @@ def preview(action: Action, status: ClusterAnswer, roster: Roster) -> Preview:
                 f"Node {node} leaves the sync set, and its data is replaced by a new copy.",
                 "Its old data is deleted once the copy is healthy.",
             ]
-            others = set(healthy_sync_replicas(status)) - {node}
-            if status.durability is not None and len(others) < status.durability.acks:
+            other_replicas = set(healthy_sync_replicas(status)) - {node}
+            if status.durability is not None and len(other_replicas) < status.durability.acks:
                 effects.append("Too few other replicas are in sync: writes may wait for the copy.")
         case "pause":
             title = "Pause failovers"

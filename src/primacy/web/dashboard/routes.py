@@ -88,7 +88,7 @@ class Dashboard:
             Route(API + "overview", self._overview),
             Route(API + "preview", self._preview),
             Route(API + "actions", self._start, methods=["POST"]),
-            *(Route(API + name, self._shared(read)) for name, read in reads.items()),
+            *(Route(API + name, self._cached_endpoint(read)) for name, read in reads.items()),
         ]
 
     async def _session(self, request: Request) -> Response:
@@ -142,7 +142,7 @@ class Dashboard:
             tables.append(await self._largest.read(status))
         return [*tables, events]
 
-    def _shared(self, read: Callable[[], Awaitable[object]]) -> Endpoint:
+    def _cached_endpoint(self, read: Callable[[], Awaitable[object]]) -> Endpoint:
         """Make an endpoint of `read`, whose cached result all open pages share."""
         cached = Cached(read, self._context.clock)
 
@@ -154,9 +154,9 @@ class Dashboard:
 
     async def _preview(self, request: Request) -> Response:
         self._api.admit_reader(request)
-        given = {name: value for name, value in request.query_params.items() if value}
+        fields = {name: value for name, value in request.query_params.items() if value}
         try:
-            action = msgspec.convert(given, Action)
+            action = msgspec.convert(fields, Action)
         except msgspec.ValidationError as error:
             raise Rejected(f"invalid action: {error}", hint="Reload the page.") from None
         return _json(preview(action, await self._status.get(), self._context.roster))
@@ -176,6 +176,7 @@ class Dashboard:
 def read_only_reason(access: Access, headers: Mapping[str, str]) -> str:
     """Why no action can succeed. A missing token is no reason, since the dialog asks for it."""
     refusal = access.refusal(headers.get("authorization"), headers.get("host"))
+    # A refusal consists of an HTTP status, a message and a hint.
     if refusal is None or refusal[0] != HTTPStatus.FORBIDDEN:
         return ""
     return f"Actions are disabled: {refusal[1]}."
@@ -189,8 +190,8 @@ def _require_same_origin(request: Request) -> None:
     """
     site = request.headers.get("sec-fetch-site")
     origin = request.headers.get("origin")
-    matches = origin is None or origin.partition("://")[2] == request.headers.get("host")
-    if not (matches if site is None else site == "same-origin"):
+    origin_matches = origin is None or origin.partition("://")[2] == request.headers.get("host")
+    if not (origin_matches if site is None else site == "same-origin"):
         raise Refused(
             HTTPStatus.FORBIDDEN, "the request came from another site", "Use this node's dashboard."
         )

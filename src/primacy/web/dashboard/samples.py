@@ -58,14 +58,14 @@ class Sampler:
         rate = 0.0 if primary is None else None
         lag_s: dict[str, float] = {}
         for node in nodes:
-            before = self._previous.get(node.node)
-            if primary is None or before is None or node.wall_s <= before.wall_s:
+            previous = self._previous.get(node.node)
+            if primary is None or previous is None or node.wall_s <= previous.wall_s:
                 continue
             if node.node != primary.node:
                 lag_s |= {} if node.lag_s is None else {node.node: node.lag_s}
-            elif node.received.epoch == before.received.epoch:
-                written = max(0, node.received.sequence - before.received.sequence)
-                rate = round(written / (node.wall_s - before.wall_s), 1)
+            elif node.received.epoch == previous.received.epoch:
+                written = max(0, node.received.sequence - previous.received.sequence)
+                rate = round(written / (node.wall_s - previous.wall_s), 1)
         self._previous = {node.node: node for node in nodes}
         epoch = None if primary is None else primary.epoch
         if self.samples:  # The answer may come from a member that is behind.

@@ -148,8 +148,10 @@ def _comparison_results(status: ClusterAnswer) -> set[str]:
 
 
 def _missing_backups(status: ClusterAnswer) -> Finding | None:
-    wanted = ("backup", "backups are not configured")
-    return next((each for each in status.findings if (each.name, each.message) == wanted), None)
+    name_and_message = ("backup", "backups are not configured")
+    return next(
+        (each for each in status.findings if (each.name, each.message) == name_and_message), None
+    )
 
 
 def _is_risk_to_data(finding: Finding) -> bool:

@@ -39,8 +39,8 @@ def lab_routes(authorize: Callable[[Request], None] = lambda _: None) -> list[Ro
 
     `authorize` raises an error if the client may not run scripts.
     """
-    admitted = asyncio.Semaphore(REQUESTS_MAX)
-    running = asyncio.Lock()
+    request_slots = asyncio.Semaphore(REQUESTS_MAX)
+    worker_lock = asyncio.Lock()
 
     async def run(request: Request) -> Response:
         authorize(request)
@@ -48,9 +48,9 @@ def lab_routes(authorize: Callable[[Request], None] = lambda _: None) -> list[Ro
         if request.headers.get("content-type", "").partition(";")[0] != JSON:
             raise Rejected("the script must be JSON", hint=f"Send Content-Type: {JSON}.")
         script = await read_body(request)
-        if admitted.locked():
+        if request_slots.locked():
             raise Unavailable("the lab is busy", hint="Try again, or run `primacy lab` locally.")
-        async with admitted, running:
+        async with request_slots, worker_lock:
             return Response(await _run_worker(script), media_type=JSON)
 
     pages = static_routes("lab", Path(__file__).with_name("static"))
