@@ -66,11 +66,8 @@ async def _adopt_newest(config: Config, members: Mapping[NodeId, Store]) -> bool
             for member in members.values():
                 tasks.create_task(ask(member, deadline))
     for text in texts:
-        stored_config, _ = parsed(text, config.directory)
-        if (
-            stored_config is not None
-            and stored_config.cluster.nodes_version > config.cluster.nodes_version
-        ):
-            adopt_nodes(config, stored_config)
+        stored, _ = parsed(text, config.directory)
+        if stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version:
+            adopt_nodes(config, stored)
             reach(config)  # New nodes may need SSH tunnels too.
     return config.cluster.nodes_version != initial_version

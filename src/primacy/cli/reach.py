@@ -24,13 +24,13 @@ _TUNNELS: ContextVar["dict[Path, Tunnels] | None"] = ContextVar("tunnels", defau
 def allowing_tunnels(arguments: Sequence[str]) -> Iterator[None]:
     """Enable `reach` for one command line, and close its tunnels afterwards."""
     is_excluded = any(" ".join(arguments[:count]) in WITHOUT_TUNNELS for count in (1, 2))
-    tunnels_by_directory: dict[Path, Tunnels] = {}
-    token = _TUNNELS.set(None if is_excluded else tunnels_by_directory)
+    by_directory: dict[Path, Tunnels] = {}
+    token = _TUNNELS.set(None if is_excluded else by_directory)
     try:
         yield
     finally:
         _TUNNELS.reset(token)
-        for tunnels in tunnels_by_directory.values():
+        for tunnels in by_directory.values():
             tunnels.close()
 
 
@@ -38,13 +38,9 @@ def reach(config: "Config") -> None:
     """Open tunnels to the nodes if they were deployed from here and none answers directly."""
     from primacy.config.loader import LOGINS_NAME
 
-    tunnels_by_directory = _TUNNELS.get()
-    if (
-        tunnels_by_directory is not None
-        and (config.directory / LOGINS_NAME).exists()
-        and shutil.which("ssh")
-    ):
+    tunnels = _TUNNELS.get()
+    if tunnels is not None and (config.directory / LOGINS_NAME).exists() and shutil.which("ssh"):
         from primacy.cli.format import complain
         from primacy.deploy.tunnels import Tunnels
 
-        tunnels_by_directory.setdefault(config.directory, Tunnels(complain)).cover(config)
+        tunnels.setdefault(config.directory, Tunnels(complain)).cover(config)

@@ -140,10 +140,8 @@ async def _survey(
                 for router in routers
             }
             now_s = clock.now_s()
-            last_page_at_s, page_count = (
-                now_s if len(stored) > page_count else last_page_at_s,
-                len(stored),
-            )
+            last_page_at_s = now_s if len(stored) > page_count else last_page_at_s
+            page_count = len(stored)
             # A router is awaited until its last page, unless the first or the next page is late.
             are_awaited = (
                 (not router_pages[-1].is_last and now_s - last_page_at_s < NEXT_PAGE_S)

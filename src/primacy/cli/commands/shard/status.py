@@ -40,14 +40,10 @@ def status(
     work = partial(observe, count_rows=counts, drift=True)
 
     async def read(store: Store) -> ShardingStatus:
-        observation = await operate(store, database, work)
-        if (
-            counts
-            and not observation.drift
-            and not any(each.error for each in observation.shards.values())
-        ):
-            observation.copies = await asyncio.to_thread(compare_copies, database.render())
-        return await read_status(store, observation)
+        state = await operate(store, database, work)
+        if counts and not state.drift and not any(each.error for each in state.shards.values()):
+            state.copies = await asyncio.to_thread(compare_copies, database.render())
+        return await read_status(store, state)
 
     sharding_status = with_store(database, read)
     if as_json:

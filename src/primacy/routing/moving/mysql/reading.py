@@ -367,9 +367,8 @@ class Reading:
         )
         lock_count, time, insert_id, finds_inserted, packet_bytes_max, position = row[:6]
         session_state.position, session_state.identity = position or b"", tuple(row[6:])
-        request_bytes = 1 + len(
-            state.set_variables(session_state.variables)
-        )  # With the command's code.
+        # The command's code takes one byte.
+        request_bytes = 1 + len(state.set_variables(session_state.variables))
         if request_bytes >= int(packet_bytes_max or 0):
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":

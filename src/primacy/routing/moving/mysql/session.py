@@ -257,9 +257,8 @@ class MySqlMovableSession(Connection):
         set_by_code = unseen_settings & {
             name for each in reach.code for name in each.effects.settings
         }
-        if (
-            set_by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}
-        ):  # A routine restores the SQL mode.
+        # `sql_mode` does not count, because a routine restores it when it returns.
+        if set_by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}:
             facts.statements.forget_contexts()
             facts.check_movable()
         lost = {Value.LAST_GTID, *([Value.CONDITIONS] if previous.has_conditions else [])}

@@ -263,9 +263,8 @@ def code_of(source: Source, engine: str) -> Code:
     parts = [
         reader.terms(each) for each in reader.pieces(reader.code(reader.normalised(source.body)))
     ]
-    may_call_by_name = (
-        b"ORACLE" in modes or source.kind == "VIEW"
-    )  # A write to a view reaches its tables.
+    # A view counts too, because a write to it reaches its tables.
+    may_call_by_name = b"ORACLE" in modes or source.kind == "VIEW"
     effects = merged(effects_of(terms, may_call_by_name=may_call_by_name) for terms in parts)
     effects = structs.replace(effects, values=inherited_values(parts))
     words = [term.keyword for term in parts[0][:2]] if parts else []

@@ -447,16 +447,12 @@ class Tracker:
         """
         report = messages.decode_report(body)
         # A server announces its shutdown with a fatal error, or with a warning if it is immediate.
-        may_be_farewell = kind == _NOTICE or report.is_fatal
+        is_final = kind == _NOTICE or report.is_fatal
         is_undefined = report.sqlstate == "55000" and report.routine in _SEQUENCE_FUNCTIONS
         lacks_sequence = is_undefined and self.requests.has_left_sequences
         if kind == _NOTICE and body.endswith(CANCELLED_COMMIT):
             self.alarm = Alarm.CANCELLED_COMMIT
-        elif (
-            may_be_farewell
-            and report.sqlstate in _SHUTDOWN_STATES
-            and self._is_waiting_within_chunk()
-        ):
+        elif is_final and report.sqlstate in _SHUTDOWN_STATES and self._is_waiting_within_chunk():
             self.alarm = Alarm.SHUTDOWN
         elif kind == _ERROR and (lacks_sequence or self._lacks_statement(report)):
             self.alarm = Alarm.LEFT_BEHIND

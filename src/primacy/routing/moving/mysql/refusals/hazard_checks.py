@@ -206,7 +206,7 @@ class HazardChecks:
             for column in await self._rows(stored_columns_query) or ()
         }
         # A fingerprint of the whole row. Rows that sort as equal must all have the same one.
-        row_fingerprint = b"CONCAT(%b)" % b", ".join(
+        digest = b"CONCAT(%b)" % b", ".join(
             b"IFNULL(SHA2(CAST(%b AS BINARY), 224), 'N')" % each for each in types
         )
         sortable = [each for each in types if not _UNSORTABLE.match(types[each])]
@@ -215,12 +215,8 @@ class HazardChecks:
                 b"LEFT(%b, %d)" % (each, _SORTED_CHARS) if _STRING.match(types[each]) else each
                 for each in columns
             )
-            ties_query = b"SELECT 1 FROM %b GROUP BY %b HAVING MIN(%b) <> MAX(%b) LIMIT 1"
-            if (
-                columns
-                and await self._rows(ties_query % (table, groups, row_fingerprint, row_fingerprint))
-                == []
-            ):
+            ties = b"SELECT 1 FROM %b GROUP BY %b HAVING MIN(%b) <> MAX(%b) LIMIT 1"
+            if columns and await self._rows(ties % (table, groups, digest, digest)) == []:
                 return b", ".join(columns)
         return b""
 
