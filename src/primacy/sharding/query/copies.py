@@ -88,7 +88,7 @@ class CopiedTable:
 
     def keys(self, shard: str, source: str = "") -> list[Row]:
         """The keys of all rows, or of those that a FROM and WHERE clause select."""
-        return list(self._select(self._fresh(), shard, self.key, source or self.name))
+        return list(self._select(self._fresh_run(), shard, self.key, source or self.name))
 
     def read(self, shard: str, keys: Iterable[Row]) -> Rows:
         return self.read_where(shard, list(keys), self._among)
@@ -99,7 +99,7 @@ class CopiedTable:
         """Read the rows that `condition` selects for each batch of `items`."""
         rows: Rows = {}
         for batch in _batches(items):
-            run = self._fresh()
+            run = self._fresh_run()
             source = f"{self.name} WHERE {condition(run, batch)}"
             part: Rows = defaultdict(list)
             for row in self._select(run, shard, self.columns, source):
@@ -111,7 +111,7 @@ class CopiedTable:
         """A checksum for each key. Without `keys`, it reads the whole table."""
         sums = Counter[Row]()
         if keys is None:
-            rows = self._select(self._fresh(), shard, self.columns, self.name)
+            rows = self._select(self._fresh_run(), shard, self.columns, self.name)
         else:
             rows = chain.from_iterable(self.read(shard, keys).values())
         for row in rows:
@@ -123,23 +123,23 @@ class CopiedTable:
         """Return what turns the rows of `copy` into those of `original`."""
         changes = Changes()
         for key in original | copy:
-            wanted = original.get(key, [])
-            actual = copy.get(key, [])
-            if repr(wanted) == repr(actual):  # Unlike ==, it tells 1 from 1.0.
+            original_rows = original.get(key, [])
+            copy_rows = copy.get(key, [])
+            if repr(original_rows) == repr(copy_rows):  # Unlike ==, it tells 1 from 1.0.
                 continue
-            if len(wanted) == len(actual) == 1:
-                pairs = enumerate(zip(wanted[0], actual[0], strict=True))
+            if len(original_rows) == len(copy_rows) == 1:
+                pairs = enumerate(zip(original_rows[0], copy_rows[0], strict=True))
                 positions = tuple(n for n, (new, old) in pairs if repr(new) != repr(old))
-                changes.updated[positions].append(wanted[0])
+                changes.updated[positions].append(original_rows[0])
             # The copy has a surplus row. Rows that share a key can only be deleted together.
-            elif Counter(map(repr, actual)) - Counter(map(repr, wanted)):
+            elif Counter(map(repr, copy_rows)) - Counter(map(repr, original_rows)):
                 changes.deleted.append(key)
-                changes.inserted += wanted
+                changes.inserted += original_rows
             else:
-                changes.inserted += (Counter(wanted) - Counter(actual)).elements()
+                changes.inserted += (Counter(original_rows) - Counter(copy_rows)).elements()
         return changes
 
-    def _fresh(self) -> Run:
+    def _fresh_run(self) -> Run:
         """A run for one statement, so that its parameters are not kept."""
         run = self._run
         return Run(run.context, run.shards, dict(run.values))
@@ -152,7 +152,7 @@ class CopiedTable:
         """Lock rows in the order of their keys, with a `clause` such as FOR UPDATE."""
         order = ", ".join(self.quote(each.name) for each in self.key)
         for batch in _batches(sorted(keys, key=repr)):
-            run = self._fresh()
+            run = self._fresh_run()
             sql = f"SELECT 1 FROM {self.name} WHERE {self._among(run, batch)} ORDER BY {order}"
             run.shards.write([run.request(shard, f"{sql} {clause}")])
 
@@ -201,11 +201,11 @@ class CopiedTable:
     def _is_unused(self, child: Relation, key: ForeignKey) -> str:
         """Return the condition that no row of `child` refers to the row through `key`."""
         quote = self.quote
-        theirs = key.parent_columns or self.relation.primary_key
+        parent_columns = key.parent_columns or self.relation.primary_key
         names = ", ".join(map(quote, key.columns))
         equal = " AND ".join(
-            f"_child.{quote(ours)} = {self.name}.{quote(parent)}"
-            for ours, parent in zip(key.columns, theirs, strict=True)
+            f"_child.{quote(child_column)} = {self.name}.{quote(parent)}"
+            for child_column, parent in zip(key.columns, parent_columns, strict=True)
         )
         # MySQL can read the table that it changes only through a derived table.
         rows = f"SELECT DISTINCT {names} FROM {table_sql(self._context, child)}"
@@ -258,7 +258,7 @@ class CopiedTable:
         failure = None
         while pending:
             batch = pending.pop()
-            run = self._fresh()
+            run = self._fresh_run()
             try:
                 with run.shards.atomic() if needs_savepoint else nullcontext():
                     run.shards.write([run.request(shard, statement(run, batch))])

@@ -11,18 +11,18 @@ from primacy.sharding.query.catalog import Catalog
 
 def find_drift(catalogs: Mapping[str, Catalog]) -> list[str]:
     """Describe each object that is missing on a shard or defined differently there."""
-    found = []
+    differences = []
     for label in sorted({label for each in catalogs.values() for label in each.definitions}):
         variants: dict[str | None, list[str]] = {}
         for shard, catalog in catalogs.items():
             variants.setdefault(catalog.definitions.get(label), []).append(shard)
         if missing := variants.pop(None, None):
-            found.append(f"{label} is missing on {', '.join(missing)}")
+            differences.append(f"{label} is missing on {', '.join(missing)}")
         if len(variants) > 1:
-            found.append(
+            differences.append(
                 f"{label} differs between {' and '.join(map(', '.join, variants.values()))}"
             )
-    return found
+    return differences
 
 
 def fingerprint(catalog: Catalog) -> str:

@@ -49,6 +49,7 @@ class IdAllocator:
     """
 
     def __init__(self) -> None:
+        # By counter: the ids that are reserved and unused, how many were handed out, and the floor.
         self._blocks: dict[str, range] = {}
         self._taken: dict[str, int] = {}
         self._floors: dict[str, int] = {}
@@ -121,8 +122,8 @@ async def reserve(store: Store, key: str, count: int, floor: int) -> range:
 
 async def unadopted(store: Store, counter: str) -> Counter | None:
     """A counter's state, unless a sequence has taken its place."""
-    found = await _read(store, _key(counter))
-    return None if (await store.range(_key(counter, "sequences"))).items else found
+    state = await _read(store, _key(counter))
+    return None if (await store.range(_key(counter, "sequences"))).items else state
 
 
 async def adopt(store: Store, counter: str, seen: Counter, last: int) -> bool:

@@ -235,12 +235,11 @@ def generalized(text: str) -> tuple[str, Values]:
     """
     literals: Values = {}
 
-    def extract(found: re.Match[str]) -> str:
-        if found.lastindex is None:
-            return found[0]
-        literals[name := f"l{len(literals)}"] = int(found[1]) if found[1] else found[2]
+    def extract(match: re.Match[str]) -> str:
+        if match.lastindex is None:
+            return match[0]
+        literals[name := f"l{len(literals)}"] = int(match[1]) if match[1] else match[2]
         return f"= {marker(name)}"
 
-    return _COMPARED_LITERAL.sub(extract, text) if _SIMPLE_STATEMENT.fullmatch(
-        text
-    ) else text, literals
+    is_simple = _SIMPLE_STATEMENT.fullmatch(text)
+    return _COMPARED_LITERAL.sub(extract, text) if is_simple else text, literals

@@ -60,10 +60,10 @@ def constant_of(text: str, engine: str, key: KeyType | None = None) -> Constant 
 
     With `key`, it also reads a cast that leaves a shard key of that type unchanged.
     """
-    if found := MARKER.fullmatch(text):
-        return Constant(found[1])
-    if found := _STRING.fullmatch(text):
-        return Constant(literal=found[1].replace("''", "'"))
+    if match := MARKER.fullmatch(text):
+        return Constant(match[1])
+    if match := _STRING.fullmatch(text):
+        return Constant(literal=match[1].replace("''", "'"))
     if len(text) < 100 and _NUMBER.fullmatch(text):
         if text.lstrip("+-").isdigit() and -(2**63) <= int(text) < 2**63:
             return Constant(literal=int(text))
@@ -74,7 +74,7 @@ def constant_of(text: str, engine: str, key: KeyType | None = None) -> Constant 
         return Constant()
     # A cast to an integer would round a key that can have a fraction.
     if key and not DIALECTS[engine].has_dynamic_types and (key.kind != "number" or key.scale == 0):
-        for found in filter(None, (each.fullmatch(text) for each in _CASTS)):
-            if re.fullmatch(_HARMLESS_CASTS[key.kind], found["type"].strip().lower()):
-                return constant_of(found["value"], engine)
+        for match in filter(None, (each.fullmatch(text) for each in _CASTS)):
+            if re.fullmatch(_HARMLESS_CASTS[key.kind], match["type"].strip().lower()):
+                return constant_of(match["value"], engine)
     return None

@@ -115,8 +115,8 @@ class KeyConditions:
                 return None
 
     def _one_of(self, column: Node, items: list[Node]) -> Restriction | None:
-        found = (self._equal(column, each) for each in items)
-        return _any_of([[each] if each else [] for each in found])
+        equalities = (self._equal(column, each) for each in items)
+        return _any_of([[each] if each else [] for each in equalities])
 
     def _equal(self, column: Node, value: Node, *, is_list: bool = False) -> Restriction | None:
         """Return the restriction of `column = value`, or None unless it fixes the key.
@@ -125,7 +125,7 @@ class KeyConditions:
         """
         if isinstance(column, exp.Tuple) and isinstance(value, exp.Tuple):
             pairs = zip(column.expressions, value.expressions, strict=False)
-            return next((found for pair in pairs if (found := self._equal(*pair))), None)
+            return next((equality for pair in pairs if (equality := self._equal(*pair))), None)
         if isinstance(value, exp.Any):
             if isinstance(array := unwrapped(value.this), exp.Array):
                 return self._one_of(column, array.expressions)

@@ -74,10 +74,10 @@ UNION ALL SELECT 'schema', nspname, nspname, '' FROM pg_namespace n WHERE {USER_
 
 def load(catalog: Catalog, fetch: Fetch) -> None:
     add_relations(catalog, fetch)
-    _load(catalog, lambda sql: fetch(qualified(sql)))
+    _add_other_objects(catalog, lambda sql: fetch(qualified(sql)))
 
 
-def _load(catalog: Catalog, fetch: Fetch) -> None:
+def _add_other_objects(catalog: Catalog, fetch: Fetch) -> None:
     [(*functions, catalog.default_collation, has_declarations)] = fetch(_FUNCTIONS)
     catalog.aggregates, catalog.volatile, catalog.stable = map(set, functions)
     if has_declarations:

@@ -23,6 +23,7 @@ def undoing_statements(pending: Pending, catalogs: Mapping[str, Catalog]) -> dic
 
     The result is empty if the index is valid on all shards, or exists on none.
     """
+    # The indexes that are invalid somewhere, or that some shard lacks.
     suspects = {
         label
         for catalog in catalogs.values()
@@ -31,6 +32,7 @@ def undoing_statements(pending: Pending, catalogs: Mapping[str, Catalog]) -> dic
         if definition.endswith(" INVALID")
         or any(label not in other.definitions for other in catalogs.values())
     }
+    # An index is the build's own if the schema without it is the one from before the change.
     return {
         shard: _drop(catalog.definitions[label])
         for shard, catalog in catalogs.items()
@@ -46,7 +48,7 @@ def _without(catalog: Catalog, label: str) -> Catalog:
 
 
 def _drop(definition: str) -> str:
-    """The server prints `CREATE INDEX name ON schema.table ...`."""
+    """Return the DROP for an index that the server prints as `CREATE INDEX i ON schema.t ...`."""
     tokens = top_level(definition, "postgresql")
     on = find(tokens, "ON")
     return f"DROP INDEX CONCURRENTLY IF EXISTS {tokens[on + 1].text}.{tokens[on - 1].text}"

@@ -41,7 +41,7 @@ class SchemaTransaction:
         self._base = shard_map
         self._catalog: Catalog | None = None
         self._map: ShardMap | None = None
-        self._announced: dict[str, Table] = {}
+        self._declarations: dict[str, Table] = {}
         self._is_committing = False
         wait_s = BUSY_WAIT_S if has_begun else WAIT_S
         self._journal = shards.with_store(lambda store: Journal.acquire(store, wait_s))
@@ -70,11 +70,11 @@ class SchemaTransaction:
             self._base = base
             self._map = None
         if self._map is None:
-            tables = self._current().map_tables()
-            self._map = with_schema(with_tables(base, self._carried()), tables)
+            tables = self._current_catalog().map_tables()
+            self._map = with_schema(with_tables(base, self._new_declarations()), tables)
         return self._map
 
-    def _current(self) -> Catalog:
+    def _current_catalog(self) -> Catalog:
         self._catalog = self._catalog or self._load()
         return self._catalog
 
@@ -84,10 +84,10 @@ class SchemaTransaction:
     def _query(self, sql: str) -> list[tuple[object, ...]]:
         return list(self._shards.read([Request(self._base.first_shard, sql)])[0].rows)
 
-    def _carried(self) -> list[Table]:
+    def _new_declarations(self) -> list[Table]:
         """The new declarations, without those of tables that are gone again."""
-        relations = self._current().relations
-        return [each for name, each in self._announced.items() if name in relations]
+        relations = self._current_catalog().relations
+        return [each for name, each in self._declarations.items() if name in relations]
 
     @contextmanager
     def failing_on_error(self) -> Iterator[None]:
@@ -102,14 +102,14 @@ class SchemaTransaction:
     def apply(self, sql: str, requests: list[Request]) -> None:
         """Run a statement on all shards, or on none."""
         with self._shards.atomic():
-            shard_map, before = self.map(self._base), self._current()
+            shard_map, before = self.map(self._base), self._current_catalog()
             self._shards.write(requests)
             after = self._load()
             tables = check_result(shard_map, sql, before, after, self._query)
             self._check_names(tables)
         self.undone()
         self._catalog = after
-        self._announced |= {each.name: each for each in tables}
+        self._declarations |= {each.name: each for each in tables}
 
     def _check_names(self, tables: list[Table]) -> None:
         """Other routers must keep their declaration of a table that this transaction dropped."""
@@ -129,7 +129,7 @@ class SchemaTransaction:
     def prepare(self) -> None:
         """Called before the commit."""
         shard_map = self.map(self._base)
-        names = (each.name for each in self._carried())
+        names = (each.name for each in self._new_declarations())
         tables = [shard_map.tables[n] for n in names if not declaration(self._base, n).columns]
         self._is_committing = True
         self._shards.with_store(self._journal.confirm)

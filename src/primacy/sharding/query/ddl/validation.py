@@ -65,28 +65,23 @@ def check_result(
     try:
         tables = renamed_tables(shard_map, before, sql)
         tables += after_change(with_tables(shard_map, tables), before, after, has_rows)
-        changed = with_schema(with_tables(shard_map, tables), after.map_tables())
-        check_room(shard_map, changed)
+        new_map = with_schema(with_tables(shard_map, tables), after.map_tables())
+        check_room(shard_map, new_map)
     except Rejected as error:
         raise refused(error.what, error.hint) from None
     for name, relation in after.relations.items():
         if relation is before.relations.get(name):
             continue
         old = shard_map.table(name)
-        new = changed.table(name)
-        if (
-            old
-            and new
-            and old.key_type
-            and name in before.relations
-            and old.key_type != new.key_type
-        ):
+        new = new_map.table(name)
+        has_other_key_type = old and new and old.key_type and old.key_type != new.key_type
+        if old and has_other_key_type and name in before.relations:
             raise refused(
                 f"the type of the shard key {name}.{old.key} cannot change", _COPY_INSTEAD
             )
         if relation != before.relations.get(name):
-            check_relation(after, changed, relation)
-    return [changed.tables[each.name] for each in tables if each.name in changed.tables]
+            check_relation(after, new_map, relation)
+    return [new_map.tables[each.name] for each in tables if each.name in new_map.tables]
 
 
 def renamed_tables(shard_map: ShardMap, catalog: Catalog, sql: str) -> list[Table]:
@@ -153,24 +148,26 @@ def _check_creation(context: Context, table: Table | None, rest: list[Token]) ->
         forms.check_mysql_action(rest[index : index + 3])
 
 
-def _declared(context: Context, found: list[Token], index: int) -> tuple[Table | None, list[Token]]:
+def _declared(
+    context: Context, tokens: list[Token], index: int
+) -> tuple[Table | None, list[Token]]:
     """Return the table named at `index`, or None unless it is declared, and the later tokens."""
-    schema, name, end = qualified_name(found, index, context.engine)
+    schema, name, end = qualified_name(tokens, index, context.engine)
     relation = context.catalog.find(schema, name)
     table = context.table_of(relation) if relation else context.map.table(name)
-    return table if table and table.scheme != "unsharded" else None, found[end:]
+    return table if table and table.scheme != "unsharded" else None, tokens[end:]
 
 
-def _check_exchange(context: Context, table: Table | None, found: list[Token]) -> bool:
+def _check_exchange(context: Context, table: Table | None, tokens: list[Token]) -> bool:
     """Check an action that trades rows with another table. Returns whether it is one."""
-    if find(found, "DETACH PARTITION") == 0 and table and found[-1].keyword in _DETACH_LATER:
+    if find(tokens, "DETACH PARTITION") == 0 and table and tokens[-1].keyword in _DETACH_LATER:
         raise refused(
-            f"a partition of {table.name} cannot be detached {found[-1].text.lower()}",
-            f"Leave {found[-1].keyword} out.",
+            f"a partition of {table.name} cannot be detached {tokens[-1].text.lower()}",
+            f"Leave {tokens[-1].keyword} out.",
         )
-    if find(found, "EXCHANGE PARTITION", "CONVERT PARTITION", "CONVERT TABLE") > 0:
+    if find(tokens, "EXCHANGE PARTITION", "CONVERT PARTITION", "CONVERT TABLE") > 0:
         return False
-    other = _declared(context, found, find(found, "TABLE") + 1)[0]
+    other = _declared(context, tokens, find(tokens, "TABLE") + 1)[0]
     if not is_alike(table or Table(name=""), other or Table(name="")):
         raise refused(
             "a partition can trade rows only with a table that is distributed in the same way",
@@ -202,20 +199,18 @@ def _check_action(
         forms.check_mysql_action(tokens)
     if verb == "RENAME" and (len(tokens) == 2 or tokens[1].keyword in ("TO", "AS")):
         return
-    # Whether the action's column is the shard key.
-    is_key = context.column_key(identifier(tokens[1], context.engine)) == context.column_key(
-        table.key
-    )
+    names_shard_key = context.column_key(
+        identifier(tokens[1], context.engine)
+    ) == context.column_key(table.key)
     is_text_key = table.key_type is not None and table.key_type.kind == "text"
-    if (is_key and (has_using or verb in ("MODIFY", "CHANGE", "DROP", "RENAME"))) or (
-        verb == "CONVERT" and is_text_key
-    ):
+    changes_column = has_using or verb in ("MODIFY", "CHANGE", "DROP", "RENAME")
+    if (names_shard_key and changes_column) or (verb == "CONVERT" and is_text_key):
         raise refused(f"the shard key {table.name}.{table.key} cannot be changed", _COPY_INSTEAD)
     # Any word may name a domain, whose default then fills the column.
     domains = {identifier(each, context.engine).lower() for each in tokens[2:]}
     defaults = " ".join(context.catalog.routines[n] for n in domains & context.catalog.implicit)
-    used = {each.keyword.lower() for each in tokens[2:]} | words(defaults, context.engine)
-    is_counter = bool(used & _COUNTERS)
+    used_words = {each.keyword.lower() for each in tokens[2:]} | words(defaults, context.engine)
+    is_counter = bool(used_words & _COUNTERS)
     if (verb == "ADD" or has_using) and (
         is_counter or (not table.is_sharded and _may_differ(context, f"{action} {defaults}"))
     ):
@@ -236,31 +231,31 @@ def _may_differ(context: Context, action: str) -> bool:
     return is_nondeterministic(context, action) or describes_server(context, action)
 
 
-def _constraints(table: Table, found: list[Token], engine: str) -> Relation:
+def _constraints(table: Table, tokens: list[Token], engine: str) -> Relation:
     """The constraints that one action of MySQL's ALTER TABLE adds."""
     relation = Relation(table.name)
-    if found[1].kind == "group":
-        if words(found[1].text, engine) & {"unique", "primary", "references"}:
+    if tokens[1].kind == "group":
+        if words(tokens[1].text, engine) & {"unique", "primary", "references"}:
             raise refused(
                 "constraints in a list of new columns cannot be checked", "Use one ADD for each."
             )
         return relation
-    is_column = found[1].keyword not in ("CONSTRAINT", "UNIQUE", "PRIMARY", "FOREIGN")
-    columns = (identifier(found[1], engine),) if is_column else _columns(found, engine)
-    if find(found, "UNIQUE", "PRIMARY KEY") < len(found):
+    is_column = tokens[1].keyword not in ("CONSTRAINT", "UNIQUE", "PRIMARY", "FOREIGN")
+    columns = (identifier(tokens[1], engine),) if is_column else _columns(tokens, engine)
+    if find(tokens, "UNIQUE", "PRIMARY KEY") < len(tokens):
         relation.unique_keys.append(UniqueKey("being added", columns))
-    if (index := find(found, "REFERENCES")) < len(found):
-        _, parent, end = qualified_name(found, index + 1, engine)
-        changes = find(found, "UPDATE CASCADE", "SET", start=end) < len(found)
+    if (index := find(tokens, "REFERENCES")) < len(tokens):
+        _, parent, end = qualified_name(tokens, index + 1, engine)
+        changes_child = find(tokens, "UPDATE CASCADE", "SET", start=end) < len(tokens)
         relation.foreign_keys.append(
-            ForeignKey(columns, parent, _columns(found[end:], engine), changes)
+            ForeignKey(columns, parent, _columns(tokens[end:], engine), changes_child)
         )
     return relation
 
 
-def _columns(found: list[Token], engine: str) -> tuple[str, ...]:
+def _columns(tokens: list[Token], engine: str) -> tuple[str, ...]:
     """The plain columns in the first parenthesized list."""
-    group = next((each.text[1:-1] for each in found if each.kind == "group"), "")
+    group = next((each.text[1:-1] for each in tokens if each.kind == "group"), "")
     items = (top_level(each, engine) for each in split_list(group, engine))
     return tuple(
         identifier(item[0], engine)

@@ -66,10 +66,10 @@ def hash_table(table: str, columns: dict[str, ColumnType], keys: list[Key], via:
     stored = _hash([(each.stored, each.type) for each in keys])
     wanted = _hash([(each.wanted, each.type) for each in keys])
     row = ", ".join(f'{_as_text(name, kind)} COLLATE "C"' for name, kind in columns.items())
-    present = " AND ".join(f"({each.stored}) IS NOT NULL" for each in keys)
-    built = (
+    keys_not_null = " AND ".join(f"({each.stored}) IS NOT NULL" for each in keys)
+    table_sql = (
         f"(SELECT jsonb_object_agg(_hash, _rows) FROM (SELECT {stored}, jsonb_agg(ARRAY[{row}]) "
-        f"FROM {table} WHERE {present} GROUP BY 1) _buckets(_hash, _rows))"
+        f"FROM {table} WHERE {keys_not_null} GROUP BY 1) _buckets(_hash, _rows))"
     )
     hashes = f"(SELECT DISTINCT {wanted} FROM {via}) _wanted(_hash), " if via else ""
     items = ", ".join(
@@ -77,7 +77,7 @@ def hash_table(table: str, columns: dict[str, ColumnType], keys: list[Key], via:
         f"AS {name}"
         for index, (name, kind) in enumerate(columns.items())
     )
-    bucket = f"{built} -> ({'_wanted._hash' if via else wanted})"
+    bucket = f"{table_sql} -> ({'_wanted._hash' if via else wanted})"
     return f"SELECT {items} FROM {hashes}jsonb_array_elements({bucket}) _bucket(_row)"
 
 

@@ -126,6 +126,7 @@ class PostgresTransport(Transport):
             return total / count
         weight, digit = _leading(total)
         count_weight, count_digit = _leading(Decimal(count))
+        # This follows `select_div_scale` in PostgreSQL's numeric.c.
         quotient_weight = weight - count_weight - (digit <= count_digit)
         return divide(total, count, min(max(16 - 4 * quotient_weight, scale_of(total)), 1000))
 

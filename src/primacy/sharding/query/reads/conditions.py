@@ -28,15 +28,15 @@ def filter_sql(names: Names, conditions: Iterable[Node], source: Source) -> str:
 
     For example, `(a.x = 1 AND b.y = 2) OR (a.x = 3 AND b.y = 4)` implies `a.x = 1 OR a.x = 3`.
     """
-    found = []
+    implied = []
     for condition in conditions:
         if is_filter(names, condition, source):
-            found.append(names.text_of(condition))
+            implied.append(names.text_of(condition))
         elif isinstance(condition, exp.Or):
             arms = [filter_sql(names, each, source) for each in _alternatives(condition)]
             if all(arms):
-                found.append(" OR ".join(arms))
-    return " AND ".join(f"({each})" for each in found)
+                implied.append(" OR ".join(arms))
+    return " AND ".join(f"({each})" for each in implied)
 
 
 def equalities(names: Names, conditions: Iterable[Node]) -> Iterator[tuple[Node, Node]]:

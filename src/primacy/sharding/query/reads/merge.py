@@ -75,10 +75,10 @@ def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callabl
     if (convert := kind.sort_key) is None:
         raise CannotSort
     column = term.column
-    null = (0 if term.nulls_first != term.is_descending else 2,)
+    null_key = (0 if term.nulls_first != term.is_descending else 2,)
 
     def key(row: Row) -> Any:
-        return null if (value := row[column]) is None else (1, convert(value))
+        return null_key if (value := row[column]) is None else (1, convert(value))
 
     return (lambda row: _Reversed(key(row))) if is_reversed else key
 

@@ -107,8 +107,8 @@ class ReadPlan(Plan):
     def _with_shared_markers(self, values: Values) -> str | None:
         """Return the text with one marker for equal parameters, or None if nothing changes.
 
-        A *marker* is a named placeholder. `SELECT f(x, ?)` matches `GROUP BY f(x, ?)` only with
-        one.
+        A *marker* is a named placeholder. The planner sees that `SELECT f(x, ?)` and
+        `GROUP BY f(x, ?)` are the same expression only if both have the same marker.
         """
         if not self._group_markers:
             return None

@@ -100,9 +100,8 @@ def _check_column(names: Names, column: exp.Column) -> None:
     is_score = name == "rank" and any(
         each.relation and name in each.relation.invisible for each in names.sources
     )
-    if not (is_score or name in _PHYSICAL_COLUMNS) or (
-        not column.parent_select and not isinstance(names.tree, exp.DML)
-    ):
+    is_in_select_or_write = column.parent_select or isinstance(names.tree, exp.DML)
+    if not (is_score or name in _PHYSICAL_COLUMNS) or not is_in_select_or_write:
         return
     reference = names.resolve(column)
     if reference is None or (reference[0].relation and not names.stored_column(reference)):
@@ -233,6 +232,7 @@ def _is_json(names: Names, value: Node | Reference | None) -> bool:
         if not isinstance(node, exp.Subquery):
             return function_name(node) in _JSON_RESULTS or _is_json(names, names.resolve(node))
         outputs = names.outputs(node)
+    # Otherwise it is None, or a pair of a source and a column's name.
     elif value and value[0].query:
         outputs = [each for each in names.outputs(value[0].query) or () if each.name == value[1]]
     else:

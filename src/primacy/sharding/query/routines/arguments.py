@@ -45,11 +45,11 @@ def key_arguments(context: Context, text: str) -> list[KeyArgument]:
     return calls
 
 
-def _arguments(found: list[Token], start: int) -> list[list[Token]]:
+def _arguments(tokens: list[Token], start: int) -> list[list[Token]]:
     """Divide the tokens from `start` up to the closing parenthesis into arguments."""
     arguments: list[list[Token]] = [[]]
     depth = 0
-    for token in found[start:]:
+    for token in tokens[start:]:
         depth += (token.text in ("(", "[")) - (token.text in (")", "]"))
         if depth < 0:
             break

@@ -101,9 +101,9 @@ def is_confined(context: Context, relation: Relation, code: str, *, is_condition
     """
     table = context.table_of(relation)
     name = relation.name.rpartition(".")[2]
-    own_keys = {_KEY}
+    key_spellings = {_KEY}
     if is_condition:
-        own_keys |= {f"{prefix}{table.key}" for prefix in ("", f"{name}.")}
+        key_spellings |= {f"{prefix}{table.key}" for prefix in ("", f"{name}.")}
     elif _obscures_key(context, table, code):
         return False
     code = _with_parameters(context, table, code)
@@ -111,12 +111,12 @@ def is_confined(context: Context, relation: Relation, code: str, *, is_condition
         # A routine that is declared to run on the shard of an argument must be given this row's
         # key.
         for call in key_arguments(context, code):
-            if call.text.replace('"', "") not in own_keys:
+            if call.text.replace('"', "") not in key_spellings:
                 return False
         if is_condition and _uses_sharded(context, code):
             source = ".".join(map(context.quote, relation.name.split(".", 1)))
             code = f"SELECT 1 FROM {source} WHERE {context.quote(table.key)} = {_KEY} AND {code}"
-        return _is_confined(context, code)
+        return _is_code_confined(context, code)
     except (Unparsable, Error, RecursionError):
         return False
 
@@ -147,7 +147,7 @@ def _uses_sharded(context: Context, code: str) -> bool:
     return any(context.table_of(each).is_sharded for each in relations)
 
 
-def _is_confined(context: Context, code: str) -> bool:
+def _is_code_confined(context: Context, code: str) -> bool:
     """Check the statements in procedural code, and the subqueries in the rest of it."""
     if not _uses_sharded(context, code):
         return True
@@ -164,7 +164,7 @@ def _is_confined(context: Context, code: str) -> bool:
             del tokens[:end]
         elif tokens.pop(0).kind != "group":
             rest.append(token.text)
-        elif not _is_confined(context, token.text[1:-1]):
+        elif not _is_code_confined(context, token.text[1:-1]):
             return False
     return not _uses_sharded(context, " ".join(rest))
 
@@ -210,12 +210,12 @@ def _is_insert_confined(context: Context, text: str) -> bool:
     if relation is None or not (key := context.column_key(context.table_of(relation).key)):
         return False
     columns = insert.columns or [each.name for each in relation.visible_columns]
-    index = next((n for n, each in enumerate(columns) if context.column_key(each) == key), None)
+    key_index = next((n for n, each in enumerate(columns) if context.column_key(each) == key), None)
     changes_key = any(
         context.column_key(name) == key and value != _KEY and not is_column(context, value, key)
         for name, value in conflict_assignments(insert.conflict, engine)
     )
-    if index is None or changes_key:
+    if key_index is None or changes_key:
         return False
     rows = insert.rows
     if rows is None:
@@ -229,8 +229,8 @@ def _is_insert_confined(context: Context, text: str) -> bool:
         keys = (_KEY if placement.key_of(each.reference) else "" for each in outputs)
         rows = [
             [
-                k or (names.text_of(o.node) if o.node else "")
-                for k, o in zip(keys, outputs, strict=True)
+                key_marker or (names.text_of(output.node) if output.node else "")
+                for key_marker, output in zip(keys, outputs, strict=True)
             ]
         ]
     groups = [
@@ -239,6 +239,6 @@ def _is_insert_confined(context: Context, text: str) -> bool:
         if each.kind == "group"
     ]
     parts = [insert.query, *groups, *(cell for row in insert.rows or () for cell in row)]
-    return all(row[index : index + 1] == [_KEY] for row in rows) and all(
-        _is_confined(context, each) for each in parts
+    return all(row[key_index : key_index + 1] == [_KEY] for row in rows) and all(
+        _is_code_confined(context, each) for each in parts
     )

@@ -39,8 +39,8 @@ class KeyedCalls(Plan):
         self.writes = inner.writes
         text = names.text if names else text
         calls = key_arguments(context, text)
-        if missed := routines - {each.routine for each in calls}:
-            raise refused(f"{min(missed)} is not called directly with its key", _HINT)
+        if indirect_routines := routines - {each.routine for each in calls}:
+            raise refused(f"{min(indirect_routines)} is not called directly with its key", _HINT)
         self._keys = [(each, key) for each in calls if (key := self._constant(each))]
         uses = scan(context.catalog, text)
         tables = map(context.table_of, uses.reads.values())
@@ -49,18 +49,18 @@ class KeyedCalls(Plan):
 
     def _constant(self, call: KeyArgument) -> Constant | None:
         """Return the call's key, or None if it is a co-located key column. Refuses any other."""
-        engine, kind = self._context.engine, call.table.key_type
-        if constant := constant_of(call.text, engine, kind):
+        engine, key_type = self._context.engine, call.table.key_type
+        if constant := constant_of(call.text, engine, key_type):
             return constant
         # For `$1::bigint`, test the cast on a dummy literal in the parameter's place.
-        if (found := MARKER.match(call.text)) and constant_of(
-            f"'0'{call.text[found.end() :]}", engine, kind
+        if (parameter := MARKER.match(call.text)) and constant_of(
+            f"'0'{call.text[parameter.end() :]}", engine, key_type
         ):
-            return Constant(found[1])  # A parameter with a harmless cast.
+            return Constant(parameter[1])  # A parameter with a harmless cast.
         if names := self._names:
-            place = call.start, call.start + len(call.text)
+            key_span = call.start, call.start + len(call.text)
             for column in names.tree.find_all(exp.Column):
-                if has_span(column) and span(column) == place:
+                if has_span(column) and span(column) == key_span:
                     source = Placement(names).key_of(names.resolve(column))
                     if source and source.table and source.table.is_colocated_with(call.table):
                         return None

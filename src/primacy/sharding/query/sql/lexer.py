@@ -25,7 +25,7 @@ def without_comments(sql: str, engine: str) -> Iterator[Token]:
 
 def top_level(sql: str, engine: str) -> list[Token]:
     """The tokens without comments, with each bracketed part as one token of the kind "group"."""
-    found = []
+    outer_tokens = []
     depth = 0
     start = 0
     for token in tokens(sql, engine):
@@ -35,12 +35,12 @@ def top_level(sql: str, engine: str) -> list[Token]:
         elif token.text in (")", "]"):
             depth -= 1
             if not depth:
-                found.append(Token("group", sql[start : token.end], start, token.end))
+                outer_tokens.append(Token("group", sql[start : token.end], start, token.end))
         elif not depth and not token.is_blank:
-            found.append(token)
+            outer_tokens.append(token)
     if depth:
         raise syntax_error("the parentheses do not match")
-    return found
+    return outer_tokens
 
 
 def split_list(sql: str, engine: str) -> list[str]:
@@ -53,9 +53,9 @@ def split_list(sql: str, engine: str) -> list[str]:
 def find(found: Sequence[Token], *phrases: str, start: int = 0) -> int:
     """The index at which any of the phrases first occurs, or the number of tokens if none does."""
     keywords = [token.keyword for token in found]
-    wanted = [phrase.split() for phrase in phrases]
+    phrase_words = [phrase.split() for phrase in phrases]
     for index in range(start, len(found)):
-        if any(keywords[index : index + len(each)] == each for each in wanted):
+        if any(keywords[index : index + len(each)] == each for each in phrase_words):
             return index
     return len(found)
 
@@ -127,14 +127,14 @@ def words(sql: str, engine: str) -> set[str]:
 
 def calls(sql: str, engine: str) -> set[str]:
     """The names that are called as functions, in lower case."""
-    found = set()
+    function_names = set()
     before = ""
     for name, after in pairwise(without_comments(sql, engine)):
         # After INTO, the parenthesis opens a table's list of columns.
         if after.text == "(" and name.kind in ("word", "quoted") and before != "INTO":
-            found.add(identifier(name, engine).lower())
+            function_names.add(identifier(name, engine).lower())
         before = name.keyword
-    return found
+    return function_names
 
 
 def fold_ascii(name: str) -> str:

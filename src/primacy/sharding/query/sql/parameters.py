@@ -96,11 +96,11 @@ def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
     # If there are parameters but no native placeholders, try the other style.
     is_native = bool(slots or not parameters)
     if not is_native:
-        other = (
+        other_text, other_slots = (
             _mark_symbols(sql, engine, is_named=is_named) if uses_percents else _mark_percents(sql)
         )
-        is_native = not other[1]
-        text, slots = (text, slots) if is_native else other
+        is_native = not other_slots
+        text, slots = (text, slots) if is_native else (other_text, other_slots)
     return Template(
         _without_comments(text, engine),
         {name: slot for slot, name in slots.items()},
@@ -113,10 +113,10 @@ def _mark_percents(sql: str) -> tuple[str, dict[int | str, str]]:
     """Replace `%s` and `%(name)s`. Returns the text, and the name of each slot's marker."""
     slots: dict[int | str, str] = {}
 
-    def replace(found: re.Match[str]) -> str:
-        if found[0] == "%%":
+    def replace(match: re.Match[str]) -> str:
+        if match[0] == "%%":
             return "%"
-        return marker(slots.setdefault(found[1] or len(slots), f"p{len(slots)}"))
+        return marker(slots.setdefault(match[1] or len(slots), f"p{len(slots)}"))
 
     return _PERCENT.sub(replace, sql), slots
 
@@ -124,27 +124,27 @@ def _mark_percents(sql: str) -> tuple[str, dict[int | str, str]]:
 def _mark_symbols(sql: str, engine: str, *, is_named: bool) -> tuple[str, dict[int | str, str]]:
     """As `_mark_percents`, for placeholders such as `?`, `?1`, `$1` and `:name`."""
     slots: dict[int | str, str] = {}
-    numbers: dict[str, int] = {}
+    index_by_name: dict[str, int] = {}
     parts = []
     end = 0
     count = 0
-    is_native = not DIALECTS[engine].uses_percent_placeholders
-    # The characters that can begin a placeholder. Here `is_native` is true only on SQLite.
-    prefixes = "?:@$" if is_native else ":" if is_named else "?:$"
+    is_sqlite = not DIALECTS[engine].uses_percent_placeholders
+    # The characters that can begin a placeholder. On the servers, only `:name` can have a name.
+    prefixes = "?:@$" if is_sqlite else ":" if is_named else "?:$"
     for token in tokens(sql, engine):
         sign = token.text[0] if token.kind == "word" else token.text  # MySQL's names can have $.
-        if sign not in prefixes or not (found := _PLACEHOLDER.match(sql, token.start)):
+        if sign not in prefixes or not (match := _PLACEHOLDER.match(sql, token.start)):
             continue
-        name = found[0][1:]
+        name = match[0][1:]
         # `?2` gives its position, and so does `$2` except on SQLite, where it is a name.
-        if name.isdecimal() and (token.text == "?" or not is_native):
+        if name.isdecimal() and (token.text == "?" or not is_sqlite):
             index = int(name) - 1
         else:
-            index = numbers.setdefault(found[0], count) if name else count
+            index = index_by_name.setdefault(match[0], count) if name else count
         count = max(count, index + 1)
-        slot = slots.setdefault(name if is_named else index, f"p{len(slots)}")
-        parts += [sql[end : token.start], marker(slot)]
-        end = found.end()
+        marker_name = slots.setdefault(name if is_named else index, f"p{len(slots)}")
+        parts += [sql[end : token.start], marker(marker_name)]
+        end = match.end()
     return "".join(parts) + sql[end:], slots
 
 
@@ -170,8 +170,8 @@ def render(text: str, values: Values, engine: str) -> tuple[str, Parameters]:
     def expand(part: str) -> str:
         return MARKER.sub(replace, part.replace("%", "%%") if uses_percents else part)
 
-    def replace(found: re.Match[str]) -> str:
-        if isinstance(value := values[name := found[1]], Sql):
+    def replace(match: re.Match[str]) -> str:
+        if isinstance(value := values[name := match[1]], Sql):
             return expand(value)
         is_new = name not in numbers
         number = numbers.setdefault(name, len(numbers) + 1)

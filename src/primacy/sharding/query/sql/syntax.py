@@ -5,8 +5,8 @@ sqlglot's generator changes some casts, literals and functions even within one d
 
 sqlglot knows the positions of tokens, but not those of most nodes. `_parser` therefore makes a
 subclass of its parser, whose grammar rules note each node's *span*, its range of characters.
-`_locate` and `_complete` add spans that no rule gives. An `Editor` then rewrites a statement by
-replacing spans.
+`_set_select_span` and `_complete_node` add spans that no rule gives. An `Editor` then rewrites a
+statement by replacing spans.
 """
 
 from collections.abc import Callable, Iterator
@@ -59,12 +59,12 @@ def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
         first = self._curr
         node = rule(self, *arguments, **options)
         if isinstance(node, Node) and self._curr is not first:
-            where = (first.start, self._prev.end + 1)
-            node.meta.setdefault("span", where)
+            consumed_span = (first.start, self._prev.end + 1)
+            node.meta.setdefault("span", consumed_span)
             if name == "function":
                 node.meta.setdefault("function", first.text.lower())
             elif name == "table":
-                node.meta["span"] = where
+                node.meta["span"] = consumed_span
         return node
 
     return parse_rule
@@ -133,13 +133,13 @@ def parse(text: str, engine: str) -> Node:
         raise Unparsable("it names no table to change")
     keywords = [token.start for token in tokens if token.token_type == TokenType.SELECT]
     for select in tree.find_all(exp.Select):
-        _locate(select, keywords)
+        _set_select_span(select, keywords)
     for node in list(tree.find_all(exp.Column, exp.Paren, exp.Anonymous)):
-        _complete(node, engine)
+        _complete_node(node, engine)
     return tree
 
 
-def _complete(node: Node, engine: str) -> None:
+def _complete_node(node: Node, engine: str) -> None:
     """Give a node the span that no rule has recorded, or mark MySQL's time unit as a keyword."""
     if isinstance(node, exp.Column):  # No recorded rule returns the operand of :: or ->.
         parts = [each.meta for each in node.parts]
@@ -152,7 +152,7 @@ def _complete(node: Node, engine: str) -> None:
             unit.replace(exp.Var(this=unit.name))
 
 
-def _locate(select: exp.Select, keywords: list[int]) -> None:
+def _set_select_span(select: exp.Select, keywords: list[int]) -> None:
     """Set a SELECT's span, from its keyword to its LIMIT, without WITH and FOR UPDATE.
 
     `keywords` has the offset of each SELECT keyword in the text.
@@ -206,8 +206,8 @@ def conjuncts(node: Node | None) -> list[Node]:
     if node is None:
         return []
     joining = (exp.And, exp.Paren, exp.Where)
-    found = node.dfs(prune=lambda each: not isinstance(each, joining))
-    return [each for each in found if not isinstance(each, joining)]
+    nodes = node.dfs(prune=lambda each: not isinstance(each, joining))
+    return [each for each in nodes if not isinstance(each, joining)]
 
 
 def own_nodes(*roots: Node) -> Iterator[Node]:

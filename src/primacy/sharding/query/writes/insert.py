@@ -87,11 +87,11 @@ class InsertPlan(Plan):
         ]
         self._key = next((n for n, each in enumerate(self._columns) if each.name == table.key), -1)
         """The index of the shard key among the columns, or -1."""
-        self._has_real_key = self._key >= 0 and self._columns[self._key].type.lower().startswith(
+        self._has_float_key = self._key >= 0 and self._columns[self._key].type.lower().startswith(
             ("real", "floa", "doub")
         )
         """Whether the key is a floating-point column, which only SQLite allows."""
-        self._autos = [
+        self._id_columns = [
             n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
         ]
         """The indexes of the columns for which the router generates ids."""
@@ -116,18 +116,14 @@ class InsertPlan(Plan):
         self._keys = (
             [self._constant(row[self._key]) for row in self._rows] if table.is_sharded else []
         )
-        self._can_pass = bool(self._rows) and not self._computed and not self._is_reference
+        self._can_pass_through = bool(self._rows) and not self._computed and not self._is_reference
         """Whether the statement can go to a shard as it is, if all its rows belong there."""
-        self._can_pass &= not self._stops_at_failure or len(self._rows) == 1
-        if (
-            self._can_pass
-            and not (self._autos or self._has_real_key or self._conflict_key)
-            and len(self._keys) == 1
-            and self._keys[0]
-            and self._keys[0].marker
-        ):
+        self._can_pass_through &= not self._stops_at_failure or len(self._rows) == 1
+        needs_more_than_key = self._id_columns or self._has_float_key or self._conflict_key
+        only_key = self._keys[0] if len(self._keys) == 1 else None
+        if self._can_pass_through and not needs_more_than_key and only_key and only_key.marker:
             # This one parameter decides the shard, so a caller can route by it alone.
-            self.pin = table, self._keys[0].marker
+            self.pin = table, only_key.marker
 
     @property
     def can_batch(self) -> bool:
@@ -210,7 +206,7 @@ class InsertPlan(Plan):
         context = self._context
         if cell == _DEFAULT or self._constant(cell):
             return False
-        if index == self._key or index in self._autos:
+        if index == self._key or index in self._id_columns:
             return True
         if "select" in cell.lower() or uses_sequence(context, cell):
             return True
@@ -238,7 +234,7 @@ class InsertPlan(Plan):
                     "a subquery in an upsert or RETURNING clause can read only reference tables",
                     "Run it first.",
                 )
-        if "USER" in self._insert.overriding and self._autos:
+        if "USER" in self._insert.overriding and self._id_columns:
             raise refused("OVERRIDING USER VALUE is not supported", "Leave the column out.")
         query = self._insert.query
         if uses_sequence(context, query) and any(e.is_sharded for e in context.mentioned(query)):
@@ -262,8 +258,8 @@ class InsertPlan(Plan):
 
     def single_shard(self, values: Values) -> str | None:
         """Return the shard that can run the statement unchanged, or None if `execute` must."""
-        if not self._can_pass or any(
-            self._needs_id(row, n, values) for n in self._autos for row in self._rows
+        if not self._can_pass_through or any(
+            self._needs_id(row, n, values) for n in self._id_columns for row in self._rows
         ):
             return None
         try:
@@ -288,7 +284,7 @@ class InsertPlan(Plan):
 
     def _shard_of(self, key: Constant | None, values: Values) -> str:
         value = key and key.value(values)
-        if self._has_real_key and isinstance(value, int | str) and _INTEGER.fullmatch(str(value)):
+        if self._has_float_key and isinstance(value, int | str) and _INTEGER.fullmatch(str(value)):
             value = float(value)  # The column rounds a large integer.
         try:
             return self._context.map.shard_for(self._table, value)
@@ -364,10 +360,12 @@ class InsertPlan(Plan):
 
     def insert_values(self, run: Run, given: Iterable[list[Value]]) -> Result:
         """Insert rows that a query has returned, in batches."""
-        added = [n for n in range(self._width, len(self._columns)) if n not in self._autos]
+        supplied_indexes = [
+            n for n in range(self._width, len(self._columns)) if n not in self._id_columns
+        ]
         results = []
         for rows in batches(map(self._with_defaults, given), {}):
-            computed = [(number, n) for number in range(len(rows)) for n in added]
+            computed = [(number, n) for number in range(len(rows)) for n in supplied_indexes]
             results.append(
                 self._store(Run(run.context, run.shards, dict(run.values)), rows, computed)
             )
@@ -378,7 +376,7 @@ class InsertPlan(Plan):
 
         def rebound(values: Values) -> list[Cell]:
             return [
-                MARKER.sub(lambda found: run.bind(values[found[1]]), str(each))
+                MARKER.sub(lambda match: run.bind(values[match[1]]), str(each))
                 for each in self._rows[0]
             ]
 
@@ -393,19 +391,19 @@ class InsertPlan(Plan):
         expressions = [
             f"({ctes} SELECT {rows[r][c]})" if ctes else str(rows[r][c]) for r, c in computed
         ]
-        draws = any(uses_sequence(self._context, each) for each in set(expressions))
-        with run.shards.atomic() if draws else nullcontext():
+        uses_a_sequence = any(uses_sequence(self._context, each) for each in set(expressions))
+        with run.shards.atomic() if uses_a_sequence else nullcontext():
             for (number, index), value in zip(computed, evaluate(run, expressions), strict=True):
                 rows[number][index] = value
-            if draws:
+            if uses_a_sequence:
                 make_durable(run)
         self._conflict.bind(run)
-        ids = [self._fill_ids(run, rows, index) for index in self._autos]
+        ids = [self._fill_ids(run, rows, index) for index in self._id_columns]
         overriding = self._insert.overriding
         # An identity column accepts the router's ids only with OVERRIDING SYSTEM VALUE. That would
         # also admit the application's own values, so those are checked first.
         if any(ids) and self._context.engine == "postgresql":
-            for index, generated in () if overriding else zip(self._autos, ids, strict=True):
+            for index, generated in () if overriding else zip(self._id_columns, ids, strict=True):
                 if len(generated) < len(rows):
                     check_assignable(run, self._relation, self._columns[index])
             overriding = "OVERRIDING SYSTEM VALUE"
@@ -414,11 +412,12 @@ class InsertPlan(Plan):
         if not rows:
             # Run an empty INSERT all the same, for the columns of RETURNING and for any errors.
             query = f"SELECT {names} FROM {self._insert.name_sql} WHERE 1 = 0"
-            nothing = f"{head} {query} {self._insert.returning}"
-            return total(run.shards.write([run.request(run.coordinator, nothing)]))
+            empty_insert = f"{head} {query} {self._insert.returning}"
+            return total(run.shards.write([run.request(run.coordinator, empty_insert)]))
         if self._stops_at_failure:
             return self._send_singly(run, head, rows)
         result = total([self._send(run, head, batch) for batch in batches(rows, run.values)])
+        # MySQL reports the first id that the statement has generated.
         if ids and ids[0] and self._context.is_mysql and not self._insert.conflict:
             result.lastrowid = ids[0][0]
         return result
@@ -465,21 +464,21 @@ class InsertPlan(Plan):
     def _owners(self, run: Run, rows: list[list[Cell]]) -> list[str]:
         """The shard of each row. Keys that the column would round are first cast by a server."""
         context = self._context
-        key = self._key
-        kind = self._table.key_type
+        key_index = self._key
+        key_type = self._table.key_type
         if not self._table.is_sharded:
             return [context.map.first_shard] * len(rows)
         try:
-            return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
+            return [self._shard_of(self._constant(row[key_index]), run.values) for row in rows]
         except DataError:
-            if kind is None or kind.kind not in context.dialect.castable_key_kinds:
+            if key_type is None or key_type.kind not in context.dialect.castable_key_kinds:
                 raise
         # A cast to varchar(n) would cut off a value that the column refuses.
-        name = "pg_catalog.text" if kind.kind == "text" else self._columns[key].type
-        casts = [f"CAST({cell_sql(run, row[key])} AS {name})" for row in rows]
+        type_name = "pg_catalog.text" if key_type.kind == "text" else self._columns[key_index].type
+        casts = [f"CAST({cell_sql(run, row[key_index])} AS {type_name})" for row in rows]
         for row, value in zip(rows, evaluate(run, casts), strict=True):
-            row[key] = value
-        return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
+            row[key_index] = value
+        return [self._shard_of(self._constant(row[key_index]), run.values) for row in rows]
 
     def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
         """Send each shard its rows, or write them to all copies of a reference table."""
@@ -496,8 +495,8 @@ class InsertPlan(Plan):
         requests = list(map(run.request, by_shard, texts))
         results = dict(zip(by_shard, run.shards.write(requests), strict=True))
         result = total(list(results.values()))
-        last = next((each for each in reversed(owners) if results[each].rowcount), owners[-1])
-        result.lastrowid = results[last].lastrowid
+        last_owner = next((each for each in reversed(owners) if results[each].rowcount), owners[-1])
+        result.lastrowid = results[last_owner].lastrowid
         if len(returned := list(result.rows)) == len(rows):  # Restore the order of the VALUES list.
             numbers = sorted(range(len(rows)), key=owners.__getitem__)
             result.rows = [row for _, row in sorted(zip(numbers, returned, strict=True))]
@@ -532,7 +531,7 @@ class InsertPlan(Plan):
         shards = list(self._context.map.shards_of(self._table))
         generated = [
             n
-            for n in self._autos
+            for n in self._id_columns
             if n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)
         ]
         if generated:

@@ -47,7 +47,11 @@ class Insert:
 
 
 def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
-    """Divide the statement `text`, whose top-level tokens are `found`, into its parts."""
+    """Divide the statement `text`, whose top-level tokens are `found`, into its parts.
+
+    `verb`, `index`, `tail` and `returning` are indexes of tokens, and `offsets` gives the place of
+    each token in the text.
+    """
     verb = find(found, "INSERT", "REPLACE")
     # Modifiers such as OR REPLACE or LOW_PRIORITY IGNORE may come before INTO.
     index = find(found[: verb + 5], "INTO", start=verb) + 1
@@ -72,6 +76,7 @@ def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
     insert.conflict = text[offsets[tail] : offsets[returning]]
     insert.returning = text[offsets[returning] :]
     body = found[index:tail]
+    # A leading group is the list of columns, unless it is a query in parentheses.
     if (
         len(body) > 1
         and body[0].kind == "group"
@@ -81,7 +86,7 @@ def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
         insert.columns = [column_name(each, engine) for each in listed]
         if engine == "postgresql" and any(each.endswith("]") for each in listed):
             insert.loss = "a subscript in its list of columns"
-    if verb and _uses_cte(found[:verb], text[offsets[tail] :], engine):
+    if verb > 0 and _uses_cte(found[:verb], text[offsets[tail] :], engine):
         insert.loss = "a WITH query in its upsert or RETURNING clause"
     if body and body[0].keyword == "OVERRIDING":
         insert.overriding = " ".join(each.keyword for each in body[:3])

@@ -97,12 +97,12 @@ class ModifyPlan(Plan):
             self._new_key = None
         self._is_reference = table.scheme == "reference"
         # Whether it takes values from a sequence, which only the first shard may do.
-        self._draws = table.is_sharded and uses_sequence(self._context, names.text)
+        self._uses_sequence = table.is_sharded and uses_sequence(self._context, names.text)
         if self._target.relation:
             check_defaults(self._context, self._target.relation, self._assigned)
-        if self._draws and not self._is_one_row():
+        if self._uses_sequence and not self._is_one_row():
             raise sequence_refusal("a write that does not select one row by its primary key")
-        if table.is_sharded and self._new_key is None and not self._draws:
+        if table.is_sharded and self._new_key is None and not self._uses_sequence:
             # The parameter that alone decides the shard, if there is one.
             self.pin = self._placement.pin()
 
@@ -121,7 +121,7 @@ class ModifyPlan(Plan):
         listed = [each.name for each in clauses(self._tree, "tables")]
         references = filter(None, (names.resolve(each.this) for each in self._tree.expressions))
         # These are the tables of the columns that UPDATE assigns, or those that DELETE lists.
-        targets = {each[0] for each in references} | {
+        targets = {source for source, _ in references} | {
             each for each in sources if each.alias in listed
         }
         if len(targets) != 1:
@@ -145,6 +145,7 @@ class ModifyPlan(Plan):
         return shards[0] if len(shards) == 1 else None
 
     def _may_move_rows(self, values: Values) -> bool:
+        """Whether it assigns a key that is not known to belong to the rows' present shard."""
         return self._new_key is not None and self._shards(values) != [self._destination(values)]
 
     def _may_keep_rows(self, values: Values) -> bool:
@@ -155,7 +156,7 @@ class ModifyPlan(Plan):
 
     def single_shard(self, values: Values) -> str | None:
         """Return the shard that can run the statement unchanged, or None if there is none."""
-        if self._draws:
+        if self._uses_sequence:
             return None
         shards = {*self._placement.shards(values), *self._shards(values)}
         return shards.pop() if len(shards) == 1 and not self._may_move_rows(values) else None
@@ -171,7 +172,7 @@ class ModifyPlan(Plan):
             return None  # The first shard alone evaluates it.
         if self._new_key is not None:
             return self.side_reads_except([])
-        queries, sources = self._remote
+        queries, sources = self._remote_parts
         gathered = self._placement.tables_in(*queries)
         return self.side_reads_except(gathered + [each for each in sources if each.is_partial])
 
@@ -200,7 +201,7 @@ class ModifyPlan(Plan):
             lock_keys(run, self._key_locks, self._shards(run.values))
             hoisted = self._gather(run, keeps_rows=keeps_rows)
             hoisted.bind(run)
-            if self._draws:
+            if self._uses_sequence:
                 make_durable(run)
             if self._is_reference and (relation := self._target.relation):
                 return write_reference(run, self._as_write(relation, hoisted.text))
@@ -247,7 +248,7 @@ class ModifyPlan(Plan):
 
         others = [t for t in self._placement.tables if t is not self._target]
         takes_several_reads = len(others) > 1 or len(self._placement.shards(run.values, others)) > 1
-        if any(self._remote) and takes_several_reads:
+        if any(self._remote_parts) and takes_several_reads:
             on_one_snapshot(run, gather)
         else:
             gather(run)
@@ -278,12 +279,12 @@ class ModifyPlan(Plan):
         inputs, hoisted = self._prepare(run)
         if self._is_reference and (relation := self._target.relation):
             check_copyable(run, self._as_write(relation, hoisted.text))
-        once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
+        hoisted_steps = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
         # `ACTION` is the text of the step that writes to a reference table.
         action = ACTION if self._is_reference else "write atomically"
         if may_move_rows:
             action += ", unless a row has to change its shard"
-        return once + explain_inputs(
+        return hoisted_steps + explain_inputs(
             run, inputs, [Step(action, self._shards(run.values), hoisted.text)]
         )
 
@@ -292,7 +293,7 @@ class ModifyPlan(Plan):
         context = self._context
         tree = self._tree
         is_copy_only = not any(each.is_partial for each in self._placement.tables)
-        if not (self._draws or is_copy_only):  # Otherwise one shard evaluates it.
+        if not (self._uses_sequence or is_copy_only):  # Otherwise one shard evaluates it.
             check_distributable(self._names)
         if tree.args.get("limit") and not self._is_reference and len(self._shards(run.values)) > 1:
             raise refused(
@@ -305,15 +306,15 @@ class ModifyPlan(Plan):
             self._guard_key(run, editor)
         text = str(editor)
         places = clock_reads(text, context.engine)
-        if self._draws:
+        if self._uses_sequence:
             places |= calls_where(text, context.engine, partial(uses_sequence, context))
         hoisted = Hoisted(text, places)
-        if self._draws and uses_sequence(context, hoisted.text):
+        if self._uses_sequence and uses_sequence(context, hoisted.text):
             raise sequence_refusal("this expression")
         return inputs, hoisted
 
     @cached_property
-    def _remote(self) -> tuple[list[exp.Expr], list[Source]]:
+    def _remote_parts(self) -> tuple[list[exp.Expr], list[Source]]:
         """The subqueries and tables that a shard cannot read locally."""
         placement = self._placement
         scope = self._scope
@@ -332,7 +333,7 @@ class ModifyPlan(Plan):
     def _gather_other_tables(self, run: Run, editor: Editor) -> list[Input]:
         """Replace whatever a shard cannot read locally with rows gathered beforehand."""
         rewriter = Rewriter(run, self._placement, present=("reference",))
-        queries, sources = self._remote
+        queries, sources = self._remote_parts
         for query in queries:
             self._check_repeatable(query)
             rewriter.rewrite(query, editor)
