@@ -139,8 +139,8 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
     current = await read_map(store)
     jobs = await _jobs(store)
     items = (await store.range(OBSERVATIONS_KEY)).items
-    stored = msgspec.json.decode(items[0].value if items else b"{}", type=Observations)
-    seen = seen or stored
+    stored_observations = msgspec.json.decode(items[0].value if items else b"{}", type=Observations)
+    seen = seen or stored_observations
     shards = {
         name: seen.shards.get(name) or ShardState(url=shard.short_url)
         for name, shard in current.shards.items()
@@ -187,7 +187,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         + [
             f"the agents, which resolve transactions, last failed to reach {name}: {each.error}"
             # The agents' last attempt has failed, although the caller has just reached the shard.
-            for name, each in stored.shards.items()
+            for name, each in stored_observations.shards.items()
             if each.error and name in shards and not shards[name].error
         ],
     )

@@ -124,16 +124,21 @@ def _repair(original: Dump, copy: Dump, differing: list[Difference]) -> None:
 
 
 def _plan(dumps: Mapping[str, Dump], differing: list[Difference]) -> CatalogRepair:
+    """Sort the differences into statements for each shard, and those left to the user."""
     steps = {name: in_order([each for each in differing if each.shard == name]) for name in dumps}
-    lines = described(differing)
+    descriptions = described(differing)
     return CatalogRepair(
-        lines,
+        descriptions,
         {
-            name: [sql for step in own for sql in step.statements]
-            for name, own in steps.items()
-            if own
+            name: [sql for step in shard_steps for sql in step.statements]
+            for name, shard_steps in steps.items()
+            if shard_steps
         },
-        [_mismatch(each) for each in differing if not each.is_repairable and str(each) in lines],
+        [
+            _mismatch(each)
+            for each in differing
+            if not each.is_repairable and str(each) in descriptions
+        ],
         _notes(dumps),
     )
 

@@ -58,8 +58,8 @@ class KeyRouter:
             positions = self._table.positions(encode_digits(numbers))
             # `bisect_right` returns a range's index plus one, so the first item is never used.
             shards = ["", *(each.shard for each in self._keyspace.ranges)]
-            places = map(bisect_right, repeat(self._keyspace.starts), positions)
-            shard_of.update(zip(numbers, map(shards.__getitem__, places), strict=True))
+            range_numbers = map(bisect_right, repeat(self._keyspace.starts), positions)
+            shard_of.update(zip(numbers, map(shards.__getitem__, range_numbers), strict=True))
             if len(numbers) == len(shard_of):
                 return shard_of
         for key in [key for key, shard in shard_of.items() if not shard]:

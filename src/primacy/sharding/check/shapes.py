@@ -19,13 +19,13 @@ def shape_of(sql: str, engine: str) -> tuple[str, list[str]]:
     parts: list[str] = []
     values: list[str] = []
 
-    def take(match: re.Match[str]) -> str:
+    def replace_value(match: re.Match[str]) -> str:
         values.append(match[0])
         return "?"
 
     end = 0
     for token in enclosed_tokens(sql, engine):
-        parts.append(_VALUE.sub(take, sql[end : token.start]))
+        parts.append(_VALUE.sub(replace_value, sql[end : token.start]))
         # A quoted name stays, a comment becomes a space, and a string is a value.
         if token.kind == "quoted" or token.is_blank:
             parts.append(" " if token.is_blank else token.text)
@@ -33,7 +33,7 @@ def shape_of(sql: str, engine: str) -> tuple[str, list[str]]:
             parts.append("?")
             values.append(token.text)
         end = token.end
-    parts.append(_VALUE.sub(take, sql[end:]))
+    parts.append(_VALUE.sub(replace_value, sql[end:]))
     return " ".join("".join(parts).split()), values
 
 

@@ -137,14 +137,14 @@ def _csv_records(lines: Iterable[str]) -> Iterator[_Record]:
 def _text_records(lines: Iterable[str]) -> Iterator[_Record]:
     """A message goes on in lines that start with a tab, and its detail follows it directly."""
     record = None
-    for number, prefix, name, text in _fields(lines):
-        if record and name == "DETAIL":
+    for number, prefix, label, text in _fields(lines):
+        if record and label == "DETAIL":
             record = record._replace(detail=text)
             continue
         if record:
             yield record
         process = _PROCESS.search(prefix)
-        record = _Record(number, process[1] if process else "", text) if name == "LOG" else None
+        record = _Record(number, process[1] if process else "", text) if label == "LOG" else None
     if record:
         yield record
 
@@ -154,16 +154,16 @@ def _fields(lines: Iterable[str]) -> Iterator[tuple[int, str, str, str]]:
 
     The first item is an empty one from before the first message, which has no label.
     """
-    start, prefix, name, parts, size = 0, "", "", list[str](), 0
+    start, prefix, label, parts, size = 0, "", "", list[str](), 0
     for number, line in enumerate(lines, 1):
         if line.startswith("\t"):
             size += len(line)
             if size <= 2 * STATEMENT_CHARS_MAX:  # The planner refuses a longer one anyway.
                 parts.append(line[1:])
         elif field := _FIELD.match(line):
-            yield start, prefix, name, "".join(parts)
-            start, prefix, name, parts, size = number, field[1], field[2], [field[3]], 0
-    yield start, prefix, name, "".join(parts)
+            yield start, prefix, label, "".join(parts)
+            start, prefix, label, parts, size = number, field[1], field[2], [field[3]], 0
+    yield start, prefix, label, "".join(parts)
 
 
 def _statements_of(record: _Record) -> Iterator[Sent]:
@@ -183,15 +183,16 @@ def _without_fence(sql: str) -> str:
 
 
 def _with_parameters(sql: str, detail: str) -> str:
+    """Replace `$1`, `$2` and so on by the literals that a log message's detail shows."""
     if not detail.lower().startswith("parameters: "):
         return sql
     values = {f"${number}": value for number, value in _PARAMETER.findall(detail)}
     parts, end = [], 0
     for token in tokens(sql, "postgresql"):
-        name = (
+        placeholder = (
             re.match(r"\$[0-9]+", sql[token.start : token.start + 7]) if token.text == "$" else None
         )
-        if name and name[0] in values:
-            parts += [sql[end : token.start], values[name[0]]]
-            end = token.start + name.end()
+        if placeholder and placeholder[0] in values:
+            parts += [sql[end : token.start], values[placeholder[0]]]
+            end = token.start + placeholder.end()
     return "".join(parts) + sql[end:]

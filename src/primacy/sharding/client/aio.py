@@ -142,6 +142,7 @@ class AsyncShardedConnection:
             self._is_busy = False
 
     def _cancel(self, running: Future[Any]) -> None:
+        """Interrupt the statement if it has started, and queue the abort of its transaction."""
         if not (running.cancel() or running.done()):
             interrupting = threading.Thread(target=self.blocking.interrupt, daemon=True)
             interrupting.start()

@@ -54,7 +54,7 @@ from primacy.sqlwire.lexer import first_word
 T = TypeVar("T")
 
 QUICK_S = 0.1
-"""A query that is faster than this may be run twice. See `_alone`."""
+"""A query that is faster than this may be run twice (`_run_outside_transaction`)."""
 _ONLY_LOCKS = re.compile(
     r"(?is)\s*(?:INSERT|UPDATE|DELETE|REPLACE|SELECT(?!.*\bSELECT\b).*\b(?:UPDATE|SHARE)\b)"
 )
@@ -81,9 +81,9 @@ class ConsistentExecutor(Executor):
         self.open_query: OpenQuery | None = None
         self.is_in_block = False
         """Between `begin_snapshot` and `end_snapshot`."""
-        self._simple: weakref.WeakSet[Statement] = weakref.WeakSet()
+        self._quick_queries: weakref.WeakSet[Statement] = weakref.WeakSet()
         """The queries whose last run was quick, and sent each shard at most one request."""
-        self._requested: list[str] = []
+        self._shards_read: list[str] = []
         """The shards that the latest query has read, up to the first that it has read again."""
         self._checked: set[tuple[str, int]] | None = None
         """The shards and statement hashes for which a block has ruled out rewritten tables.
@@ -141,7 +141,7 @@ class ConsistentExecutor(Executor):
             level = self.snapshots.level(self.transaction, shard)
             self.transaction.needs_tickets = level == "SERIALIZABLE"
 
-    def _note_rows_used(self, shard: str, sql: str) -> None:
+    def _record_rows_used(self, shard: str, sql: str) -> None:
         """Record, for the tickets, whether `sql` reads only reference tables or other rows too."""
         participant = self.transaction.enlist(shard)
         if not participant.has_used_own_rows:
@@ -192,9 +192,9 @@ class ConsistentExecutor(Executor):
             return query()
         self.snapshots.interrupted.clear()
         if not self.transaction.is_open:
-            return self._alone(plan, query)
+            return self._run_outside_transaction(plan, query)
         only_queries = not self.transaction.participants or self.transaction.has_only_table_locks
-        result = self._consistently(query)
+        result = self._run_consistently(query)
         if not self.transaction.participants:
             self._lock_tables(plan, parameters)
         self.transaction.has_only_table_locks = only_queries
@@ -213,7 +213,7 @@ class ConsistentExecutor(Executor):
         if not self._is_consistent or self.transaction.is_aligned or self.transaction.holds_barrier:
             return query()
         self.snapshots.interrupted.clear()
-        result = self._consistently(lambda: from_query_layer(query()))
+        result = self._run_consistently(lambda: from_query_layer(query()))
         return api.Result(result.description, result.rows)
 
     def on_one_version(
@@ -249,7 +249,7 @@ class ConsistentExecutor(Executor):
         finally:
             self._is_on_one_version = False
 
-    def _consistently(self, query: Callable[[], Result]) -> Result:
+    def _run_consistently(self, query: Callable[[], Result]) -> Result:
         """Run a query on snapshots that agree, and leave the sessions free for writing.
 
         - A transaction that locks whole shards needs nothing more.
@@ -293,46 +293,49 @@ class ConsistentExecutor(Executor):
 
     # A snapshot for one query.
 
-    def _alone(self, plan: Statement, query: Callable[[], Result]) -> Result:
+    def _run_outside_transaction(self, plan: Statement, query: Callable[[], Result]) -> Result:
         """Run a query outside a transaction, if possible without the barrier.
 
         While nothing commits across shards, it is enough to check that afterwards. That suits only
         a quick query, which may be run twice, with one request to each shard.
         """
         pool = self.snapshots.pool
-        # `pool.quiet` is set if nothing was committed across shards between the last two barriers.
-        if plan in self._simple and pool is not None and (stamps := pool.quiet) is not None:
-            result = self._observed(plan, query)
+        # `pool.quiet` has the shards' commit stamps, if nothing was committed across shards between
+        # the last two barriers. The stamps change with every such commit.
+        if plan in self._quick_queries and pool is not None and (stamps := pool.quiet) is not None:
+            result = self._run_and_classify(plan, query)
             if self._has_one_request_each() and self.snapshots.is_unchanged(stamps):
                 return result
             result.close()
-        return self._on_own_snapshot(partial(self._observed, plan, query))
+        return self._on_own_snapshot(partial(self._run_and_classify, plan, query))
 
-    def _observed(self, plan: Statement, query: Callable[[], Result]) -> Result:
-        """Run the query, and record whether it belongs in `_simple`."""
+    def _run_and_classify(self, plan: Statement, query: Callable[[], Result]) -> Result:
+        """Run the query, and record whether it belongs in `_quick_queries`."""
         began_s = monotonic_s()
-        self._requested = []
-        self._simple.discard(plan)
+        self._shards_read = []
+        self._quick_queries.discard(plan)
         result = query()
         if self._has_one_request_each() and monotonic_s() - began_s < QUICK_S:
-            self._simple.add(plan)
+            self._quick_queries.add(plan)
         return result
 
     def _has_one_request_each(self) -> bool:
-        return 0 < len(self._requested) == len(set(self._requested))
+        """Whether the latest query has read at least one shard, and none twice."""
+        return 0 < len(self._shards_read) == len(set(self._shards_read))
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
         """Take or record the snapshots that the requests need, and then send them."""
         if requests and self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(requests[0].shard)
         if self._tracks_early_snapshots:
-            plain = [each for each in requests if not self._needs_no_snapshot(each.sql)]
-            for each in plain:
+            snapshot_reads = [each for each in requests if not self._needs_no_snapshot(each.sql)]
+            for each in snapshot_reads:
                 self._before_second_shard(each.shard, each.sql)
-            for each in plain:
+            for each in snapshot_reads:
                 self._before_read(each.shard)
-        if len(self._requested) == len(set(self._requested)):
-            self._requested += [each.shard for each in requests]
+        # Once a shard has been read twice, further requests need not be recorded.
+        if len(self._shards_read) == len(set(self._shards_read)):
+            self._shards_read += [each.shard for each in requests]
         return super().read(requests, stream=stream)
 
     def _needs_no_snapshot(self, sql: str) -> bool:
@@ -368,23 +371,24 @@ class ConsistentExecutor(Executor):
     def _start(self, query: Callable[[], Result]) -> Result:
         """Run the query. Its snapshot ends now, unless the result is long and still arriving."""
         result = query()
-        first = list(islice(result.rows, BATCH_ROWS))
-        if len(first) < BATCH_ROWS:
+        first_batch = list(islice(result.rows, BATCH_ROWS))
+        if len(first_batch) < BATCH_ROWS:
             self.snapshots.close()
-            result.rows = iter(first)
+            result.rows = iter(first_batch)
         else:
             source = Result(result.rows)
             self.open_query = OpenQuery()
-            result.rows = self._rows(first, source, self.open_query)
+            result.rows = self._rows(first_batch, source, self.open_query)
             self.open_query.rows = weakref.ref(result.rows)
             next(result.rows)  # A generator that has not started would not close its source.
         return result
 
-    def _rows(self, first: list[Row], source: Result, query: OpenQuery) -> Iterator[Row]:
+    def _rows(self, first_batch: list[Row], source: Result, query: OpenQuery) -> Iterator[Row]:
+        """Yield a long result. At its end, close its snapshot and raise any error of the query."""
         with closing(source):
             # `_start` consumes this empty row to start the generator.
             yield ()
-            yield from first
+            yield from first_batch
             try:
                 yield from source.rows
             except Error as error:
@@ -450,13 +454,13 @@ class ConsistentExecutor(Executor):
         """
         run = partial(super().on_shard, shard, parameters=parameters, write=False)
         # A stream occupies its connection, so EXPLAIN locks its tables beforehand.
-        is_early = stream and first_word(sql, self.sessions.url.engine) in ("SELECT", "WITH")
-        result = run(f"EXPLAIN {sql}" if is_early else sql)
+        explains_first = stream and first_word(sql, self.sessions.url.engine) in ("SELECT", "WITH")
+        result = run(f"EXPLAIN {sql}" if explains_first else sql)
         if self.snapshots.gate.has_read_rewritten(self.sessions[shard]):
             raise TableRewritten
         if self._checked is not None:
             self._checked.add((shard, hash(sql)))
-        return run(sql, stream=True) if is_early else result
+        return run(sql, stream=True) if explains_first else result
 
     def on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
@@ -468,7 +472,7 @@ class ConsistentExecutor(Executor):
         if self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(shard)
         if self.transaction.needs_tickets and self.transaction.is_open and not self._is_planning:
-            self._note_rows_used(shard, sql)
+            self._record_rows_used(shard, sql)
         only_locks = _ONLY_LOCKS.match if write else self._needs_no_snapshot
         if self._tracks_early_snapshots and not only_locks(sql):
             if not write:

@@ -123,11 +123,8 @@ class Control:
         names the savepoint if there is one.
         """
         transaction = self._transaction
-        if (
-            text == "BEGIN DEFERRED"
-            and self._engine == "postgresql"
-            and self._executor.begins_at_write
-        ):
+        may_defer = self._engine == "postgresql" and self._executor.begins_at_write
+        if text == "BEGIN DEFERRED" and may_defer:
             # Plain queries before the first effect stay outside, and so hold up no move.
             transaction.is_explicit = True
         elif re.fullmatch(_BEGIN, text):
@@ -195,7 +192,8 @@ class Control:
         if parameters:
             raise ProgrammingError("SET cannot have parameters", hint="Use set_config().")
         *_, last = (each for each in without_comments(sql, self._engine) if each.text != ";")
-        command = command_of(sql := sql[: last.end])
+        sql = sql[: last.end]
+        command = command_of(sql)
         if command.is_local:
             self._open_implicitly()
         if text.startswith("SET CONSTRAINTS "):
@@ -212,8 +210,8 @@ class Control:
         """Run a SET for the session: evaluated once if it is computed, and otherwise as it is."""
         # Keep only the setting's name: `SET SESSION SQL_MODE = ''` gives `SQL_MODE`.
         name = re.sub(r"^(?:RE)?SET (?:SESSION |LOCAL )?| (?:=|TO) .*", "", text, flags=re.DOTALL)
-        form = _MYSQL_FORMS.match(text)
-        name = form[1] if form and "=" not in text else name.replace(" . ", ".")
+        special_form = _MYSQL_FORMS.match(text)
+        name = special_form[1] if special_form and "=" not in text else name.replace(" . ", ".")
         without_strings = re.sub("'[^']*'", "", text)
         self._state.check_setting(
             name, f"{text} {parameters}".upper() if "SQL_MODE" in text else without_strings
@@ -222,9 +220,8 @@ class Control:
         is_list = without_strings.count(" = ") > 1
         # A parenthesis or a variable may have another value on each shard.
         is_computed = re.search(r"[(@]", without_strings.replace("SET @ @", "")) and name != "ROLE"
-        if DIALECTS[self._engine].is_mysql and (
-            is_computed or (is_list and not form and "DEFAULT" not in without_strings)
-        ):
+        is_list_of_values = is_list and not special_form and "DEFAULT" not in without_strings
+        if DIALECTS[self._engine].is_mysql and (is_computed or is_list_of_values):
             self._set_computed(sql, parameters)
         else:
             self._set_everywhere(text if is_list else name, sql, parameters)
@@ -298,8 +295,8 @@ def script_statements(script: str, engine: str) -> Iterator[tuple[int, str]]:
         yield from numbered_statements(script)
         return
     line = 1
-    counted = 0
+    counted_until = 0
     for start, sql in statements(script, engine):
-        line += script.count("\n", counted, start)
-        counted = start
+        line += script.count("\n", counted_until, start)
+        counted_until = start
         yield line, sql

@@ -94,7 +94,7 @@ def _compare(executor: Executor) -> list[CopyDifference]:
     return differences
 
 
-def _count_lasting(table: CopiedTable, first: str, shard: str, original: Counter[Row]) -> int:
+def _count_lasting(table: CopiedTable, first_shard: str, shard: str, original: Counter[Row]) -> int:
     """The number of keys whose rows differ and are not being changed."""
     copy = table.checksums(shard)
     keys = differing_keys(original, copy)
@@ -102,9 +102,9 @@ def _count_lasting(table: CopiedTable, first: str, shard: str, original: Counter
         if not keys:
             break
         pause(pause_s)
-        ours, theirs = (table.checksums(each, keys) for each in (first, shard))
+        original_now, copy_now = (table.checksums(each, keys) for each in (first_shard, shard))
         # A row that has changed on either shard since the first reading is being written.
-        keys = [k for k in keys if (ours[k], theirs[k]) == (original[k], copy[k])]
+        keys = [k for k in keys if (original_now[k], copy_now[k]) == (original[k], copy[k])]
     return len(keys)
 
 

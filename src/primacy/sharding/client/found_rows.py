@@ -12,6 +12,8 @@ from primacy.sharding.sessions.results import Parameters
 from primacy.sqlwire.lexer import first_word, tokens
 
 _MENTION = re.compile("found_rows", re.IGNORECASE)
+_QUERY_WORDS = ("SELECT", "WITH", "SHOW", "CALL", "")
+"""The first words of queries. That of a query in parentheses is empty."""
 _CALL = re.compile(r"FOUND_ROWS\s*\(\s*\)", re.IGNORECASE)
 
 
@@ -29,13 +31,8 @@ class FoundRows:
         If it had SQL_CALC_FOUND_ROWS, its rows are counted now. Any other query discards the count.
         """
         if not _MENTION.search(sql):
-            if self._count is not None and first_word(sql, self._executor.sessions.url.engine) in (
-                "SELECT",
-                "WITH",
-                "SHOW",
-                "CALL",
-                "",
-            ):
+            engine = self._executor.sessions.url.engine
+            if self._count is not None and first_word(sql, engine) in _QUERY_WORDS:
                 self._count = None  # The planner then refuses FOUND_ROWS().
             return sql
         count, self._count = self._count, None
@@ -56,9 +53,9 @@ class FoundRows:
     def _count_rows(self, statement: Statement, parameters: Parameters) -> int:
         """Count the rows that the query has without its LIMIT, locking or INTO clause."""
         text = statement.template.text
-        found = top_level(text, "mysql")
-        end = find(found, "LIMIT", "FOR UPDATE", "FOR SHARE", "LOCK IN", "INTO")
-        query = text[: found[end - 1].end]
+        query_tokens = top_level(text, "mysql")
+        end = find(query_tokens, "LIMIT", "FOR UPDATE", "FOR SHARE", "LOCK IN", "INTO")
+        query = text[: query_tokens[end - 1].end]
         run = Run(statement.context, self._executor, statement.template.values(parameters))
         try:
             [(count,)] = read_consistently(run, f"SELECT count(*) FROM ({query}) _found").rows

@@ -37,10 +37,10 @@ def options_of(text: str, given: dict[str, object]) -> Options:
         url = ShardedUrl.parse(text)
     except Rejected as error:
         raise InterfaceError(error.what, hint=error.hint) from None
-    rest = {key: str(v) for key, v in {**url.options, **given}.items() if key not in _IGNORED}
+    remaining = {key: str(v) for key, v in {**url.options, **given}.items() if key not in _IGNORED}
 
-    def number(name: str, default: float) -> float:
-        value = rest.pop(name, default)
+    def pop_number(name: str, default: float) -> float:
+        value = remaining.pop(name, default)
         try:
             if 0.001 <= float(value) <= VALUE_MAX:
                 return float(value)
@@ -48,26 +48,26 @@ def options_of(text: str, given: dict[str, object]) -> Options:
             pass
         raise InterfaceError(f"{name} = {value!r}", hint=f"Use a number from 0.001 to {VALUE_MAX}.")
 
-    if replica_options := rest.keys() & {"target", "wanted", "local", "fresh_ms"}:
+    if replica_options := remaining.keys() & {"target", "wanted", "local", "fresh_ms"}:
         raise InterfaceError(
             f"a sharded connection has no option {min(replica_options)}",
             hint="It always uses the primaries. Remove the option.",
         )
-    user = rest.pop("user", url.user)
-    secret = rest.pop("password", url.secret)
-    has_time_limit = url.engine == "sqlite" and "time_limit_s" in rest
+    user = remaining.pop("user", url.user)
+    secret = remaining.pop("password", url.secret)
+    has_time_limit = url.engine == "sqlite" and "time_limit_s" in remaining
     deadlock_timeout_s = 0.2 if DIALECTS[url.engine].locks_whole_shard else 1
-    if (found_rows := rest.pop("found_rows", "false").lower()) not in ("true", "false"):
+    if (found_rows := remaining.pop("found_rows", "false").lower()) not in ("true", "false"):
         raise InterfaceError(f"found_rows = {found_rows!r}", hint="Use true or false.")
-    if (reads := rest.pop("reads", "per_shard")) not in ("consistent", "per_shard"):
+    if (reads := remaining.pop("reads", "per_shard")) not in ("consistent", "per_shard"):
         raise InterfaceError(f"reads = {reads!r}", hint="Use consistent or per_shard.")
     return Options(
         reads=reads,
         found_rows=found_rows == "true",
-        time_limit_s=int(number("time_limit_s", 1)) if has_time_limit else 0,
-        timeout_s=number("timeout_s", 30),
-        connect_timeout_s=number("connect_timeout_s", 10),
-        deadlock_timeout_s=number("deadlock_timeout_s", deadlock_timeout_s),
-        query_memory_bytes=int(number("query_memory_mb", 64) * 2**20),
-        url=replace(url, user=user, secret=secret, options=rest),
+        time_limit_s=int(pop_number("time_limit_s", 1)) if has_time_limit else 0,
+        timeout_s=pop_number("timeout_s", 30),
+        connect_timeout_s=pop_number("connect_timeout_s", 10),
+        deadlock_timeout_s=pop_number("deadlock_timeout_s", deadlock_timeout_s),
+        query_memory_bytes=int(pop_number("query_memory_mb", 64) * 2**20),
+        url=replace(url, user=user, secret=secret, options=remaining),
     )

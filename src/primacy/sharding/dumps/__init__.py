@@ -31,15 +31,15 @@ def dumped(
     url: ShardedUrl, shards: Iterable[Shard], timeout_s: float = 30.0
 ) -> Iterator[dict[str, Dump]]:
     """Read the catalogs of the shards in parallel, each over a connection of its own."""
-    kind: type[Dump] = resolve_name(DIALECTS[url.engine].dump)
+    dump_class: type[Dump] = resolve_name(DIALECTS[url.engine].dump)
     with ExitStack() as sessions:
         dumps = {}
         for shard in shards:
             address = url.shard_url(shard)
             session = sessions.enter_context(open_session(address, timeout_s=timeout_s))
-            dumps[shard.name] = kind(shard.name, session, address)
+            dumps[shard.name] = dump_class(shard.name, session, address)
         with ThreadPoolExecutor(THREADS_MAX) as pool:
-            list(pool.map(kind.read, dumps.values()))
+            list(pool.map(dump_class.read, dumps.values()))
         yield dumps
 
 
@@ -71,11 +71,8 @@ def copy_catalog(original: Dump, new: Dump, report: Callable[[str], None]) -> No
             hint = f"Drop these objects on {new.shard}, or add an empty database instead."
             raise drift_error(described(conflicting), hint)
         steps = in_order(differing)
-        for part in (
-            [s for s in steps if s.is_for_roles],
-            [s for s in steps if not s.is_for_roles],
-        ):
-            _run_each(new, part, report)
+        _run_each(new, [step for step in steps if step.is_for_roles], report)
+        _run_each(new, [step for step in steps if not step.is_for_roles], report)
         new.read()
     check_effect(new, new.compare(original))
 

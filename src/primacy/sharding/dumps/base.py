@@ -188,17 +188,17 @@ def compared(
 ) -> list[Difference]:
     """List how `copy` differs from the shard named `first`. The mappings are keyed by label."""
     # An entry that describes no role has the empty one, and is always compared.
-    roles = {"", *(each.role for each in wanted.values())}
+    compared_roles = {"", *(each.role for each in wanted.values())}
     differing = []
     # The first shard's entries in their order, followed by those that only the copy has.
-    for label, entry in ({**wanted, **actual} | dict(wanted)).items():
+    for label, entry in {**wanted, **actual, **wanted}.items():
         on_first, on_copy = wanted.get(label), actual.get(label)
         change: tuple[Sequence[str], Sequence[str]]
         if on_first and on_copy:
             if on_first.text == on_copy.text or copy.is_equivalent(on_first, on_copy):
                 continue
             change = copy.replacement(on_first, on_copy)
-        elif entry.role in roles:
+        elif entry.role in compared_roles:
             change = ((), entry.create) if on_first else (copy.removal(entry), ())
         else:
             continue

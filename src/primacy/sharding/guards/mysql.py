@@ -56,21 +56,22 @@ class MySqlGuards(TriggerGuards):
         bodies_here = {(kind, name): code for kind, name, code in self.session.query(_ROUTINES)}
         for kind, name, original in first.query(_ROUTINES):
             # The tables that the routine names and whose rows are not on this shard.
-            absent = sorted(named(catalog, original).reads.keys() & tables)
+            absent_tables = sorted(named(catalog, original).reads.keys() & tables)
             code = bodies_here.get((kind, name))
             if code is not None and without_guard(code) != original:
                 continue  # The shards have drifted, which `primacy shard schema` reports.
             is_guarded = code not in (None, original)
-            if bool(absent) != is_guarded and (may_create or is_guarded):
-                self._replace(first, f"{kind} {self.session.quote(name)}", absent[:1])
+            # Add a missing guard if that is allowed, or remove one that has become needless.
+            if bool(absent_tables) != is_guarded and (may_create or is_guarded):
+                self._replace(first, f"{kind} {self.session.quote(name)}", absent_tables[:1])
 
     def copy_hidden_code(self, catalog: Catalog) -> bool:
         """Bring the table of trigger code up to date, and return whether it has changed."""
         if not catalog.sees_triggers:
             return False
         session = self.session
-        wanted = _trigger_code(catalog)
-        if wanted == (session.query(CODE_QUERY) if session.query(_HAS_CODE_TABLE) else []):
+        code_rows = _trigger_code(catalog)
+        if code_rows == (session.query(CODE_QUERY) if session.query(_HAS_CODE_TABLE) else []):
             return False
         session.execute(
             f"CREATE TABLE IF NOT EXISTS {CODE_TABLE} (id int PRIMARY KEY, kind text,"
@@ -78,12 +79,12 @@ class MySqlGuards(TriggerGuards):
         )
         with session.transaction():
             session.execute(f"DELETE FROM {CODE_TABLE}")
-            rows = ((number, *row) for number, row in enumerate(wanted))
+            rows = ((number, *row) for number, row in enumerate(code_rows))
             session.executemany(f"INSERT INTO {CODE_TABLE} VALUES (%s, %s, %s, %s, %s)", rows)
         return True
 
-    def _replace(self, first: ShardSession, routine: str, absent: list[str]) -> None:
-        """Create a routine from the first shard's text, with a guard if `absent` names a table."""
+    def _replace(self, first: ShardSession, routine: str, absent_tables: list[str]) -> None:
+        """Create a routine from the first shard's text, guarded if there are `absent_tables`."""
         session = self.session
         [(_, mode, original, _, collation, _)] = first.query(f"SHOW CREATE {routine}")
         [(user, version, *previous_settings)] = session.query(
@@ -92,16 +93,16 @@ class MySqlGuards(TriggerGuards):
         definer = "@".join(map(session.quote, user.rsplit("@", 1)))
         if not original.startswith(f"CREATE DEFINER={definer} ") or "ORACLE" in mode:
             return  # It could not be created again as it was.
-        wanted = self._guarded(original, absent[0]) if absent else original
+        definition = self._guarded(original, absent_tables[0]) if absent_tables else original
         settings = "SET sql_mode = %s, collation_connection = %s"
         session.execute(settings, (mode, collation))
         try:
             if "MariaDB" in version:
-                session.execute(wanted.replace("CREATE", "CREATE OR REPLACE", 1))
+                session.execute(definition.replace("CREATE", "CREATE OR REPLACE", 1))
                 return
             session.execute(f"DROP {routine.replace(' ', ' IF EXISTS ', 1)}")
             try:
-                session.execute(wanted)
+                session.execute(definition)
             except Rejected:
                 session.execute(original)
         finally:
@@ -110,10 +111,10 @@ class MySqlGuards(TriggerGuards):
     def _guarded(self, sql: str, table: str) -> str:
         """Wrap the routine's body in a block that first raises the error about `table`."""
         parameters = next(each for each in top_level(sql, "mysql") if each.kind == "group")
-        found = _CHARACTERISTICS.match(sql, parameters.end)
-        start = found.end() if found else parameters.end
+        characteristics = _CHARACTERISTICS.match(sql, parameters.end)
+        body_start = characteristics.end() if characteristics else parameters.end
         signal = self._action.format(guard_message(table))
-        return f"{sql[:start]}{GUARD_LABEL}: BEGIN {signal}; {sql[start:]}\n; END"
+        return f"{sql[:body_start]}{GUARD_LABEL}: BEGIN {signal}; {sql[body_start:]}\n; END"
 
 
 def _trigger_code(catalog: Catalog) -> list[tuple[str, str, str, str]]:

@@ -53,7 +53,11 @@ BEGIN
     EXECUTE 'ALTER FUNCTION primacy_shard.refuse_insert OWNER TO ' || owner;
 END $$
 """
-"""They belong to the schema's owner, whichever of its members creates the first guard."""
+"""The functions that the guards call. They are given to the owner of their schema.
+
+`refuse` raises the error for the table `name`, whose partition root is `root`. It reads the call
+stack to let maintenance commands, dumps, moves and foreign key checks pass.
+"""
 _EXISTING = f"""
 SELECT n.nspname || '.' || relname, stxname || CASE WHEN EXISTS (SELECT FROM pg_trigger
     WHERE tgrelid = stxrelid AND tgname = '{_TRIGGER}' AND tgenabled IN ('O', 'A'))
@@ -64,7 +68,10 @@ FROM pg_statistic_ext s JOIN pg_class c ON c.oid = stxrelid
   JOIN pg_namespace n ON n.oid = relnamespace
   JOIN pg_depend ON (classid, objid, refclassid) = (s.tableoid, s.oid, 'pg_proc'::regclass)
 WHERE refobjid = to_regprocedure('primacy_shard.refuse(text, text)')"""
-"""A guard whose trigger has been disabled is listed under another name, so that it is replaced."""
+"""For each guard: its table, its name, and the SQL that drops it.
+
+A guard whose trigger has been disabled is listed under another name, so that it is replaced.
+"""
 
 
 class PostgresGuards(Guards):

@@ -47,14 +47,14 @@ class TriggerLog:
         """
         # Numbers are not assigned in commit order, so every pass starts from zero and exactly the
         # entries that were read are deleted.
-        cursors = dict.fromkeys(self._logs, 0)
-        while cursors:
+        last_read = dict.fromkeys(self._logs, 0)
+        while last_read:
             batch = Batch()
-            for log in list(cursors):
+            for log in list(last_read):
                 table = self._logs[log]
                 rows = self._source.session.query(
                     f"SELECT _primacy_n, {self._source.outputs(identity(table))} FROM {log} AS t"
-                    f" WHERE _primacy_n > {cursors.pop(log)} ORDER BY 1 LIMIT {BATCH_ROWS}",
+                    f" WHERE _primacy_n > {last_read.pop(log)} ORDER BY 1 LIMIT {BATCH_ROWS}",
                     (),
                 )
                 if rows:
@@ -62,8 +62,8 @@ class TriggerLog:
                     numbers = ", ".join(str(row[0]) for row in rows)
                     batch.deletions.append(f"DELETE FROM {log} WHERE _primacy_n IN ({numbers})")
                 if len(rows) == BATCH_ROWS:
-                    cursors[log] = rows[-1][0]
-            batch.is_last = not cursors
+                    last_read[log] = rows[-1][0]
+            batch.is_last = not last_read
             yield batch
 
     def close(self) -> None:

@@ -98,7 +98,7 @@ class MoveJobs:
     async def _perform(self, action: Callable[[Mover], None], index: int, run: JobRun) -> None:
         """Run a method of `Mover` in a thread, retrying it after temporary errors."""
 
-        def work(control: Control) -> None:
+        def run_action(control: Control) -> None:
             control.sessions.update(self._idle_sessions)
             self._idle_sessions.clear()
             mover = Mover(control, run, _moves(run.job)[index], index)
@@ -107,7 +107,7 @@ class MoveJobs:
                 self._idle_sessions.update(control.sessions)
                 control.sessions.clear()
 
-        await operate(self._store, self._url, work)
+        await operate(self._store, self._url, run_action)
 
 
 def _moves(job: Job) -> list[Move]:

@@ -105,6 +105,7 @@ class ShardSession(ABC):
         """The transaction was rolled back by an error, and `rollback` has to follow."""
         self._branch: Branch | None = None
         self._modes = ""
+        # `begin_snapshot` sets these two for its transaction.
         self._is_snapshot = self._is_disposable = False
         self._is_connected = False
         self._is_running = False
@@ -177,7 +178,7 @@ class ShardSession(ABC):
 
         `write=False` allows it to be repeated. With `stream`, rows arrive as they are read.
         """
-        if self._is_snapshot:  # The barrier has checked the fence.
+        if self._is_snapshot:
             # The fence was checked when the snapshots of all shards were opened.
             version = 0
         return self._call(
@@ -207,6 +208,7 @@ class ShardSession(ABC):
         """
         if self._stream is not None or self.is_aborted:
             self._make_ready()
+        # The deadline is set at the first failure, so that a success need not read the clock.
         deadline_s, pause_s = 0.0, RETRY_PAUSE_S
         while True:
             had_begun = self.has_begun
@@ -323,6 +325,7 @@ class ShardSession(ABC):
         batches = 0
         while fetch():
             batches += 1
+            # Closing is allowed only if no lock or transaction that matters would be lost.
             if batches > 5 and not self.holds_locks and (self._is_disposable or not self.has_begun):
                 self.close()
                 return

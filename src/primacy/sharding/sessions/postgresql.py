@@ -94,7 +94,7 @@ class PostgresSession(ServerSession):
                 "the shard's URL is not valid", hint="Write postgresql://USER@HOST:PORT/DATABASE."
             ) from None
         self._url = url
-        self._watched_s = 0.0
+        self._wait_limit_s = 0.0
         """The limit that `limit_lock_waits` has set, or 0 for none."""
         self._pid = 0
         """The server process, or 0 if it has to be asked. A router may report another at login."""
@@ -201,17 +201,17 @@ class PostgresSession(ServerSession):
 
         `lock_timeout` cannot be used, because any statement or function can change it.
         """
-        self._watched_s = timeout_s
+        self._wait_limit_s = timeout_s
 
     def _call(self, run: Callable[[], T], *, commits: bool) -> T:
         """Run a request, and raise `LockTimeout` if it is cancelled for waiting too long.
 
         `commits` says that the request may commit something.
         """
-        if not self._watched_s:
+        if not self._wait_limit_s:
             return super()._call(run, commits=commits)
         watch = RequestWatch(
-            self._watched_s, partial(self._waits, commits=commits), self._interrupt
+            self._wait_limit_s, partial(self._waits, commits=commits), self._interrupt
         )
         try:
             with watch:
@@ -222,10 +222,7 @@ class PostgresSession(ServerSession):
             raise self._handle(LockTimeout("a lock was not granted in time")) from error
 
     def _waits(self, *, commits: bool) -> Generator[float, None, None]:
-        """Yield how long the statement has been waiting for a lock. It runs in another thread.
-
-        A statement about which nothing is known counts as waiting.
-        """
+        """Yield how long the statement has been waiting for a lock. It runs in another thread."""
         with self._sibling() as other:
             while True:
                 locks, waited_s = 0, 0.0
@@ -235,6 +232,8 @@ class PostgresSession(ServerSession):
                     # A process without any lock may not be this session's, so its ID is asked
                     # again.
                     self._pid = self._pid if locks else 0
+                # A statement whose locks cannot be seen counts as waiting for ever, unless it may
+                # commit or its transaction has not begun.
                 yield waited_s if locks or commits or not self.has_begun else math.inf
 
     def _sibling(self) -> "PostgresSession":
@@ -284,6 +283,7 @@ class PostgresSession(ServerSession):
         return self._call(run, commits=False)
 
     def _run_all(self, sql: str, skipped: int) -> list[Row]:
+        """Run several statements, and return the rows of the one after the first `skipped`."""
         cursor = self._cursor.execute(sql, prepare=False)
         for _ in range(skipped):
             cursor.nextset()

@@ -63,7 +63,7 @@ class CopyInput:
         """Correct the line number in the context of an error, whatever its language."""
         # Matches the start of a line such as `COPY orders, line 7, column id`.
         numbers = r"(?m)^(COPY [^,]*, \D*)(\d+)"
-        return re.sub(numbers, lambda found: f"{found[1]}{self.line_of(int(found[2]))}", context)
+        return re.sub(numbers, lambda match: f"{match[1]}{self.line_of(int(match[2]))}", context)
 
 
 def copy_input(parameters: Parameters) -> CopyInput | None:

@@ -133,7 +133,7 @@ class SqliteSession(ShardSession):
     def _run(self, statement: Statement, version: int, *, write: bool) -> Result:
         """Send a statement. The first of a transaction carries the fence check and begins it."""
         statements = [statement]
-        begin = _NONE
+        begin = _NONE  # The kind of transaction that the request begins.
         core = self._core
         if not self.has_begun:
             if version or self.lock_timeout_s:

@@ -71,7 +71,7 @@ class Barrier:
         self.stamps: Stamps | None = None
         """Those of the latest attempt, if it succeeded and the engine has stamps."""
         self._locked: list[str] = []
-        self._decided: dict[Branch, bool] = {}
+        self._has_commit_row: dict[Branch, bool] = {}
         """For each prepared transaction seen in this attempt, whether it has a commit row."""
 
     def run(
@@ -119,7 +119,7 @@ class Barrier:
     def lock(self) -> None:
         """Lock the gates, in name order so that barriers cannot deadlock."""
         names = sorted(self.sessions.map.shards)
-        self._decided = {}
+        self._has_commit_row = {}
         self.stamps = None
         self.locked_s = monotonic_s()
         try:
@@ -215,23 +215,23 @@ class Barrier:
         `observe` lists the prepared transactions of some shards. It is called again for those that
         are not ready, so it may also take a snapshot after each list.
         """
-        waiting = sorted(self.sessions.map.shards)
-        deadline_s = 0.0
+        unsettled_shards = sorted(self.sessions.map.shards)
+        deadline_s = 0.0  # It is set once there is something to wait for.
         while True:
-            lists = (observe or self._prepared)(waiting)
-            self._look_up([branch for each in lists for branch in each])
+            prepared_by_shard = (observe or self._prepared)(unsettled_shards)
+            self._look_up_commit_rows([branch for each in prepared_by_shard for branch in each])
             unfinished = {
                 name: decided
-                for name, each in zip(waiting, lists, strict=True)
-                if (decided := [branch for branch in each if self._decided[branch]])
+                for name, each in zip(unsettled_shards, prepared_by_shard, strict=True)
+                if (decided := [branch for branch in each if self._has_commit_row[branch]])
             }
-            if not (waiting := list(unfinished)):
+            if not (unsettled_shards := list(unfinished)):
                 return
             deadline_s = deadline_s or monotonic_s() + SETTLE_S
             if monotonic_s() > deadline_s:
-                branches = unfinished[waiting[0]]
+                branches = unfinished[unsettled_shards[0]]
                 why = f"the committed transaction {branches[0].id} is still prepared"
-                raise BarrierLost(waiting[0], why, branches)
+                raise BarrierLost(unsettled_shards[0], why, branches)
             pause(POLL_S)
 
     def _prepared(self, names: Sequence[str]) -> list[list[Branch]]:
@@ -241,13 +241,13 @@ class Barrier:
 
         return self.sessions.in_parallel(ask, names)
 
-    def _look_up(self, branches: list[Branch]) -> None:
+    def _look_up_commit_rows(self, branches: list[Branch]) -> None:
         """Ask the deciding shards which of these transactions have a commit row.
 
         No commit row is added while the gates are locked, so each is asked about only once.
         """
-        new = {branch for branch in branches if branch not in self._decided}
-        self._decided |= dict.fromkeys(new, False)
+        new = {branch for branch in branches if branch not in self._has_commit_row}
+        self._has_commit_row |= dict.fromkeys(new, False)
         for decider in {branch.decider for branch in new} & self.sessions.map.shards.keys():
             ids = ", ".join(f"'{branch.id}'" for branch in new if branch.decider == decider)
             with self.using(decider) as session:
@@ -255,7 +255,7 @@ class Barrier:
                 rows = session.query(
                     f"SELECT id FROM {table} WHERE committed = 1 AND id IN ({ids})"
                 )
-            self._decided |= {Branch(each, decider): True for (each,) in rows}
+            self._has_commit_row |= {Branch(each, decider): True for (each,) in rows}
 
     def has_decided_since(self, began_s: float, ignored: str) -> bool:
         """Whether a commit row may have been added since `began_s`, on the monotonic clock.

@@ -100,13 +100,13 @@ class ShardRows(ABC):
         return [value for (value,) in self._long_query(sql)]
 
     def scan(self, table: Table, listed_in: str | None = None) -> Iterator[list[Row]]:
-        """Yield pages of identities, optionally only those whose keys another table lists."""
+        """Yield pages of identities in order. With `listed_in`, only those on that key list."""
         columns = identity(table)
-        last = None
+        last_identity = None
         order = self._inputs(columns)
         group = "" if table.primary_key else f"GROUP BY {order}"
         while True:
-            where, values = self._after(columns, last) if last else ("1 = 1", ())
+            where, values = self._after(columns, last_identity) if last_identity else ("1 = 1", ())
             if listed_in:
                 where += f" AND {self._is_listed(table, listed_in)}"
             page = self._long_query(
@@ -118,7 +118,7 @@ class ShardRows(ABC):
                 yield page
             if len(page) < BATCH_ROWS:
                 return
-            last = page[-1]
+            last_identity = page[-1]
 
     def read(
         self, table: Table, identities: Sequence[Row], columns: Sequence[Column]
@@ -175,6 +175,7 @@ class ShardRows(ABC):
         return f"({', '.join([self.session.placeholder] * len(columns))})"
 
     def _values(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        """Return SQL that yields `rows`, such as `VALUES (?, ?), (?, ?)`, and its parameters."""
         marks = ", ".join([self._marks(columns)] * len(rows))
         return f"VALUES {marks}", [value for row in rows for value in row]
 

@@ -80,8 +80,8 @@ class MySqlRows(TriggerRows):
     def _among(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
         """Return a condition that `columns` equal one of `rows`, and its parameters."""
         # A DELETE uses no index for a list of row constructors.
-        one = " AND ".join(f"{self.quote(each.name)} = %s" for each in columns)
-        return " OR ".join([one] * len(rows)), [value for row in rows for value in row]
+        matches_row = " AND ".join(f"{self.quote(each.name)} = %s" for each in columns)
+        return " OR ".join([matches_row] * len(rows)), [value for row in rows for value in row]
 
     def _after(self, columns: Sequence[Column], last: Row) -> tuple[str, Row]:
         """Return a condition that `columns` sort after `last`, and its parameters."""
@@ -162,17 +162,17 @@ class MySqlRows(TriggerRows):
             for n, key in enumerate(path)
             for in_child, in_parent in zip(key.columns, key.parent_columns, strict=True)
         )
-        record = (
+        log = (
             f"{insert} SELECT {self._inputs(identity(table), f'{names[0]}.')}"
             f" FROM {', '.join(names[:-1])} WHERE {where} LOCK IN SHARE MODE"
         )
-        same = " AND ".join(
+        same_key = " AND ".join(
             f"BINARY OLD.{each} <=> BINARY NEW.{each}"
             for each in map(self.quote, path[-1].parent_columns)
         )
         return [
-            f"BEFORE DELETE ON {names[-1]} FOR EACH ROW {record}",
-            f"BEFORE UPDATE ON {names[-1]} FOR EACH ROW IF NOT ({same}) THEN {record}; END IF",
+            f"BEFORE DELETE ON {names[-1]} FOR EACH ROW {log}",
+            f"BEFORE UPDATE ON {names[-1]} FOR EACH ROW IF NOT ({same_key}) THEN {log}; END IF",
         ]
 
     def leftovers(self) -> list[str]:
@@ -197,9 +197,8 @@ def _cascade_paths(
     for key in catalog.relations[visited[-1]].foreign_keys:
         if (visited[-1], key.parent) not in cascades:
             continue
-        changes_identity = key.changes_child and set(key.columns) & set(table.primary_key) - {
-            table.key
-        }
+        identity_columns = set(table.primary_key) - {table.key}
+        changes_identity = key.changes_child and set(key.columns) & identity_columns
         if key.parent in visited or (changes_identity and not path):
             why = "a referential action is circular or can change the primary key"
             raise unmovable(table.name, why, f"Remove it from the foreign key to {key.parent}.")

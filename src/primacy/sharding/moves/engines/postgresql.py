@@ -111,10 +111,10 @@ class PostgresRows(TriggerRows):
 
     def missing_privileges(self, catalog: Catalog, tables: Sequence[Table]) -> list[str]:
         """Return the statements that an administrator must run before the tables can be moved."""
-        [(user, bypasses, version)] = self.session.query(qualified(_OWN_ROLE))
+        [(user, bypasses_row_security, version)] = self.session.query(qualified(_OWN_ROLE))
         remedies = []
-        forced = {name.removeprefix("public.") for (name,) in self.session.query(_FORCED)}
-        if not bypasses and any(each.name in forced for each in tables):
+        forced_tables = {name.removeprefix("public.") for (name,) in self.session.query(_FORCED)}
+        if not bypasses_row_security and any(each.name in forced_tables for each in tables):
             remedies.append(f"ALTER ROLE {self.quote(user)} BYPASSRLS;")
         try:
             if _with_checks(catalog, tables):
@@ -163,13 +163,13 @@ class PostgresRows(TriggerRows):
             return
         source, key = self.name(table), self.quote(table.key)
         has_policies = f"pg_catalog.row_security_active({postgresql_literal(source)}::regclass)"
-        local = name.removeprefix(self.schema)
+        unqualified_name = name.removeprefix(self.schema)
         self.session.execute(
             f"""CREATE TABLE {name} AS SELECT {key} AS k FROM {source} WITH NO DATA;
-            CREATE UNIQUE INDEX {local}_k ON {name} (k);
+            CREATE UNIQUE INDEX {unqualified_name}_k ON {name} (k);
             ALTER TABLE {name} {_PRIVATE};
-            CREATE POLICY {local} ON {name} FOR SELECT USING (NOT (SELECT {has_policies})
-                OR EXISTS (SELECT FROM {source} AS t WHERE t.{key} = {local}.k));
+            CREATE POLICY {unqualified_name} ON {name} FOR SELECT USING (NOT (SELECT {has_policies})
+                OR EXISTS (SELECT FROM {source} AS t WHERE t.{key} = {unqualified_name}.k));
             GRANT SELECT ON {name} TO PUBLIC""",
             (),
         )

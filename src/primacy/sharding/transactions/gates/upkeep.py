@@ -19,12 +19,12 @@ RETRY_S = 5.0
 
 def install_gates(control: Control) -> bool:
     """Create the gate on each shard that lacks one, and return whether all have theirs."""
-    done = 0
+    installed_count = 0
     for shard in control.map.shards.values():
         with suppress(PrimacyError):
             gate_of(control.map.engine).install(control.connect(shard, RETRY_S))
-            done += 1
-    return done == len(control.map.shards)
+            installed_count += 1
+    return installed_count == len(control.map.shards)
 
 
 async def keep_gates(store: Store, url: ShardedUrl, clock: Clock) -> None:
