@@ -74,7 +74,7 @@ class History:
         self.trimmed = max(self.trimmed, after.mod_revision)
         versions = self._versions[after.key]
         # Keep this version, which may still be the current one, unless it is a deletion.
-        del versions[: versions.index(after) + (after.version == 0)]
+        del versions[: versions.index(after) + (1 if after.version == 0 else 0)]
         if not versions:
             del self._versions[after.key]
             del self._order[bisect_left(self._order, after.key)]

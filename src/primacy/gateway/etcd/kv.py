@@ -1,18 +1,14 @@
 """etcd's KV service.
 
-A write is evaluated on the mirror and committed on the condition that the keys it compared have
-not changed. The response comes from evaluating it again at the revision just before the commit,
-so what a transaction reads is exact even when other keys were written in between.
+Requests are evaluated on the *mirror*, this process's copy of the store (`mirror.py`). Its `sync`
+waits until it is current, and its `reach` until it has a given revision.
 
-The *mirror* is this process's copy of the store (`mirror.py`), and `sync` waits until it is
-current.
+A write is committed on the condition that the keys it compared have not changed. The response comes
+from evaluating it again at the revision just before the commit, so what a transaction reads is
+exact even when other keys were written in between.
 
-`caller.user` is None for a client with all rights. Other clients have grants, which the mirror
-holds too.
-
-An `Evaluation` runs a request against the mirror as it was at one revision. It builds the response,
-and `store_txn` gives the store transaction for its writes, or None if it has none. `reach` waits
-until the mirror has a revision.
+`caller.user` is None for a client with all rights. The grants of other clients are in the mirror
+too.
 """
 
 from collections.abc import Callable
@@ -95,12 +91,12 @@ def _replay(
     """
     # `Done(0)` is a deletion that found no key. Without a change, the revision does not rise.
     has_changed_keys = any(each != Done(0) for each in result.results)
-    base = result.revision - 1 if has_changed_keys else result.revision
+    revision_before = result.revision - 1 if has_changed_keys else result.revision
     # The mirror has already dropped the changes that it would need to go back that far.
-    if base < caller.mirror.history.trimmed:
+    if revision_before < caller.mirror.history.trimmed:
         raise Failure.TIMED_OUT.error()
     try:
-        response = evaluate(Evaluation(caller, base, planned))
+        response = evaluate(Evaluation(caller, revision_before, planned))
     except GRPCError as error:
         raise Failure.TIMED_OUT.error() from error
     response.header.revision = result.revision

@@ -143,7 +143,10 @@ async def serving(
     )
     with closing(running.listening):
         async with asyncio.TaskGroup() as tasks:
-            own = [tasks.create_task(service.mirror.run()), tasks.create_task(refresh())]
+            background_tasks = [
+                tasks.create_task(service.mirror.run()),
+                tasks.create_task(refresh()),
+            ]
             yield running
-            for task in own:
+            for task in background_tasks:
                 task.cancel()

@@ -82,10 +82,10 @@ class WatchStream:
                 revision = await self._deliver_all()
                 if clock.now_s() >= due_s:
                     due_s = clock.now_s() + PROGRESS_S
-                    for number, watch in self._watches.items():
+                    for watch_id, watch in self._watches.items():
                         is_wanted = watch.options.progress_notify or self._mirror.is_ending
                         if is_wanted and watch.next_revision == revision + 1:
-                            await self._reply(number, header={"revision": revision})
+                            await self._reply(watch_id, header={"revision": revision})
 
     async def _handle(self, request: Message) -> None:
         match request.WhichOneof("kind"):
@@ -112,10 +112,10 @@ class WatchStream:
         if reason:
             await self._reply(NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
-        number = options.watch_id or next(n for n in self._ids if n not in self._watches)
+        watch_id = options.watch_id or next(n for n in self._ids if n not in self._watches)
         revision = self._mirror.history.revision
-        self._watches[number] = _Watch(options, span, options.start_revision or revision + 1)
-        await self._reply(number, created=True, header={"revision": revision})
+        self._watches[watch_id] = _Watch(options, span, options.start_revision or revision + 1)
+        await self._reply(watch_id, created=True, header={"revision": revision})
         self._wake.set()
 
     def _denial(self, span: Span) -> str | None:
@@ -129,34 +129,34 @@ class WatchStream:
     async def _deliver_all(self) -> int:
         """Bring all watches to one revision, and return it."""
         revision = self._mirror.history.revision
-        for number, watch in list(self._watches.items()):
-            while number in self._watches and watch.next_revision <= revision:
-                await self._deliver(number, watch, revision)
+        for watch_id, watch in list(self._watches.items()):
+            while watch_id in self._watches and watch.next_revision <= revision:
+                await self._deliver(watch_id, watch, revision)
         return revision
 
-    async def _deliver(self, number: int, watch: _Watch, until: int) -> None:
+    async def _deliver(self, watch_id: int, watch: _Watch, until: int) -> None:
         """Send a watch its next changes up to revision `until`, or cancel it if it cannot go on."""
         history = self._mirror.history
         # A client's compaction stops only a watch that has yet to start. Lost history stops any.
         is_new = watch.next_revision == watch.options.start_revision
         oldest = max(history.trimmed + 1, history.compacted)
         if watch.next_revision < (oldest if is_new else history.trimmed + 1):
-            await self._cancel(number, compact_revision=oldest)
+            await self._cancel(watch_id, compact_revision=oldest)
             return
         if reason := self._denial(watch.span):
-            await self._cancel(number, cancel_reason=reason)
+            await self._cancel(watch_id, cancel_reason=reason)
             return
         events, until = _batch(history.updates(watch.span, watch.next_revision), watch, until)
         watch.next_revision = until + 1
         if events:
-            await self._reply(number, events=events, header={"revision": until})
+            await self._reply(watch_id, events=events, header={"revision": until})
 
-    async def _cancel(self, number: int, **fields: object) -> None:
-        if self._watches.pop(number, None) is not None:
-            await self._reply(number, canceled=True, **fields)
+    async def _cancel(self, watch_id: int, **fields: object) -> None:
+        if self._watches.pop(watch_id, None) is not None:
+            await self._reply(watch_id, canceled=True, **fields)
 
-    async def _reply(self, number: int, **fields: object) -> None:
-        await self._send(pb.WatchResponse(watch_id=number, **fields))
+    async def _reply(self, watch_id: int, **fields: object) -> None:
+        await self._send(pb.WatchResponse(watch_id=watch_id, **fields))
 
 
 def _batch(updates: list[Update], watch: _Watch, until: int) -> tuple[list[Message], int]:

@@ -68,8 +68,8 @@ class Pool:
 
     def has_expired(self, login: Login, baton: str) -> bool:
         """Whether the baton belongs to a stream that had its own connection, and that is gone."""
-        is_held = bool(baton) and not baton.startswith(_PORTABLE)
-        return is_held and (login, baton) not in self._waiting
+        names_a_connection = bool(baton) and not baton.startswith(_PORTABLE)
+        return names_a_connection and (login, baton) not in self._waiting
 
     async def take(self, login: Login, baton: str) -> Stream:
         """Return the stream that waits under this baton, or else a new one with the baton's state.
@@ -110,12 +110,12 @@ class Pool:
         while True:
             await self._clock.sleep(POOLED_S / 2)
             now_s = self._clock.now_s()
-            old = [each for each in self._pooled if self._reuse_until_s[each] < now_s]
-            for connection in old:
+            expired = [each for each in self._pooled if self._reuse_until_s[each] < now_s]
+            for connection in expired:
                 del self._pooled[connection]
             abandoned = [key for key, (_, until_s) in self._waiting.items() if until_s < now_s]
-            old += [self._waiting.pop(key)[0].connection for key in abandoned]
-            for connection in old:
+            expired += [self._waiting.pop(key)[0].connection for key in abandoned]
+            for connection in expired:
                 await self.discard(connection)
 
     async def _connection(self, login: Login) -> AsyncConnection:

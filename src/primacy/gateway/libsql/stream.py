@@ -151,6 +151,7 @@ class Stream:
             raise invalid(f"the statement has no parameter named {min(unused)[:100]}")
         for index, name in enumerate(names):
             if name and (key := name if name in named else name[1:]) in named:
+                # The slice replaces a positional value, or appends if there is none.
                 values[index : index + 1] = [named[key]]
             elif index >= len(values):
                 raise invalid(f"parameter {name or index + 1} has no value")

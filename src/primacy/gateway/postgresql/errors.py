@@ -71,8 +71,8 @@ def fields_of(error: errors.PrimacyError) -> Fields:
     state = next((state for kind, state in _STATES if isinstance(error, kind)), "")
     # 57P03, "cannot connect now", is only the general code for `Unavailable`.
     if state in ("", "57P03"):
-        worded = (state for text, state in _STATES_BY_TEXT.items() if text in error.what)
-        state = next(worded, state or "0A000")
+        states_by_wording = (state for text, state in _STATES_BY_TEXT.items() if text in error.what)
+        state = next(states_by_wording, state or "0A000")
     hint = "Run the transaction again." if error.hint == FROM_THE_BEGINNING else error.hint
     return _fields(getattr(error, "sqlstate", state), error.what, hint)
 

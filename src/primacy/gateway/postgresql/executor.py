@@ -237,8 +237,8 @@ class GatewayExecutor(ConsistentExecutor):
     @property
     def level(self) -> str:
         """The isolation level of the transaction, or else the session's default."""
-        _, found, rest = self.transaction.modes.partition("ISOLATION LEVEL ")
-        return rest.partition(",")[0] if found else self._default_level
+        _, keyword, rest = self.transaction.modes.partition("ISOLATION LEVEL ")
+        return rest.partition(",")[0] if keyword else self._default_level
 
     def _note_level(self, shard: str) -> None:
         """Do nothing. The driver's tickets are not needed, as SERIALIZABLE stays on one shard."""

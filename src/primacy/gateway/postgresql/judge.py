@@ -113,6 +113,7 @@ class GatewayJudge(Judge):
             self._levels[session] = is_default_serializable, is_block_serializable
         elif verdict.outcome in ("every shard", "some shards"):
             is_write = verb in ("INSERT", "UPDATE", "DELETE")
+            # Outside a block, a write runs in a transaction at the session's default level.
             if is_block_serializable or (
                 is_block_serializable is None and is_default_serializable and is_write
             ):

@@ -60,8 +60,8 @@ def connector(
     password, which the client may have changed.
     """
 
-    def connect(newer: str | None) -> GatewayExecutor:
-        url = replace(options.url, user=decoded(startup.user), secret=newer or password)
+    def connect(new_password: str | None) -> GatewayExecutor:
+        url = replace(options.url, user=decoded(startup.user), secret=new_password or password)
         session_options = replace(options, url=url, reads="consistent")
         executor = GatewayExecutor(
             session_options, maps, scopes, startup.parameters, client.send_notice
@@ -99,9 +99,9 @@ def _log_in(executor: GatewayExecutor) -> None:
             session.timeout_s = sessions.timeout_s
 
 
-def _check_database(executor: GatewayExecutor, wanted: str) -> None:
+def _check_database(executor: GatewayExecutor, requested_name: str) -> None:
     shard_map = executor.sessions.map
     options = conninfo_to_dict(shard_map.shard(shard_map.first_shard).url)
-    if wanted != (name := options.get("dbname") or options.get("user")):
+    if requested_name != (name := options.get("dbname") or options.get("user")):
         hint = f'This gateway serves the database "{name}".'
-        raise SqlError("3D000", f'database "{wanted}" does not exist', hint)
+        raise SqlError("3D000", f'database "{requested_name}" does not exist', hint)

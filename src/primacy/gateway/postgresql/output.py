@@ -50,6 +50,7 @@ class Portal:
         self.is_finished = False
         self.count = 0
         """The number of rows of the latest `take`."""
+        # The current run of DataRow messages, and the offset of the first one not handed out.
         self._rest = b""
         self._offset = 0
 
@@ -104,16 +105,16 @@ class Named(Generic[T]):
         self._sizes: dict[bytes, int] = {}
         self._size_bytes = 0
         self._kind = kind
-        self._states = missing_state, duplicate_state
+        self._missing_state, self._duplicate_state = missing_state, duplicate_state
 
     def find(self, name: bytes) -> T:
         if (item := self.items.get(name)) is None:
-            raise SqlError(self._states[0], f"{self._label(name)} does not exist")
+            raise SqlError(self._missing_state, f"{self._label(name)} does not exist")
         return item
 
     def check_room(self, name: bytes, size_bytes: int) -> None:
         if name in self.items:
-            raise SqlError(self._states[1], f"{self._label(name)} already exists")
+            raise SqlError(self._duplicate_state, f"{self._label(name)} already exists")
         if len(self.items) >= NAMED_MAX or self._size_bytes + size_bytes > NAMED_BYTES_MAX:
             raise SqlError(
                 "54000",

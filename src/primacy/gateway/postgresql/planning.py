@@ -52,6 +52,7 @@ class Planner:
         self._scope = Scope(0)
         self._search_schemas = ""
         self._schema: tuple[ShardMap | None, Schema] = None, Schema(None)
+        """The map for which `schema` last asked the scope, and the schema that it got."""
         self.has_own_search_path = False
         """Until the transaction ends, names may not mean what they do in the shared catalog."""
 
@@ -86,6 +87,7 @@ class Planner:
         return self.has_own_search_path or self._transaction.schema_changes is not None
 
     def schema(self) -> Schema:
+        """Return the scope's schema for the session's map, or an empty private one."""
         if self.has_own_search_path or self._transaction.schema_changes is not None:
             return Schema(None)
         if self._schema[0] is not (shard_map := self._sessions.map):
@@ -121,11 +123,11 @@ class Planner:
         """
         if self.loan is Loan.SHARED and self.has_own_schema:
             self.loan = Loan.PRIVATE
-        is_over = not self._transaction.is_open
+        has_transaction_ended = not self._transaction.is_open
         if self.loan is Loan.SHARED:
             self.router.schema = lambda: Schema(None)
             self._scope.give_back(self.router)
-        if self.loan is Loan.SHARED or is_over:
+        if self.loan is Loan.SHARED or has_transaction_ended:
             self.loan, self.router = Loan.NONE, self._blank
-        if is_over:
+        if has_transaction_ended:
             self.has_own_search_path = False

@@ -36,15 +36,15 @@ class _Child:
     def __init__(self, place: Place, lifeline: tuple[int, int]) -> None:
         self.index = place.index
         self._events = place.events
-        self._answer = mmap.mmap(-1, 1)
+        self._heartbeat = mmap.mmap(-1, 1)
         self._unanswered = Unanswered(HANG_LIMITS)
         self.pid = os.fork()
         if not self.pid:
-            _work(place, lifeline, self._answer)
+            _work(place, lifeline, self._heartbeat)
 
     def kill_if_hung(self) -> None:
-        if self._answer[0]:
-            self._answer[0] = 0
+        if self._heartbeat[0]:
+            self._heartbeat[0] = 0
             self._unanswered = Unanswered(HANG_LIMITS)
         elif reason := judge(self._unanswered, Reply.PENDING, self.pid):
             os.kill(self.pid, signal.SIGKILL)
@@ -99,19 +99,19 @@ def _ended_children() -> Iterator[tuple[int, int]]:
             pid, status = os.waitpid(-1, os.WNOHANG)
 
 
-def _work(place: Place, lifeline: tuple[int, int], answer: mmap.mmap) -> NoReturn:
+def _work(place: Place, lifeline: tuple[int, int], heartbeat: mmap.mmap) -> NoReturn:
     """Run a worker in the forked process. It never returns."""
 
-    def answer_until_parent_ends() -> None:
+    def beat_until_parent_ends() -> None:
         while not select.select([lifeline[0]], [], [], CHECK_EVERY_S)[0]:
-            answer[0] = 1
+            heartbeat[0] = 1
         os._exit(0)
 
     try:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.close(lifeline[1])
-        threading.Thread(target=answer_until_parent_ends, daemon=True).start()
+        threading.Thread(target=beat_until_parent_ends, daemon=True).start()
         from primacy.gateway.postgresql.worker import Worker
 
         Worker(place).serve()

@@ -61,9 +61,9 @@ class Settings(SessionState):
 
     def check_value(self, name: str, value: str) -> None:
         """Refuse a value that the gateway cannot work with. Both arguments are in lower case."""
-        pattern, usual = _ACCEPTED_VALUES.get(name, ("(?s:.*)", ""))
+        pattern, suggested = _ACCEPTED_VALUES.get(name, ("(?s:.*)", ""))
         if not re.fullmatch(f"{pattern}|default|from current", value):
-            raise refused(f"{name} cannot be {value} on a sharded database", f"Use {usual}.")
+            raise refused(f"{name} cannot be {value} on a sharded database", f"Use {suggested}.")
         if name == "timezone" and value not in ("utc", "etc/utc", "gmt", "default", "local"):
             SESSION_IS_IN_UTC.set(False)  # It stays so, since a rollback can bring a zone back.
 

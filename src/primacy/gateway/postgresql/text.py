@@ -37,12 +37,12 @@ class Signature:
         """The answer to Describe, with the result formats of a Bind message."""
         if self.fields is None:
             return NO_DATA
-        if (found := self._messages.get(formats)) is None:
+        if (message := self._messages.get(formats)) is None:
             codes = each_format(formats, len(self.fields)) if self.fields else ()
             fields = [f._replace(format=code) for f, code in zip(self.fields, codes, strict=True)]
             self._messages.clear()
-            found = self._messages[formats] = row_description(fields)
-        return found
+            message = self._messages[formats] = row_description(fields)
+        return message
 
 
 @dataclass
@@ -89,9 +89,9 @@ class Statement:
         parts = []
         end = 0
         for token in tokens(sql, ENGINE):
-            if token.text == "$" and (found := _PLACEHOLDER.match(sql, token.start)):
-                parts += [sql[end : token.start].replace("%", "%%"), f"%({int(found[1])})s"]
-                end = found.end()
+            if token.text == "$" and (placeholder := _PLACEHOLDER.match(sql, token.start)):
+                parts += [sql[end : token.start].replace("%", "%%"), f"%({int(placeholder[1])})s"]
+                end = placeholder.end()
         return "".join(parts) + sql[end:].replace("%", "%%") if parts else ""
 
 

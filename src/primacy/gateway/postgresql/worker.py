@@ -149,6 +149,7 @@ class Worker:
         The client's socket goes along, because the client waits until that is closed.
         """
         inboxes = self._place.inboxes
+        # The key's first byte is the worker's index plus one. Its inbox's sending end comes second.
         if len(key) == 8 and 1 <= key[0] <= len(inboxes):
             socket.send_fds(
                 inboxes[key[0] - 1][1], [key], [connected.fileno()], socket.MSG_DONTWAIT
@@ -157,14 +158,14 @@ class Worker:
     def _receive_cancels(self) -> None:
         while True:
             key, descriptors, *_ = socket.recv_fds(self._place.inboxes[self._place.index][0], 8, 1)
-            waiting = [socket.socket(fileno=each) for each in descriptors]
-            threading.Thread(target=self._cancel, args=(key, waiting), daemon=True).start()
+            client_sockets = [socket.socket(fileno=each) for each in descriptors]
+            threading.Thread(target=self._cancel, args=(key, client_sockets), daemon=True).start()
 
-    def _cancel(self, key: bytes, waiting: list[socket.socket]) -> None:
+    def _cancel(self, key: bytes, client_sockets: list[socket.socket]) -> None:
         try:
             registered = self._sessions.get(key[:4])
             if registered is not None and hmac.compare_digest(registered[0], key):
                 registered[1].cancel()
         finally:
-            for each in waiting:
+            for each in client_sockets:
                 each.close()
