@@ -214,7 +214,6 @@ def _table(database: apsw.Connection, name: str) -> Relation:
         _, _, parent, child_columns, parent_columns, on_update, on_delete, _ = zip(
             *group, strict=True
         )
-        # Whether an action can update a child row. A cascading delete only removes it.
         changes_child = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith(
             "SET"
         )
