@@ -96,7 +96,7 @@ HEARTBEAT_EVERY_S = 1.0
 """How often a writable primary writes a heartbeat row."""
 
 COSTLY_COPY_S = 60.0
-"""A copy that fails sooner has more likely timed out than burdened its donor."""
+"""A clone that fails after this long has burdened its donor, so its retry waits longer."""
 
 SEEN_WITHIN_S = 1.0
 """How long to wait for the watch to deliver this node's own write before continuing."""
@@ -183,7 +183,7 @@ class Agent:
         self._fast_since_s: float | None = None
         self._failures: dict[str, ActionBackoff] = {}
         """Consecutive failures by kind of action, since the epoch or primary last changed."""
-        self._premise: tuple[object, ...] = ()
+        self._last_premise: tuple[object, ...] = ()
         """The result of `_premise` for the last plan. When it changes, most failures are reset."""
 
     @property
@@ -251,19 +251,19 @@ class Agent:
                     self._stalls.note_change(now_s)
                 if any(change.key not in own_keys for change in batch.changes):
                     self._wake.set()
-                keys = {change.key: change.after for change in batch.changes}
-                self._pruner.note_changes(keys, self._policy)
+                updates = {change.key: change.after for change in batch.changes}
+                self._pruner.note_changes(updates, self._policy)
                 # The primary record is gone. Time the failover from the last heartbeat.
-                if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
+                if had_primary and PRIMARY_KEY in updates and updates[PRIMARY_KEY] is None:
                     unobserved_s = now_s - self._observed_at_s
                     age_s = self._builder.engine.heartbeat_age_s + unobserved_s
                     self._executor.steps.restart(age_s)
-                if SWITCHOVER_KEY in keys or HANDOVER_KEY in keys or PRIMARY_KEY in keys:
+                if SWITCHOVER_KEY in updates or HANDOVER_KEY in updates or PRIMARY_KEY in updates:
                     self._idleness.interrupt(now_s)
                     self._poll_now.set()
                 upstream = self._builder.engine.replication.upstream
                 # An idle replica polls its database whenever its upstream has reported.
-                if self._idleness.is_idle and f"{PREFIX}nodes/{upstream}" in keys:
+                if self._idleness.is_idle and f"{PREFIX}nodes/{upstream}" in updates:
                     self._poll_now.set()
 
     def _log_unreadable(self, keys: list[str]) -> None:
@@ -403,20 +403,20 @@ class Agent:
         while True:
             self._wake.clear()
             view = self._view()
-            decided = plan(view, self._policy)
+            planned = plan(view, self._policy)
             self._executor.damage.check_if_doubted(view)
-            if (premise := _premise(view)) != self._premise:
-                self._premise = premise
+            if (premise := _premise(view)) != self._last_premise:
+                self._last_premise = premise
                 # Failed actions may succeed with a new primary, but `Start` does not depend on it.
-                kept = {Start.__name__} & self._failures.keys()
-                self._failures = {name: self._failures[name] for name in kept}
+                kept_names = {Start.__name__} & self._failures.keys()
+                self._failures = {name: self._failures[name] for name in kept_names}
             self._activity = Activity(
                 durability=view.store.durability_mod,
                 policy=view.store.policy_mod,
-                donor=decided.donor,
+                donor=planned.donor,
                 may_acknowledge=may_acknowledge_early(view),
             )
-            step = self._with_backoff(decided)
+            step = self._with_backoff(planned)
             self._record_decision(step, view)
             if self._on_role is not None and self._is_loaded:  # The role is unknown until then.
                 self._on_role(role_of(view))
@@ -441,8 +441,8 @@ class Agent:
             self._poll_now.set()
         self._idleness.interrupt(self._clock.now_s())
         action = type(step.action).__name__ if step.action else "Wait"
-        coded = {"code": step.code} if step.code else {}
-        self._events(Event("decided", {"action": action, "reason": step.reason, **coded}))
+        code_field = {"code": step.code} if step.code else {}
+        self._events(Event("decided", {"action": action, "reason": step.reason, **code_field}))
         steps_s = dict(self._executor.steps.actions_s)
         is_retry = action in self._failures
         self._publisher.decide(
@@ -499,7 +499,7 @@ class Agent:
             if isinstance(step.action, EndTask):
                 self._failures.pop(RestartAgent.__name__, None)
         except PrimacyError as error:
-            self._failed(step.action, error, self._clock.now_s() - began_s)
+            self._record_failure(step.action, error, self._clock.now_s() - began_s)
         # `Swap` changes only the store, and a poll would delay the `Open` that may follow it.
         if not isinstance(step.action, Swap):
             await self._observe_once()
@@ -511,12 +511,12 @@ class Agent:
         let another node take over.
         """
 
-        def step_down() -> AnyAction | None:
-            found = plan(self._view(), self._policy).action
-            return found if isinstance(found, GiveUp) else None
+        def planned_give_up() -> AnyAction | None:
+            next_action = plan(self._view(), self._policy).action
+            return next_action if isinstance(next_action, GiveUp) else None
 
-        is_over = await self._act_while(lambda: step_down() is None, action, view)
-        if not is_over and (give_up := step_down()) is not None:
+        has_finished = await self._act_while(lambda: planned_give_up() is None, action, view)
+        if not has_finished and (give_up := planned_give_up()) is not None:
             await self._executor.perform(give_up, self._view())
 
     async def _act_while(self, holds: Callable[[], bool], action: AnyAction, view: View) -> bool:
@@ -530,13 +530,13 @@ class Agent:
 
         return await watched(self._executor.perform(action, view), watch())
 
-    def _failed(self, action: Action, error: BaseException, spent_s: float) -> None:
+    def _record_failure(self, action: Action, error: BaseException, spent_s: float) -> None:
         """Log a failed action, and count it towards the delay before the next attempt."""
         name = type(action).__name__
         self._events(Event("action-failed", {"action": name, "reason": str(error)}))
-        failing = self._failures.get(name, NOT_FAILING)
+        backoff = self._failures.get(name, NOT_FAILING)
         wasted_s = spent_s if isinstance(action, Clone) and spent_s >= COSTLY_COPY_S else 0.0
-        self._failures[name] = failing.again(str(error), self._clock.now_s(), wasted_s=wasted_s)
+        self._failures[name] = backoff.again(str(error), self._clock.now_s(), wasted_s=wasted_s)
         self._reason = f"it failed to {verb_of(name)}: {error}"
         self._code = ReasonCode.ACTION_FAILED
 
@@ -545,11 +545,11 @@ class Agent:
         if step.action is None:
             return step
         name = type(step.action).__name__
-        failing = self._failures.get(name, NOT_FAILING)
-        left_s = failing.not_before_s - self._clock.now_s()
+        backoff = self._failures.get(name, NOT_FAILING)
+        left_s = backoff.not_before_s - self._clock.now_s()
         if left_s <= 0:
             return step
-        return wait(failing.explain(name, step.reason), left_s, code=ReasonCode.ACTION_FAILED)
+        return wait(backoff.explain(name, step.reason), left_s, code=ReasonCode.ACTION_FAILED)
 
 
 def _premise(view: View) -> tuple[object, ...]:

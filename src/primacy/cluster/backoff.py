@@ -8,6 +8,7 @@ RETRY_AFTER_S = 0.05
 RETRY_AFTER_MAX_S = 5.0
 """The cap on the retry delay, which doubles after each failure."""
 COSTLY_RETRY_AFTER_MAX_S = 3600.0
+"""The cap on the delay after failures that have wasted heavy work."""
 DOUBLINGS_MAX = 64
 """Enough to reach any cap. A float overflows after 1023 doublings."""
 WHY_CHARACTERS_MAX = 200

@@ -154,7 +154,9 @@ def cause_of(
 ) -> Cause:
     """Explain why the epoch before `record` ended. Empty if nothing was recorded.
 
-    `previous` is the history record before `record`, or None if there is none.
+    `previous` is the history record before `record`, or None if there is none. An epoch that ended
+    before it enabled writes has no such record, so the text includes the reports of all epochs from
+    `previous` on. The code is taken from the reports on the epoch of `previous` alone.
     """
     if record.kind == "switchover":
         return Cause("a switchover was requested")
@@ -164,18 +166,22 @@ def cause_of(
         return Cause("all nodes were stopped and started")
     if previous is None:
         return Cause()
-    relevant = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
-    parts = [f"{each.node} {each.reason}" for each in relevant if each.reason]
-    codes = [code_of(each) for each in relevant if each.reason and each.epoch == previous.epoch]
+    epoch_reports = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
+    parts = [f"{each.node} {each.reason}" for each in epoch_reports if each.reason]
+    codes = [
+        code_of(each) for each in epoch_reports if each.reason and each.epoch == previous.epoch
+    ]
     # Prefer any code to `SWITCHOVER_BEGUN`, which sorts last. A primary that steps down while its
     # successor takes over has the more telling reason.
     code = min(codes, key=lambda each: each == ReasonCode.SWITCHOVER_BEGUN, default="")
-    if relevant and not codes:
+    if epoch_reports and not codes:
         code = ReasonCode.PRIMARY_VANISHED
         parts.insert(
             0,
             f"{previous.node} stopped renewing its lease without reporting a reason"
             " (its agent or host was down, frozen or unreachable)",
         )
-    parts += [f"seen on {each.node}: {', '.join(each.delays)}" for each in relevant if each.delays]
+    parts += [
+        f"seen on {each.node}: {', '.join(each.delays)}" for each in epoch_reports if each.delays
+    ]
     return Cause("; ".join(dict.fromkeys(parts)), code)

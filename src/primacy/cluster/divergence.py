@@ -44,19 +44,19 @@ class DivergenceHandler:
         They are recorded in the store before the planner sees them, since it may then truncate the
         log.
         """
-        found = await self._engine.save_diverged(
+        diverged = await self._engine.save_diverged(
             [
                 Branch(epoch=each.epoch, node=each.node, first_sequence=each.first_sequence)
                 for each in action.branches
             ]
         )
-        if found.count:
+        if diverged.count:
             await self._store.txn(
-                diverged_txn(diverged_record(view.node, found, self._clock.wall_s()))
+                diverged_txn(diverged_record(view.node, diverged, self._clock.wall_s()))
             )
-            if is_loss_by_failover(found):
-                await self._note_in_history(view.node, found)
-        self._builder.diverged[action.epoch] = found
+            if is_loss_by_failover(diverged):
+                await self._note_in_history(view.node, diverged)
+        self._builder.diverged[action.epoch] = diverged
 
     async def rewind(self, action: do.Rewind) -> None:
         """Rewind once. After a failure the planner clones the node instead of retrying."""
@@ -71,28 +71,29 @@ class DivergenceHandler:
 
     async def ended(self, view: View, how: str) -> None:
         """Record how the diverged transactions were removed from the node: "cut" or "cloned"."""
-        for found in view.diverged.values():
-            if found.count:
-                await self._end(found, how)
+        for diverged in view.diverged.values():
+            if diverged.count:
+                await self._end(diverged, how)
         if how == "cloned":
             self._builder.diverged.clear()
 
     async def _end(self, found: Diverged, how: str) -> None:
-        known, mod = await read(self._store, f"{DIVERGED_PREFIX}{found.ident}", DivergedRecord)
-        if known is None:
+        """Note in the stored record of these transactions how they were removed."""
+        record, mod = await read(self._store, f"{DIVERGED_PREFIX}{found.ident}", DivergedRecord)
+        if record is None:
             return  # The record was deleted from the store. The files remain.
-        updated = msgspec.structs.replace(known, ended=how, obstacle=found.obstacle)
+        updated = msgspec.structs.replace(record, ended=how, obstacle=found.obstacle)
         await self._store.txn(diverged_ended_txn(updated, mod))
 
-    async def _note_in_history(self, node: NodeId, found: Diverged) -> None:
+    async def _note_in_history(self, node: NodeId, diverged: Diverged) -> None:
         """Record the number of lost transactions in the history of the epoch that lacks them."""
-        held = self._records.history.get(found.epoch)
-        lost_count = found.count - found.own_count
-        if held is None or held[0].lost_count >= lost_count:
+        record_and_mod = self._records.history.get(diverged.epoch)
+        lost_count = diverged.count - diverged.own_count
+        if record_and_mod is None or record_and_mod[0].lost_count >= lost_count:
             return
-        record, mod = held
+        record, mod = record_and_mod
         updated = msgspec.structs.replace(
-            record, lost_count=lost_count, lost_path=f"{node}:{found.path}"
+            record, lost_count=lost_count, lost_path=f"{node}:{diverged.path}"
         )
         await self._store.txn(loss_txn(updated, mod))
 

@@ -35,14 +35,14 @@ def is_recent(view: View, policy: Policy, own: SealNote) -> bool:
     It must have followed the primary, or have as much as a node that has, or have all that the
     primary has reported. `own` is this node's seal, which says where its log ends.
     """
-    ends = [
+    sufficient_ends = [
         each.received
         for each in view.store.seals.values()
         if each.epoch == own.epoch and each.has_followed
     ]
-    if (reported := last_reported(view.store)) is not None:
-        ends.append(reported)
-    return has_followed(view, policy) or any(own.received >= end for end in ends)
+    if (primary_end := last_reported(view.store)) is not None:
+        sufficient_ends.append(primary_end)
+    return has_followed(view, policy) or any(own.received >= end for end in sufficient_ends)
 
 
 class FollowingWatch:
@@ -54,28 +54,32 @@ class FollowingWatch:
 
     def __init__(self) -> None:
         self._epoch = Epoch(0)
-        self._own = self._reported = ORIGIN
+        self._own_end = self._primary_end = ORIGIN
         """At the last observation, the end of this node's log and that which the primary reported.
         """
         self._received_at_s = 0.0
         self._missed_s = math.inf
 
     def missed_s(self, store: StoreView, seen: Observation, now_s: float) -> float:
-        """Take the latest observation, and return the measurement.
+        """Take the latest observation, `seen`, and return the measurement.
 
-        Catching up resets it to 0. It grows only when the primary reports a new position that this
-        node lacks, so an idle or dead primary does not count against the replica.
+        - If this node has all that the primary has reported, the measurement is reset to 0.
+        - If it is behind but has received more, only the time of that receipt is noted.
+        - If the primary has reported a new position that this node lacks, the measurement becomes
+          at least the time since the last receipt.
+
+        An idle or dead primary reports no new position, and so does not count against the replica.
         """
         epoch = Epoch(0) if store.durability is None else store.durability.epoch
         if epoch != self._epoch:
             self._epoch, self._missed_s = epoch, math.inf
-        reported = last_reported(store) or self._reported
+        primary_end = last_reported(store) or self._primary_end
         is_receiving = seen.replication.is_receiving and seen.following_epoch == epoch
-        if is_receiving and reported.epoch == epoch and seen.received >= reported:
+        if is_receiving and primary_end.epoch == epoch and seen.received >= primary_end:
             self._received_at_s, self._missed_s = now_s, 0.0
-        elif is_receiving and seen.received > self._own:
+        elif is_receiving and seen.received > self._own_end:
             self._received_at_s = now_s
-        elif reported > max(self._reported, seen.received):
+        elif primary_end > max(self._primary_end, seen.received):
             self._missed_s = max(self._missed_s, now_s - self._received_at_s)
-        self._own, self._reported = seen.received, reported
+        self._own_end, self._primary_end = seen.received, primary_end
         return self._missed_s

@@ -47,17 +47,17 @@ class Hooks:
         self._events = events
         self._waiting: deque[RoleSeen] = deque()
         self._wake = asyncio.Event()
-        self._last: RoleSeen | None = None
+        self._last_role: RoleSeen | None = None
 
     def notify(self, seen: RoleSeen) -> None:
         """Queue the hook if the role has changed.
 
         The first role is always reported, because a previous agent's hook may have set up another.
         """
-        is_known = self._last is not None and seen.role == self._last.role
-        if is_known or not self._settings.command:
+        is_same_role = self._last_role is not None and seen.role == self._last_role.role
+        if is_same_role or not self._settings.command:
             return
-        self._last = seen
+        self._last_role = seen
         if len(self._waiting) >= WAITING_MAX:
             dropped = self._waiting.popleft()
             self._events(Event("hook-dropped", {"role": dropped.role, "epoch": dropped.epoch}))
@@ -90,7 +90,7 @@ class Hooks:
         outcome = "ended"
         try:
             async with asyncio.timeout(self._settings.timeout_s):
-                await _read(process, output)
+                await _read_output(process, output)
                 await process.wait()
         except TimeoutError:
             outcome = "killed"
@@ -115,7 +115,7 @@ class Hooks:
         }
 
 
-async def _read(process: asyncio.subprocess.Process, output: bytearray) -> None:
+async def _read_output(process: asyncio.subprocess.Process, output: bytearray) -> None:
     if process.stdout is None:
         return
     while chunk := await process.stdout.read(OUTPUT_BYTES_MAX):

@@ -30,12 +30,13 @@ class Idleness:
 
     def observe(self, before: Observation, after: Observation, now_s: float) -> None:
         """Update `is_idle` from two consecutive observations of the database."""
-        grown = after.received.sequence - before.applied.sequence
+        log_growth = after.received.sequence - before.applied.sequence
         is_blocked = after.sending.waiting_commits and before.sending.waiting_commits
-        if grown > HEARTBEATS_MAX or is_blocked or _health(after) != _health(before):
+        if log_growth > HEARTBEATS_MAX or is_blocked or _health(after) != _health(before):
             self._busy_at_s = now_s
         self.is_idle = now_s - self._busy_at_s >= IDLE_AFTER_S
 
 
 def _health(after: Observation) -> tuple[object, ...]:
+    """Return the fields whose change ends the idle state."""
     return after.state, after.is_read_only, after.replication.is_receiving, after.replication.error

@@ -16,7 +16,9 @@ class LagMeter:
     def __init__(self) -> None:
         self._epoch = 0
         self._pending: deque[tuple[float, int, int]] = deque()
-        """The time, the primary's position, and this node's distance from it at that time."""
+        """The samples, oldest first. Each has the time at which it was taken, the primary's
+        sequence number, and how far this node was behind that.
+        """
 
     def measure(self, view: View, now_s: float) -> tuple[float, bool]:
         """Return the age of the oldest unapplied position, and whether the gap has grown since.
@@ -25,23 +27,25 @@ class LagMeter:
         False) if this node has caught up, is the primary, or knows of no primary.
         """
         record = view.store.primary
-        pending = self._pending
-        applied = view.engine.applied.sequence
-        primary = None if record is None else view.store.nodes.get(record.node)
-        if primary is None or primary.node == view.node:
+        samples = self._pending
+        applied_sequence = view.engine.applied.sequence
+        primary_status = None if record is None else view.store.nodes.get(record.node)
+        if primary_status is None or primary_status.node == view.node:
             return 0.0, False
         if self._epoch != view.store.epoch:
             self._epoch = view.store.epoch
-            pending.clear()
-        while pending and pending[0][1] <= applied:
-            pending.popleft()
-        gap = primary.received.sequence - applied
-        lag_s = now_s - pending[0][0] if pending else 0.0
+            samples.clear()
+        # Drop the oldest samples as long as this node has applied their sequence number.
+        while samples and samples[0][1] <= applied_sequence:
+            samples.popleft()
+        gap = primary_status.received.sequence - applied_sequence
+        # The lag is the age of the oldest sample, and the age of the newest says if another is due.
+        lag_s = now_s - samples[0][0] if samples else 0.0
         every_s = max(SAMPLE_EVERY_S, lag_s / SAMPLES_PER_LAG)
-        is_due = not pending or now_s - pending[-1][0] >= every_s
-        if gap > 0 and is_due and len(pending) < SAMPLES_MAX:
-            pending.append((now_s, primary.received.sequence, gap))
-        if not pending:
+        is_due = not samples or now_s - samples[-1][0] >= every_s
+        if gap > 0 and is_due and len(samples) < SAMPLES_MAX:
+            samples.append((now_s, primary_status.received.sequence, gap))
+        if not samples:
             return 0.0, False
-        seen_at_s, _, gap_then = pending[0]
+        seen_at_s, _, gap_then = samples[0]
         return round(now_s - seen_at_s, 1), gap > gap_then

@@ -83,12 +83,12 @@ def left_behind(
     """List what `primary` last reported and `target` has no ready copy of."""
     if primary == target or primary not in nodes:
         return []
-    on_target = nodes[target].local_objects if target in nodes else ()
-    copies = {(str(each), each.checksum) for each in on_target if each.is_copy}
+    target_objects = nodes[target].local_objects if target in nodes else ()
+    ready_copies = {(str(each), each.checksum) for each in target_objects if each.is_copy}
     items = [
         LeftBehind(str(each), *_KINDS.get(each.kind, ("minor", "")))
         for each in nodes[primary].local_objects
-        if (str(each), each.checksum) not in copies
+        if (str(each), each.checksum) not in ready_copies
     ]
     mark = suspects.get(primary)
     # The primary has changes that clients have seen and that were not replicated to the target.

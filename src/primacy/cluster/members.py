@@ -44,8 +44,8 @@ def is_cut_off(view: View, node: NodeId) -> bool:
 def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
     """Whether a live node is cloning from `node` or has asked to."""
     return any(
-        status.donor == node and not is_silent(view, policy, each)
-        for each, status in view.store.nodes.items()
+        status.donor == node and not is_silent(view, policy, cloning_node)
+        for cloning_node, status in view.store.nodes.items()
     )
 
 
@@ -79,10 +79,13 @@ def is_inherited_member(view: View) -> bool:
 def may_acknowledge_early(view: View) -> bool:
     """Whether this node may attach to a new primary in acknowledging mode before it is recorded.
 
-    That spares the first commit a reconnection. The node reports that it acknowledges for as long
-    as this holds, so the primary either records or excludes it. It must therefore never hold again
-    in the same epoch, not even for a restarted agent. It ends after `EARLY_FOR_S`, so that a node
-    that is locked out can be admitted.
+    The first commit of the epoch then need not wait for the node to reconnect in that mode. While
+    the result is True, the node's status says that it acknowledges, so the primary either records
+    it as a member or excludes it.
+
+    The primary relies on a status that says otherwise. Once the result is False, it must therefore
+    stay so for the epoch, even after a restart of the agent. It becomes False after `EARLY_FOR_S`,
+    so that a node which has been excluded can be admitted again.
     """
     return view.store.claimed_for_s < EARLY_FOR_S and is_inherited_member(view)
 
@@ -130,9 +133,13 @@ def acknowledges(view: View, record: DurabilityRecord, member: Member) -> bool:
 def is_starved(view: View, policy: Policy, node: NodeId, *, for_s: float) -> bool:
     """Whether the log has stopped reaching `node`, even if it reports that it is connected.
 
-    A position that counts transactions also stands still during a large one, so it proves nothing
-    unless the link has stalled. One that counts bytes stands still while a replica that has
-    reconnected reads its last file again, which keeps the link busy.
+    Its position must have stood still for `for_s`, but that can have harmless causes, so the
+    kernel's view of the network link decides:
+
+    - A position that counts transactions stands still during a large transaction. The link must
+      therefore have stalled.
+    - A position that counts bytes stands still while a reconnected replica reads its last file
+      again. That keeps the link busy, so it is also enough that the link is not busy.
     """
     if view.starved_for_s(node) < for_s:
         return False

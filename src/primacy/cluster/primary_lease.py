@@ -42,7 +42,7 @@ class PrimaryLease:
         self._keeper: LeaseKeeper | None = None
         self._changed = asyncio.Event()
         """Set when a lease has been taken or released, which wakes `run`."""
-        self._extended = asyncio.Event()
+        self._deadline_extended = asyncio.Event()
         """Set when there is a new deadline to pass to the guard."""
         self.claimed_epoch = Epoch(0)
         """The epoch that is claimed with this lease, or 0 if none is yet."""
@@ -175,8 +175,8 @@ class PrimaryLease:
 
     async def _feed_guard(self) -> None:
         while True:
-            await self._extended.wait()
-            self._extended.clear()
+            await self._deadline_extended.wait()
+            self._deadline_extended.clear()
             try:
                 await self._extend_guard()
             except PrimacyError as error:
@@ -206,7 +206,7 @@ class PrimaryLease:
         return self._clock.now_s() - self._unanswered_since_s < self._keeper.ttl_s / 2
 
     def _note_extension(self, _deadline_s: float) -> None:
-        self._extended.set()
+        self._deadline_extended.set()
 
     def _note_loss(self, reason: str) -> None:
         code = ReasonCode.LEASE_LOST

@@ -53,12 +53,13 @@ class ProgressTracker:
         self._heartbeat_error = self._write_error = ""
         self._write_error_since_s = now_s
         self._positions: dict[NodeId, tuple[object, float]] = {}
-        """For each node, its position and whether it is behind this one, and since when that holds.
+        """Each node's state, and since when it has been the same. The state is the pair of its
+        position and whether that is behind this node's.
         """
         # When the server was started, or None if its next exit would not count as early.
         self._started_at_s: float | None = None
         # The early exits in a row, with the last reason and the time of the next attempt.
-        self._exits = NOT_FAILING
+        self._early_exits = NOT_FAILING
 
     def note_heartbeat(self, error: str, now_s: float) -> None:
         """Record the result of a heartbeat. `error` is empty if it succeeded."""
@@ -73,7 +74,7 @@ class ProgressTracker:
         if isinstance(action, _MAY_STOP_THE_SERVER + _ENDS_A_CRASH_LOOP):
             self._started_at_s = None
         if isinstance(action, _ENDS_A_CRASH_LOOP):
-            self._exits = NOT_FAILING
+            self._early_exits = NOT_FAILING
 
     def note_start(self, now_s: float) -> None:
         self._started_at_s = now_s
@@ -89,27 +90,27 @@ class ProgressTracker:
         if self._started_at_s is None or asked_at_s < self._started_at_s:
             return None
         if asked_at_s - self._started_at_s >= EARLY_EXIT_S:
-            self._exits = NOT_FAILING
+            self._early_exits = NOT_FAILING
         elif seen.state is ServerState.STOPPED:
             self._started_at_s = None
-            self._exits = self._exits.again(seen.detail, asked_at_s)
-            if self._exits.count >= CRASH_LOOP_EXITS:
-                return self._exits
+            self._early_exits = self._early_exits.again(seen.detail, asked_at_s)
+            if self._early_exits.count >= CRASH_LOOP_EXITS:
+                return self._early_exits
         return None
 
     def view(self, store: StoreView, seen: Observation, now_s: float) -> ProgressView:
         """Return the planner's summary, after noting which nodes' positions have moved."""
-        previous, self._positions = self._positions, {}
+        previous_positions, self._positions = self._positions, {}
         for node, status in store.nodes.items():
             state = (status.received, status.received < seen.received)
-            known, since_s = previous.get(node, (None, now_s))
-            self._positions[node] = (state, since_s if known == state else now_s)
+            previous_state, since_s = previous_positions.get(node, (None, now_s))
+            self._positions[node] = (state, since_s if previous_state == state else now_s)
         return ProgressView(
             heartbeat_age_s=now_s - self._heartbeat_at_s,
             heartbeat_error=self._heartbeat_error,
             write_error=self._write_error,
             write_error_for_s=now_s - self._write_error_since_s if self._write_error else 0.0,
             unmoved_for_s={node: now_s - at_s for node, (_, at_s) in self._positions.items()},
-            early_exits=self._exits.count,
-            exit_error=self._exits.why,
+            early_exits=self._early_exits.count,
+            exit_error=self._early_exits.why,
         )

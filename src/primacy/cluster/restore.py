@@ -89,14 +89,14 @@ def switch_txn(store: StoreView, record: RestoreRecord, archived_epoch: int = 0)
     Writing the epoch also fails every claim and swap that was planned in the old history.
     """
     # Nodes may already be sealed for the next epoch, so that one is skipped.
-    skipped = Epoch(max(store.epoch, archived_epoch) + 1)
-    first = Epoch(skipped + 1)
+    skipped_epoch = Epoch(max(store.epoch, archived_epoch) + 1)
+    first_epoch = Epoch(skipped_epoch + 1)
     return Txn(
         (_same_attempt(store), unchanged(EPOCH_KEY, store.epoch_mod)),
         (
-            Put(EPOCH_KEY, encoded(skipped)),
-            Put(FIRST_EPOCH_KEY, encoded(first)),
-            _put(replace(record, first_epoch=first)),
+            Put(EPOCH_KEY, encoded(skipped_epoch)),
+            Put(FIRST_EPOCH_KEY, encoded(first_epoch)),
+            _put(replace(record, first_epoch=first_epoch)),
         ),
     )
 

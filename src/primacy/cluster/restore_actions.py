@@ -42,17 +42,16 @@ class RestoreHandler:
         """
         record = _record(view)
         try:
-            # The seed is a restored backup, the present data if a rollback is given up, the
-            # converted data, or the old version's data.
             match record.source:
-                case "archive":
+                case "archive":  # The seed is a restored backup.
                     seed = seed_path(self.directory, record.attempt)
                     await self.engine.reseed(seed, action.epoch)
                 case "upgrade" if view.store.upgrade and view.store.upgrade.is_rolled_back:
+                    # A rollback has been given up, so the seed is this node's present data.
                     await converter_of(self.engine).carry_on(record.attempt, action.epoch)
-                case "upgrade":
+                case "upgrade":  # The seed is the converted data.
                     await converter_of(self.engine).install(record.attempt, action.epoch)
-                case "previous":
+                case "previous":  # The seed is the old version's data.
                     converter = converter_of(self.engine)
                     await converter.revert(record.attempt, action.epoch, is_first=True)
         except (PrimacyError, OSError) as error:
@@ -68,9 +67,9 @@ class RestoreHandler:
 
         Until the node has followed or led an epoch, the engine alone cannot show that.
         """
-        seen = await self.engine.observe()
-        self.builder.observe(seen, self.clock.now_s())
-        self.builder.data_epoch = seen.received.epoch
+        observation = await self.engine.observe()
+        self.builder.observe(observation, self.clock.now_s())
+        self.builder.data_epoch = observation.received.epoch
         self.builder.copied_epoch = epoch
 
 

@@ -36,16 +36,16 @@ from primacy.replication.upgrade import ARCHIVE, BEFORE_SWITCH, UPGRADE_KEY, Upg
 
 def replica_to_hold(policy: Policy, primary: NodeId) -> NodeId | None:
     """Choose a replica that can be promoted, and without which writes are still acknowledged."""
-    acknowledging = set(policy.ack_nodes) - {primary}
-    spare = [
+    ack_replicas = set(policy.ack_nodes) - {primary}
+    spare_nodes = [
         node
         for node in policy.data_nodes
         if node != primary
         and node not in policy.never_promote | policy.delayed
-        and len(acknowledging - {node}) >= policy.acks
+        and len(ack_replicas - {node}) >= policy.acks
     ]
     # Take the one that ranks lowest as a successor, and of equals the last by name.
-    return min(sorted(spare, reverse=True), key=policy.weight, default=None)
+    return min(sorted(spare_nodes, reverse=True), key=policy.weight, default=None)
 
 
 def requested(
@@ -134,13 +134,13 @@ def carry_on_txn(store: StoreView, record: UpgradeRecord, why: str) -> Txn:
     either the new version with nothing lost, or exactly what the rollback was to start from.
     """
     attempt = RestoreRecord(attempt=record.id, node=record.node, source="upgrade")
-    alone = replace(record, phase="switched", held=None, replicas=(), failure=why)
-    txn = _with_switch(store, attempt, alone)
+    without_replicas = replace(record, phase="switched", held=None, replicas=(), failure=why)
+    txn = _with_switch(store, attempt, without_replicas)
     return Txn((*txn.compares, unchanged(DURABILITY_KEY, store.durability_mod)), txn.then)
 
 
 def _with_switch(store: StoreView, attempt: RestoreRecord, record: UpgradeRecord) -> Txn:
     """Combine a restore's switch, which skips one epoch, with a write of the upgrade record."""
     switch = restore.switch_txn(store, attempt)
-    own = put_txn(store, replace(record, first_epoch=Epoch(store.epoch + 2)))
-    return Txn((*switch.compares, *own.compares), (*switch.then, *own.then))
+    upgrade_write = put_txn(store, replace(record, first_epoch=Epoch(store.epoch + 2)))
+    return Txn((*switch.compares, *upgrade_write.compares), (*switch.then, *upgrade_write.then))

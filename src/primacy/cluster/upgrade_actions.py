@@ -47,7 +47,7 @@ class UpgradeHandler:
     async def stop_primary(self, _: do.StopForUpgrade, view: View) -> None:
         """Shut the primary down, and record where its log ends and where its last write is."""
         record = _record(view)
-        async with self._or_fail(view):
+        async with self._failing_upgrade_on_error(view):
             last_write, end = await converter_of(self.engine).stop_primary(record.replicas)
         stopped = partial(
             replace,
@@ -59,13 +59,13 @@ class UpgradeHandler:
 
     async def stop_replica(self, action: do.StopAtEnd, view: View) -> None:
         """Shut this replica down at the end of the log, and remove it from the awaited nodes."""
-        async with self._or_fail(view):
+        async with self._failing_upgrade_on_error(view):
             await converter_of(self.engine).stop_replica(_record(view).id, action.end)
         await self._amend(view, without_awaiting(view.node))
 
     async def convert(self, _: do.Convert, view: View) -> None:
         record = _record(view)
-        async with self._or_fail(view):
+        async with self._failing_upgrade_on_error(view):
             await converter_of(self.engine).convert(record.id, record.bin_dir)
         await self._amend(view, partial(replace, phase="converted"))
 
@@ -86,7 +86,7 @@ class UpgradeHandler:
         await self._amend(view, partial(replace, failure=failure))
 
     @asynccontextmanager
-    async def _or_fail(self, view: View) -> AsyncIterator[None]:
+    async def _failing_upgrade_on_error(self, view: View) -> AsyncIterator[None]:
         """Record any error of the block as the failure of the upgrade, and raise it.
 
         Nothing is retried, because clients are waiting.

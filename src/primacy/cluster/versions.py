@@ -23,6 +23,7 @@ def series(status: NodeStatus | None) -> Series:
 
 def is_newer(one: NodeStatus | None, other: NodeStatus | None) -> bool:
     """Whether both major versions are known and that of `one` is the newer."""
+    # An unknown version is the empty tuple, which sorts before every known one.
     return () < series(other) < series(one)
 
 
@@ -31,12 +32,12 @@ def preferring_oldest(policy: Policy, nodes: Mapping[NodeId, NodeStatus]) -> Pol
     versions = {status.version or status.installed_version for status in nodes.values()}
     if len(versions) < 2:
         return policy
-    lowered = {
+    lowered_priorities = {
         node: policy.priority.get(node, 0) - NEWER_VERSION_WEIGHT
         for node, status in nodes.items()
         if any(is_newer(status, other) for other in nodes.values())
     }
-    return replace(policy, priority={**policy.priority, **lowered})
+    return replace(policy, priority={**policy.priority, **lowered_priorities})
 
 
 def unable_to_follow(nodes: Mapping[NodeId, NodeStatus], node: NodeId) -> list[NodeId]:

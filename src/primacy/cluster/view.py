@@ -49,7 +49,7 @@ class StoreView:
     epoch: Epoch = Epoch(0)
     epoch_mod: Revision = Revision(0)
     epoch_version: int = 0
-    """How often the epoch key was written. It equals `epoch` if this store counted from 1."""
+    """How often the epoch key was written. It equals `epoch` unless epochs were skipped."""
     primary: PrimaryRecord | None = None
     primary_mod: Revision = Revision(0)
     primary_lease: int = 0
@@ -282,7 +282,7 @@ class View:
     why_failed: Mapping[str, str] = field(default_factory=dict)
     """The last error message, by action name."""
     futile_copies: int = 0
-    """The copies made since this node was last a healthy replica for some time."""
+    """How often this node has been cloned since it last stayed a healthy replica for a while."""
     copied_for_s: float = 0.0
     """The time since the last of them."""
     futile_span_s: float = 0.0
@@ -368,10 +368,10 @@ def has_earlier_task(view: View, node: NodeId, other: NodeId) -> bool:
     If the sync set cannot spare both, the earlier task runs first.
     """
     task = view.store.tasks.get(node)
-    asked_at = view.store.task_mods
+    task_revisions = view.store.task_mods
     if task is None or task.kind == "restart-agent":
         return False
-    return other not in asked_at or asked_at[node] < asked_at[other]
+    return other not in task_revisions or task_revisions[node] < task_revisions[other]
 
 
 def is_silent(view: View, policy: Policy, node: NodeId, *, unheard_s: float = 0.0) -> bool:

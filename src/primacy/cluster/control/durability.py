@@ -100,14 +100,14 @@ async def set_policy(
     configured = _configured(context)
     record = merged(effective.policy or configured, requested, wall_s=context.clock.wall_s())
     # Only these nodes count towards `acks`. The others are named in the error message.
-    counted = context.roster.voting_data_nodes
-    uncounted = [node for node in context.roster.data_nodes if node not in counted]
-    problems = policy_problems(record, capabilities, counted, uncounted)
+    voting_nodes = context.roster.voting_data_nodes
+    other_nodes = [node for node in context.roster.data_nodes if node not in voting_nodes]
+    problems = policy_problems(record, capabilities, voting_nodes, other_nodes)
     if record.acks == 0 and await _is_site_with_replicas(context):
         problems.append(_SITE_NEEDS_ACKS)
     # `ack_sites` is set if acknowledgements must come from another location than the primary's.
-    if context.roster.ack_sites and record.acks > (most := context.roster.acks_max):
-        problems.append(f"acks = {record.acks}: only {most} can come from other sites")
+    if context.roster.ack_sites and record.acks > (acks_max := context.roster.acks_max):
+        problems.append(f"acks = {record.acks}: only {acks_max} can come from other sites")
     if problems:
         raise Rejected("; ".join(problems), hint="Nothing was changed.")
     await _write(context.store, effective, Put(POLICY_KEY, encoded(record)))
@@ -259,7 +259,8 @@ def missing(effective: EffectivePolicy, policy: DurabilityPolicy) -> str:
     if policy.acks == 0:
         return "" if durability.is_lossy else f"{primary.node} still waits for {shown(durability)}"
     # With `on_timeout = "degrade"`, the policy itself allows fewer acknowledgements while replicas
-    # are missing.
+    # are missing. The record then has none, or requires all its members and still fewer than the
+    # policy.
     is_lowered = (
         durability.is_degraded or 0 < len(durability.members) <= durability.acks < policy.acks
     )

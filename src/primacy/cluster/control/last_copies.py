@@ -15,12 +15,12 @@ from primacy.replication.records import GLOBAL_VARIABLE, NODES_PREFIX, NodeStatu
 async def last_copy_warnings(store: Store, discarded: Collection[str]) -> list[str]:
     """Name the objects that only the `discarded` nodes have. The result has at most one item."""
     statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
-    owned = [
+    objects_with_node = [
         (status.node, str(each))
         for status in statuses
         for each in status.local_objects
         if each.kind != GLOBAL_VARIABLE
     ]
-    kept = {what for node, what in owned if node not in discarded}
-    lost = {what for _, what in owned} - kept
-    return [f"this discards the last copy of {named(lost)}"] if lost else []
+    kept_objects = {description for node, description in objects_with_node if node not in discarded}
+    lost_objects = {description for _, description in objects_with_node} - kept_objects
+    return [f"this discards the last copy of {named(lost_objects)}"] if lost_objects else []

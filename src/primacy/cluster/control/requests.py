@@ -126,11 +126,11 @@ async def switchover(
     objects that it would otherwise leave behind.
     """
     target = None if to is None else context.roster.candidate(to)
-    due = ""
+    note = ""
     if context.roster.compares_migrations:
         began_s = context.clock.now_s()
         within_s = 0.0 if force else min(COMPARISON_WAIT_S, timeout_s * COMPARISON_SHARE)
-        due = await _wait_for_comparison(context, within_s, report)
+        note = await _wait_for_comparison(context, within_s, report)
         timeout_s -= min(context.clock.now_s() - began_s, within_s)
     request = SwitchoverRequest(
         request_id=secrets.token_hex(8),
@@ -141,7 +141,7 @@ async def switchover(
         wall_s=context.clock.wall_s(),
     )
     outcome = await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
-    return replace(outcome, detail=f"{outcome.detail}; {due}") if due else outcome
+    return replace(outcome, detail=f"{outcome.detail}; {note}") if note else outcome
 
 
 async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:
@@ -157,8 +157,8 @@ async def _wait_for_comparison(context: ControlContext, within_s: float, report:
         migration, _ = await read(context.store, MIGRATION_KEY, Migration)
         if migration is None or not migration.is_due:
             return ""
-        # Wait only for the changes up to the one that was the latest at first. All those before
-        # `due_since_s` have been compared.
+        # Wait only for the schema changes that had been made at the first read, and not for later
+        # ones. All changes before `due_since_s` have been compared.
         last_change_s = last_change_s or migration.changed_at_s
         if migration.due_since_s > last_change_s:
             return ""
@@ -179,33 +179,35 @@ async def failover(
     report: Report = ignore_progress,
 ) -> RequestOutcome:
     """Promote a replica, accepting the loss of writes that exist only on the failed `nodes`."""
-    recorded = await _recorded_nodes(context.store)
-    given_up = tuple(sorted({recorded.get(name) or context.roster.node(name) for name in nodes}))
-    if not given_up:
+    recorded_nodes = await _recorded_nodes(context.store)
+    lost_nodes = tuple(
+        sorted({recorded_nodes.get(name) or context.roster.node(name) for name in nodes})
+    )
+    if not lost_nodes:
         raise Rejected(
             "no nodes were given",
             hint="Name the nodes whose data is permanently lost.",
         )
     if not is_loss_accepted:
         raise Rejected(
-            f"writes that were acknowledged may exist only on {', '.join(given_up)}",
+            f"writes that were acknowledged may exist only on {', '.join(lost_nodes)}",
             hint="Restart these nodes if you can. Otherwise confirm with --accept-loss.",
         )
     if (await context.store.range(PAUSE_KEY)).items:
         raise Conflict("the cluster is paused", hint="Run `primacy resume` first.")
     request = FailoverRequest(
-        request_id=secrets.token_hex(8), accept_loss=given_up, wall_s=context.clock.wall_s()
+        request_id=secrets.token_hex(8), accept_loss=lost_nodes, wall_s=context.clock.wall_s()
     )
-    before, _ = await read(context.store, PRIMARY_KEY, PrimaryRecord)
+    old_primary, _ = await read(context.store, PRIMARY_KEY, PrimaryRecord)
     try:
         return await ask(context.store, FAILOVER_KEY, request, timeout_s, report)
     except Withdrawn:
         elected, _ = await read(context.store, PRIMARY_KEY, PrimaryRecord)
-        if elected is None or elected == before:
+        if elected is None or elected == old_primary:
             raise
     raise OutcomeUnknown(
         f"{elected.node} has been elected, but has not enabled writes within {timeout_s:.0f} s."
-        f" Writes that only {', '.join(given_up)} had may have been given up",
+        f" Writes that only {', '.join(lost_nodes)} had may have been given up",
         hint="`primacy status` says what it waits for.",
     )
 
@@ -261,16 +263,16 @@ async def ask(
         raise Rejected("the timeout is not a number", hint="Give it in seconds.")
     value = encoded(request)
     lease = await store.grant(min(max(0.0, timeout_s) + LEASE_MARGIN_S, LEASE_TTL_MAX_S))
-    wanted = Put(key, value, lease.lease)
-    written = await store.txn(Txn(compares=(absent(key),), then=(wanted,)))
-    if not written.is_success:
+    put = Put(key, value, lease.lease)
+    result = await store.txn(Txn(compares=(absent(key),), then=(put,)))
+    if not result.is_success:
         raise Conflict(
             "another request of this kind is under way",
             hint="See `primacy status`, and try again when it has finished.",
         )
     try:
         async with asyncio.timeout(timeout_s):
-            outcome = await _outcome(store, request.request_id, written.revision, report)
+            outcome = await _outcome(store, request.request_id, result.revision, report)
     except TimeoutError:
         raise await _withdraw_after_timeout(store, key, value, timeout_s) from None
     except asyncio.CancelledError:
@@ -311,25 +313,25 @@ async def _outcome(
     store: Store, request_id: str, revision: Revision, report: Report
 ) -> RequestOutcome:
     """Watch the store from `revision` until the request's outcome appears, reporting progress."""
-    wanted = f"{OUTCOMES_PREFIX}{request_id}"
+    outcome_key = f"{OUTCOMES_PREFIX}{request_id}"
     reported: set[str] = set()
     while True:
         try:
-            return await _watched_outcome(store, wanted, revision, report, reported)
+            return await _watch_for_outcome(store, outcome_key, revision, report, reported)
         except Compacted:  # A member restarted. The request may have finished during the gap.
-            found = await store.range(wanted)
-            if found.items:
-                return decoded(RequestOutcome, found.items[0].value)
-            revision = Revision(found.revision + 1)
+            listing = await store.range(outcome_key)
+            if listing.items:
+                return decoded(RequestOutcome, listing.items[0].value)
+            revision = Revision(listing.revision + 1)
 
 
-async def _watched_outcome(
-    store: Store, wanted: str, revision: Revision, report: Report, reported: set[str]
+async def _watch_for_outcome(
+    store: Store, outcome_key: str, revision: Revision, report: Report, reported: set[str]
 ) -> RequestOutcome:
     async with store.watch(PREFIX, is_prefix=True, from_revision=revision) as batches:
         async for batch in batches:
             for change in batch.changes:
-                if change.key == wanted and change.after is not None:
+                if change.key == outcome_key and change.after is not None:
                     return decoded(RequestOutcome, change.after.value)
                 line = progress_line(change)
                 if line is not None and line not in reported:

@@ -55,13 +55,13 @@ def behind(snapshot: ClusterStatus, node: NodeId) -> int | None:
     """
     if snapshot.primary is None or role(snapshot, node) is not Role.REPLICA:
         return None
-    own = snapshot.nodes.get(node)
+    status = snapshot.nodes.get(node)
     primary = snapshot.nodes.get(snapshot.primary.node)
-    if own is None or primary is None or own.is_diverged:
+    if status is None or primary is None or status.is_diverged:
         return None
-    if own.state != "running" or primary.state != "running":
+    if status.state != "running" or primary.state != "running":
         return None
-    return max(0, primary.received.sequence - own.applied.sequence)
+    return max(0, primary.received.sequence - status.applied.sequence)
 
 
 def suspicion(snapshot: ClusterStatus, node: NodeId) -> dict[str, float]:
@@ -102,10 +102,10 @@ def notes(snapshot: ClusterStatus) -> list[str]:
     if policy is None:
         return []
     # Replicas with a purpose, and those kept for disaster recovery, do not count.
-    reserved = sum(bool(each.purpose or each.is_dr) for each in snapshot.placements.values())
-    data_nodes = len(snapshot.members) - len(snapshot.witnesses) - reserved
-    note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)
-    return [note] if note and data_nodes else []
+    reserved_count = sum(bool(each.purpose or each.is_dr) for each in snapshot.placements.values())
+    data_node_count = len(snapshot.members) - len(snapshot.witnesses) - reserved_count
+    note = layout_note(data_node_count, acks=policy.acks, on_timeout=policy.on_timeout)
+    return [note] if note and data_node_count else []
 
 
 def _policy_answer(snapshot: ClusterStatus) -> PolicyAnswer | None:

@@ -81,9 +81,13 @@ async def perform(
     report: Report = ignore_progress,
 ) -> RequestOutcome:
     """Submit a task for the node's current instance and wait for the outcome."""
-    of = await _instance(context, node, kind)
+    instance = await _instance(context, node, kind)
     task = NodeTask(
-        request_id=secrets.token_hex(8), node=node, kind=kind, of=of, wall_s=context.clock.wall_s()
+        request_id=secrets.token_hex(8),
+        node=node,
+        kind=kind,
+        of=instance,
+        wall_s=context.clock.wall_s(),
     )
     return await ask(context.store, node_key(TASKS_PREFIX, node), task, timeout_s, report)
 
@@ -96,25 +100,25 @@ async def _instance(context: ControlContext, node: NodeId, kind: Kind) -> str:
     if node in context.roster.witnesses:
         return await _witness_instance(context, node)
     status = await status_of(context, node)
-    of = {
+    instance = {
         "reinit": status.incarnation or "",
         "restart-database": str(status.server_start),
         "restart-agent": status.agent,
     }[kind]
-    if not of or (kind == "restart-database" and status.state != "running"):
+    if not instance or (kind == "restart-database" and status.state != "running"):
         raise Conflict(
             f"cannot run {kind} on {node} now: its server is {status.state}",
             hint="See `primacy status`. The agent may already be repairing the node.",
         )
-    return of
+    return instance
 
 
 async def _witness_instance(context: ControlContext, node: NodeId) -> str:
     """Identify a witness's agent by its report on the configuration, since it has no status."""
-    seen, _ = await read(context.store, node_key(CONFIG_SEEN_PREFIX, node), ConfigSeen)
-    if seen is None:
+    config_report, _ = await read(context.store, node_key(CONFIG_SEEN_PREFIX, node), ConfigSeen)
+    if config_report is None:
         raise _not_reported(node)
-    return seen.agent
+    return config_report.agent
 
 
 def data_node(context: ControlContext, name: str) -> NodeId:

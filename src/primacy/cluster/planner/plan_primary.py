@@ -89,9 +89,9 @@ def plan_primary(view: View, policy: Policy) -> Plan:
         )
     if view.store.handover is not None:
         return _during_handover(view, policy)
-    first = plan_stop(view, policy, record) or _void_request(view, record)
-    if first is not None:
-        return first
+    urgent_step = plan_stop(view, policy, record) or _end_obsolete_request(view, record)
+    if urgent_step is not None:
+        return urgent_step
     if view.page.state != "open" or view.engine.is_read_only:
         return _open(view, record)
     return _while_writable(view, policy, record)
@@ -115,8 +115,8 @@ def _while_writable(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     """Plan for a primary that accepts writes."""
     if view.transition is not None:
         return plan_transition(view, policy, record, view.transition)
-    if (pausing := plan_pause(view, policy)) is not None:
-        return pausing
+    if (upgrade_step := plan_pause(view, policy)) is not None:
+        return upgrade_step
     if view.store.switchover is not None:
         return _begin_handover(view, policy, record)
     task = plan_task(view, policy)
@@ -127,11 +127,11 @@ def _while_writable(view: View, policy: Policy, record: DurabilityRecord) -> Pla
         return step
     if view.engine.has_old_data and view.store.first_epoch and view.store.restore is None:
         return act(ForgetOldData(reason="the restore is complete: removing the discarded data"))
-    leaving = _hand_over_if_wrong(view, policy, record, step)
-    return leaving or _return_to_preferred(view, policy, record, step) or step
+    handover_step = _hand_over_if_wrong(view, policy, record, step)
+    return handover_step or _return_to_preferred(view, policy, record, step) or step
 
 
-def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
+def _end_obsolete_request(view: View, record: DurabilityRecord) -> Plan | None:
     """Answer and remove an operator's request that no longer applies."""
     if view.page.state != "open":
         return None
@@ -167,8 +167,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     problem = _problem_with(view, policy, record, target)
     if target is None or problem:
         return _end_switchover(view, request, problem, is_done=target == view.node)
-    if (holding := _hold_for_left_behind(view, policy, request, target)) is not None:
-        return holding
+    if (objection := _hold_for_left_behind(view, policy, request, target)) is not None:
+        return objection
     # A switchover that a former primary began is older than the primary record. It is begun again,
     # so that the routers drain this node's sessions.
     if request.is_begun and view.store.switchover_mod > view.store.primary_mod:
@@ -177,10 +177,10 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
             why = f"{view.node} could not hand over and remains primary: {refusal}"
             return _end_switchover(view, request, why)
         store = view.store
-        draining = plan_drain(
+        drain_wait = plan_drain(
             view, policy, (view.node, target), store.switchover_mod, store.switchover_for_s
         )
-        return draining or act(
+        return drain_wait or act(
             OfferHandover(
                 request_id=request.request_id,
                 target=target,
@@ -188,16 +188,16 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
                 reason=f"switchover to {target}, as requested",
             )
         )
-    if not request.is_begun and (departing := plan_departures(view, policy, target)):
-        return departing
-    behind = view.engine.received.sequence - view.store.nodes[target].applied.sequence
-    if behind > policy.handover_lag_max:
+    if not request.is_begun and (departure_wait := plan_departures(view, policy, target)):
+        return departure_wait
+    lag = view.engine.received.sequence - view.store.nodes[target].applied.sequence
+    if lag > policy.handover_lag_max:
         if view.store.switchover_for_s < policy.handover_catch_up_s:
             return wait(
-                f"{target} is {behind} {policy.position_unit} behind: it catches up first", 0.05
+                f"{target} is {lag} {policy.position_unit} behind: it catches up first", 0.05
             )
         why = (
-            f"{target} is still {behind} {policy.position_unit} behind after "
+            f"{target} is still {lag} {policy.position_unit} behind after "
             f"{policy.handover_catch_up_s:.0f} s: writes were not interrupted"
         )
         return _end_switchover(view, request, why)
@@ -215,15 +215,15 @@ def _left_behind(view: View, target: NodeId) -> list[LeftBehind]:
 
     This uses the node's latest observation, which it may not have published yet.
     """
-    own = NodeStatus(node=view.node, local_objects=view.engine.local_objects)
-    nodes = {**view.store.nodes, view.node: own}
+    own_status = NodeStatus(node=view.node, local_objects=view.engine.local_objects)
+    nodes = {**view.store.nodes, view.node: own_status}
     return lasting(left_behind(nodes, view.store.suspects, view.node, target))
 
 
 def _obstacles(view: View, policy: Policy, target: NodeId) -> list[LeftBehind]:
     """List those of the things left behind for which an operator's switchover is refused."""
-    refused = SERIOUS if policy.refuses_stranding else ("destroyed",)
-    return [each for each in _left_behind(view, target) if each.harm in refused]
+    refused_harms = SERIOUS if policy.refuses_stranding else ("destroyed",)
+    return [each for each in _left_behind(view, target) if each.harm in refused_harms]
 
 
 def _hold_for_left_behind(

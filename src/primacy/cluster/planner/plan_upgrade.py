@@ -68,8 +68,8 @@ def plan_pause(view: View, policy: Policy) -> Plan | None:
     if record.phase == "requested":
         return act(BeginUpgrade(reason=f"an upgrade to {record.version} was requested"))
     nodes = (view.node, *record.replicas)
-    draining = plan_drain(view, policy, nodes, store.upgrade_mod, store.upgrade_for_s)
-    return draining or act(StopForUpgrade(reason="shutting down for the upgrade"))
+    drain_wait = plan_drain(view, policy, nodes, store.upgrade_mod, store.upgrade_for_s)
+    return drain_wait or act(StopForUpgrade(reason="shutting down for the upgrade"))
 
 
 def plan_conversion(view: View, policy: Policy) -> Plan | None:
@@ -136,14 +136,14 @@ def _task_of_held(view: View) -> Plan | None:
     task = view.store.tasks.get(view.node)
     if task is None:
         return None
-    # `why` is the reason for refusing the task, or empty if it is done. `task.of` is the agent
+    # `refusal` is the reason for refusing the task, or empty if it is done. `task.of` is the agent
     # process to be replaced, so a different one has already restarted.
     if task.kind != "restart-agent":
-        why = f"{view.node} is not changed: {HELD}"
+        refusal = f"{view.node} is not changed: {HELD}"
     elif task.of != view.agent:
-        why = ""
-    elif refusal := view.why_failed.get(RestartAgent.__name__):
-        why = f"{view.node} would not start again: {refusal}"
+        refusal = ""
+    elif restart_error := view.why_failed.get(RestartAgent.__name__):
+        refusal = f"{view.node} would not start again: {restart_error}"
     else:
         return act(RestartAgent(reason="a restart of the agent was requested"))
     return act(
@@ -151,8 +151,8 @@ def _task_of_held(view: View) -> Plan | None:
             node=view.node,
             mod=view.store.task_mods[view.node],
             request_id=task.request_id,
-            is_done=not why,
-            reason=why or "the agent has restarted",
+            is_done=not refusal,
+            reason=refusal or "the agent has restarted",
         )
     )
 
@@ -165,10 +165,10 @@ def plan_reuse(view: View) -> Plan | None:
         return None
     if record.holds and record.held == view.node:
         return _task_of_held(view) or wait(HELD)
-    failures = view.failures.get(Relink.__name__, 0)
-    if record.phase == "reverted" and not failures and store.primary is not None:
+    failure_count = view.failures.get(Relink.__name__, 0)
+    if record.phase == "reverted" and not failure_count and store.primary is not None:
         return act(Relink(donor=None, reason="going back to its data of the old version"))
-    if record.phase != "switched" or view.node not in record.replicas or failures >= LINKS_MAX:
+    if record.phase != "switched" or view.node not in record.replicas or failure_count >= LINKS_MAX:
         return None
     donor = store.nodes.get(store.primary.node) if store.primary else None
     # A primary has the new data once it refuses the epochs before `first_epoch`.
