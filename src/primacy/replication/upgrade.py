@@ -3,6 +3,7 @@
 key under cluster/     value              written by
 server-upgrade         UpgradeRecord      the job and the nodes; the last one is never removed
 upgrade-orders/ID      Order              the job or a command, and the node that answers
+
 docs/contributors/protocols/upgrade.md has the rules.
 
 An upgrade that restarts one server after another has the phase `rolling`. One that converts the

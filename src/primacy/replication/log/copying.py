@@ -32,7 +32,7 @@ class LogCopier:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._stopped = (0, 0, 0)
+        self._resume_point = (0, 0, 0)
         """The segment's salt, the index of the last record copied, and the offset after it."""
 
     def copy(self, after: int, until: int, out: IO[bytes], bytes_max: int) -> Header:
@@ -41,17 +41,18 @@ class LogCopier:
         It copies at least one record, and stops at `until`, at about `bytes_max` or at the end of a
         segment. The records up to `until` must have been written in full.
         """
-        head = self._segment(after)
+        head = self._find_head(after)
         path = file_path(self._directory, head.number)
-        salt, index, offset = self._stopped
+        salt, index, offset = self._resume_point
         # The salt is a random number that identifies a file. Start from the file's first record
         # unless the previous call stopped in the same file, before the wanted records.
         if salt != head.salt or index > after:
             index, offset = head.before.index, head.first_offset
         copied = bytearray()
-        last = b""
+        last_record = b""
         with path.open("rb", buffering=1 << 18) as file:
             file.seek(offset)
+            # Each entry begins with the 8 bytes of `_PREFIX`, and `rest` is what follows them.
             while index < until and len(copied) < bytes_max and (prefix := file.read(8)):
                 # A prefix that was cut short is padded, and then fails the checks below.
                 length, checksum = _PREFIX.unpack(prefix.ljust(8))
@@ -61,15 +62,15 @@ class LogCopier:
                 offset += length
                 # A sync mark has no index. A record gets the next one, and is copied if wanted.
                 if length != MARK_BYTES and (index := index + 1) > after:
-                    last = prefix + rest
-                    copied += last
-        if not last or header_at(last).index != index:
+                    last_record = prefix + rest
+                    copied += last_record
+        if not last_record or header_at(last_record).index != index:
             raise corrupt(path, offset, f"the records after {after} are incomplete")
         out.write(copied)
-        self._stopped = (head.salt, index, offset)
-        return header_at(last)
+        self._resume_point = (head.salt, index, offset)
+        return header_at(last_record)
 
-    def _segment(self, after: int) -> Head:
+    def _find_head(self, after: int) -> Head:
         """The header of the file that has the record after `after`. Raises `Purged` if none has."""
         head = None
         for number in reversed(file_numbers(self._directory)):

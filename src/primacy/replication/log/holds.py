@@ -47,8 +47,8 @@ class Holds:
                 hint="Release a hold that is no longer needed.",
             )
         self._indexes[name] = index
-        written = self._written.get(name)
-        if written is None or index < written:
+        written_index = self._written.get(name)
+        if written_index is None or index < written_index:
             self.write()
 
     def release(self, name: str) -> None:
@@ -59,10 +59,10 @@ class Holds:
 
     def lower(self, index: int) -> None:
         """Move later holds back to `index`, the log's new end, to retain what is appended next."""
-        above = [name for name, held in self._indexes.items() if held > index]
-        for name in above:
+        later_names = [name for name, held_index in self._indexes.items() if held_index > index]
+        for name in later_names:
             self._indexes[name] = index
-        if above:
+        if later_names:
             self.write()
 
     def write(self) -> None:

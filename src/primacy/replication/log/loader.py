@@ -53,14 +53,14 @@ def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink
         return Opened([segment], spans_of(gtids, last=base.index), base, tail)
     heads = checked_heads(directory, numbers)
     segments = [closed_segment(directory, head) for head in heads[:-1]]
-    last = heads[-1]
-    path = file_path(directory, last.number)
-    fd, scanned = recover_last(path, last, events)
-    tail = Tail(fd, last, end_offset=scanned.end_offset, marked_offset=scanned.durable_offset)
-    segments.append(Segment(path, last, scanned.end_offset, scanned.index))
+    last_head = heads[-1]
+    path = file_path(directory, last_head.number)
+    fd, scanned = recover_last(path, last_head, events)
+    tail = Tail(fd, last_head, end_offset=scanned.end_offset, marked_offset=scanned.durable_offset)
+    segments.append(Segment(path, last_head, scanned.end_offset, scanned.index))
     # A span gives the primary and first index of an epoch. The last file's header has those of the
     # earlier files, and the scan has found the rest.
-    spans = [*spans_of(last.gtids, last=last.before.index), *scanned.starts]
+    spans = [*spans_of(last_head.gtids, last=last_head.before.index), *scanned.starts]
     return Opened(segments, spans, scanned.end, tail)
 
 

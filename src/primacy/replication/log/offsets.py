@@ -64,8 +64,8 @@ class SparseIndex:
 
     def before(self, index: int) -> tuple[int, int]:
         """Return the last known (index, offset) at or before `index`."""
-        place = max(bisect_right(self._indexes, index) - 1, 0)
-        return self._indexes[place], self._offsets[place]
+        entry = max(bisect_right(self._indexes, index) - 1, 0)
+        return self._indexes[entry], self._offsets[entry]
 
     def until(self, offset: int) -> "SparseIndex":
         """Return a copy without the entries at or after `offset`."""
@@ -106,11 +106,11 @@ def frames(segment: Segment, index: int) -> Iterator[Frame]:
     Raises `Corrupt` for an impossible length, and `FileNotFoundError` if the file was purged.
     """
     sparse_index = segment.index or index_of(segment)
-    at, offset = sparse_index.before(index)
+    first, offset = sparse_index.before(index)
     end_offset = segment.end_offset
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        for frame in _walk(fd, segment.path, at, offset, end_offset, step_bytes=WALK_BYTES):
+        for frame in _walk(fd, segment.path, first, offset, end_offset, step_bytes=WALK_BYTES):
             if frame.index >= index:
                 yield frame
     finally:
@@ -140,26 +140,24 @@ def _walk(
     read_bytes = step_bytes
     while offset < end_offset:
         data = os.pread(fd, min(read_bytes, end_offset - offset), offset)
-        place = 0
+        cursor = 0
         while True:
-            length = length_at(data, place)
+            length = length_at(data, cursor)
             if length == MARK_BYTES:
-                place += length
-            elif HEADER_BYTES <= length <= len(data) - place:
-                yield Frame(index, offset + place, place, place + length, data)
+                cursor += length
+            elif HEADER_BYTES <= length <= len(data) - cursor:
+                yield Frame(index, offset + cursor, cursor, cursor + length, data)
                 index += 1
-                place += length
+                cursor += length
             else:
                 break
         # Continue after the entries that were complete. If there was none, the next record is
         # either larger than the buffer or damaged.
-        if place:
-            offset += place
+        is_length_possible = HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset)
+        if cursor:
+            offset += cursor
             read_bytes = step_bytes
-        elif (
-            HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset)
-            and read_bytes < length
-        ):
+        elif is_length_possible and read_bytes < length:
             read_bytes = length
         else:
             raise corrupt(path, offset, f"a record says that it is {length} bytes long")
@@ -178,13 +176,13 @@ def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes
         while True:
             read_bytes = bytes_max + EVERY_BYTES + WALK_BYTES
             data = os.pread(fd, min(read_bytes, end_offset - offset), offset)
-            taken = _take(data, index, after=after, last=last, bytes_max=bytes_max)
-            if taken.pieces:
-                return b"".join(taken.pieces)
-            offset = offset + taken.end
-            index = taken.next_index
+            extracted = _extract_records(data, index, after=after, last=last, bytes_max=bytes_max)
+            if extracted.pieces:
+                return b"".join(extracted.pieces)
+            offset = offset + extracted.end
+            index = extracted.next_index
             # The buffer had only unwanted records and sync marks, so read on after them.
-            if taken.end:
+            if extracted.end:
                 continue
             length = length_at(data, 0)  # This record is larger than the buffer.
             if not HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset):
@@ -197,41 +195,43 @@ def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes
         os.close(fd)
 
 
-class _Taken(NamedTuple):
+class _Extracted(NamedTuple):
     pieces: list[bytes]
     end: int
     """Where in the buffer the next frame begins."""
     next_index: int
 
 
-def _take(data: bytes, index: int, *, after: int, last: int, bytes_max: int) -> _Taken:
+def _extract_records(
+    data: bytes, index: int, *, after: int, last: int, bytes_max: int
+) -> _Extracted:
     """Extract the records after `after`, without sync marks. `data` begins at record `index`."""
     pieces: list[bytes] = []
     size = len(data)
     left_bytes = bytes_max
-    place = 0
-    # `begin` is the offset of the current run of wanted records, or -1 if there is none.
-    begin = -1
+    cursor = 0
+    # `run_start` is the offset of the current run of wanted records, or -1 if there is none.
+    run_start = -1
     while index <= last:
-        length = length_at(data, place)
+        length = length_at(data, cursor)
         if length == MARK_BYTES:
-            if begin >= 0:
-                pieces.append(data[begin:place])
-                begin = -1
-            place += length
+            if run_start >= 0:
+                pieces.append(data[run_start:cursor])
+                run_start = -1
+            cursor += length
             continue
-        if not HEADER_BYTES <= length <= size - place:
+        if not HEADER_BYTES <= length <= size - cursor:
             break
         if index > after:
-            if length > left_bytes and (pieces or begin >= 0):
+            if length > left_bytes and (pieces or run_start >= 0):
                 break
             left_bytes -= length
-            begin = place if begin < 0 else begin
+            run_start = cursor if run_start < 0 else run_start
         index += 1
-        place += length
-    if begin >= 0:
-        pieces.append(data[begin:place])
-    return _Taken(pieces, place, index)
+        cursor += length
+    if run_start >= 0:
+        pieces.append(data[run_start:cursor])
+    return _Extracted(pieces, cursor, index)
 
 
 def intact_prefix(segment: Segment, after: int, data: bytes) -> bytes:

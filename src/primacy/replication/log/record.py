@@ -25,16 +25,16 @@ VERSION = 1
 RECORD_BYTES_MAX = 16 << 20
 """The size limit of a record, chosen so that it fits in a wire frame with its envelope."""
 
-_SEALED = struct.Struct("<II8s")  # Length, checksum, chain.
+_BEFORE_BODY = struct.Struct("<II8s")  # Length, checksum, chain.
 _BODY = struct.Struct("<BBHQ16sQqQ")  # Version, kind, flags, epoch, source, index, time, schema.
 _HEADER = struct.Struct("<IIQBBHQ16sQqQ")  # Both of the above.
 _PLAIN = struct.Struct("<II8sBBHQ16sQ")  # A header up to the index, the chain as bytes.
 _LENGTH = struct.Struct("<I")
 _CHECKED = struct.Struct("<II")  # The length and checksum, which precede the checked bytes.
-_UNCHAINED = blake2b(digest_size=8)
+_EMPTY_HASHER = blake2b(digest_size=8)
 """Copied for each record's chain hash, which is a third cheaper than creating a hasher."""
 _CHAIN_AT = 8
-_BODY_AT = _SEALED.size
+_BODY_AT = _BEFORE_BODY.size
 HEADER_BYTES = _HEADER.size
 
 
@@ -148,9 +148,9 @@ def encode(
     chain = after.chain.to_bytes(8, "little")
     # This loop runs for every commit, so it avoids attribute lookups.
     pack = _BODY.pack
-    seal = _CHECKED.pack
+    pack_prefix = _CHECKED.pack
     crc32 = zlib.crc32
-    unchained = _UNCHAINED.copy
+    new_hasher = _EMPTY_HASHER.copy
     for entry in entries:
         index += 1
         payload = entry.payload
@@ -174,12 +174,12 @@ def encode(
             )
             + payload
         )
-        link = unchained()
-        link.update(chain)
-        link.update(body)
-        chain = link.digest()
-        covered = chain + body
-        pieces += (seal(length, crc32(covered, length)), covered)
+        hasher = new_hasher()
+        hasher.update(chain)
+        hasher.update(body)
+        chain = hasher.digest()
+        checked_bytes = chain + body
+        pieces += (pack_prefix(length, crc32(checked_bytes, length)), checked_bytes)
     return b"".join(pieces), Point(epoch, index, int.from_bytes(chain, "little"))
 
 
@@ -189,7 +189,7 @@ def encode_local(kind: Kind, payload: bytes, *, at: Point) -> bytes:
     body = _BODY.pack(VERSION, kind, 0, at.epoch, bytes(16), at.index, 0, 0) + payload
     chain = at.chain.to_bytes(8, "little")
     length = HEADER_BYTES + len(payload)
-    return _SEALED.pack(length, zlib.crc32(chain + body, length), chain) + body
+    return _BEFORE_BODY.pack(length, zlib.crc32(chain + body, length), chain) + body
 
 
 def length_at(data: bytes | memoryview, offset: int) -> int:
@@ -206,7 +206,7 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> Header:
     length, _, chain, version, kind, flags, epoch, source, index, commit_time_us, schema = fields
     record_kind = _KINDS.get(kind)
     if version != VERSION or flags or record_kind is None:
-        raise _newer(index, version, kind, flags)
+        raise _newer_format(index, version, kind, flags)
     return Header(length, chain, record_kind, epoch, source, index, commit_time_us, schema)
 
 
@@ -238,7 +238,7 @@ def decode(data: bytes) -> Iterator[tuple[Header, bytes]]:
             raise _no_record(offset, size)
         record_kind = kinds.get(kind)
         if version != VERSION or flags or record_kind is None:
-            raise _newer(index, version, kind, flags)
+            raise _newer_format(index, version, kind, flags)
         header = Header(length, chain, record_kind, epoch, source, index, time_us, schema)
         yield header, data[offset + HEADER_BYTES : end]
         offset = end
@@ -251,7 +251,7 @@ def _no_record(offset: int, size: int) -> Corrupt:
     )
 
 
-def _newer(index: int, version: int, kind: int, flags: int) -> Rejected:
+def _newer_format(index: int, version: int, kind: int, flags: int) -> Rejected:
     return Rejected(
         f"record {index} has version {version}, kind {kind}, flags {flags:#x}: this primacy "
         f"reads version {VERSION}, kinds 1 to {max(_KINDS)}, no flags",
@@ -274,9 +274,9 @@ def follow(header: Header, data: bytes | memoryview, offset: int, *, after: Poin
             hint="The sender's log is invalid. Clone this node.",
         )
     body = memoryview(data)[offset + _BODY_AT : offset + header.length]
-    chained = blake2b(after.chain.to_bytes(8, "little"), digest_size=8)
-    chained.update(body)
-    if int.from_bytes(chained.digest(), "little") != header.chain:
+    hasher = blake2b(after.chain.to_bytes(8, "little"), digest_size=8)
+    hasher.update(body)
+    if int.from_bytes(hasher.digest(), "little") != header.chain:
         raise Conflict(
             f"record {header.epoch}/{header.index} belongs to another history: its chain does not "
             f"follow from {after}",
@@ -297,8 +297,8 @@ def plain_run(data: bytes, offset: int, *, after: Point, source: bytes) -> tuple
     index = after.index
     chain = after.chain.to_bytes(8, "little")
     while offset + HEADER_BYTES <= size:
-        length, checksum, stored, version, kind, flags, its_epoch, its_source, its_index = unpack(
-            data, offset
+        length, checksum, its_chain, version, kind, flags, its_epoch, its_source, its_index = (
+            unpack(data, offset)
         )
         end = offset + length
         if (
@@ -311,11 +311,11 @@ def plain_run(data: bytes, offset: int, *, after: Point, source: bytes) -> tuple
         if version != VERSION or flags or kind not in _PLAIN_KINDS or its_source != source:
             break
         body = data[offset + _BODY_AT : end]
-        if crc32(stored + body, length) != checksum:
+        if crc32(its_chain + body, length) != checksum:
             break
-        if blake2b(chain + body, digest_size=8).digest() != stored:
+        if blake2b(chain + body, digest_size=8).digest() != its_chain:
             break
-        chain = stored
+        chain = its_chain
         index = its_index
         offset = end
     return offset, Point(epoch, index, int.from_bytes(chain, "little"))
@@ -337,7 +337,7 @@ def run_of(header: Header, payload: bytes) -> range:
 def epoch_start(payload: bytes) -> EpochStart:
     """Decode the payload of an EPOCH record, or raise `Corrupt`."""
     try:
-        return _STARTS.decode(payload)
+        return _EPOCH_START_DECODER.decode(payload)
     except msgspec.DecodeError as error:  # Includes `ValidationError`.
         raise Corrupt(
             f"an EPOCH record of {len(payload)} bytes does not name its node: {error}",
@@ -345,7 +345,7 @@ def epoch_start(payload: bytes) -> EpochStart:
         ) from error
 
 
-_STARTS = msgspec.msgpack.Decoder(EpochStart)
+_EPOCH_START_DECODER = msgspec.msgpack.Decoder(EpochStart)
 
 
 def epoch_entry(node: NodeId, *, schema_hash: int, commit_time_us: int) -> Entry:
@@ -360,8 +360,8 @@ def check_entries(entries: Sequence[Entry], *, after: Point, epoch: Epoch) -> No
         raise InvariantBroken("epoch-starts-its-log", "epoch 0 has no primary")
     kinds = [entry.kind for entry in entries]
     # The first entry of a new epoch must be an EPOCH record, and no other entry may be one.
-    starts = [Kind.EPOCH] if kinds and epoch > after.epoch else []
-    if kinds[: len(starts)] != starts or kinds.count(Kind.EPOCH) != len(starts):
+    prefix = [Kind.EPOCH] if kinds and epoch > after.epoch else []
+    if kinds[: len(prefix)] != prefix or kinds.count(Kind.EPOCH) != len(prefix):
         raise InvariantBroken(
             "epoch-starts-its-log",
             f"epoch {epoch} behind {after.position} goes on with {[kind.name for kind in kinds]}",

@@ -66,8 +66,8 @@ class Scanned:
         self.starts: list[Span] = []
         """The epochs that begin in this file."""
         self.damage: Damage | None = None
-        before = spans_of(head.gtids, last=head.before.index)
-        self._source = source_id(before[-1].node) if before else b""
+        earlier_spans = spans_of(head.gtids, last=head.before.index)
+        self._source = source_id(earlier_spans[-1].node) if earlier_spans else b""
         self._data = data
         self._is_over = False
 
@@ -92,9 +92,9 @@ class Scanned:
     def records(self) -> Iterator[tuple[int, Header]]:
         """Like `read`, but yield each record's offset and header."""
         while not self._is_over:
-            found = self._step()
-            if found is not None:
-                yield found
+            record = self._step()
+            if record is not None:
+                yield record
 
     def _step(self) -> tuple[int, Header] | None:
         """Advance past one record, which is returned, or one sync mark; or end the scan."""
@@ -105,18 +105,18 @@ class Scanned:
         if length == MARK_BYTES:
             durable_offset = mark_at(data, offset, self.head.salt)
             if durable_offset is None:
-                self._found_damage("a mark is damaged")
+                self._stop_at_damage("a mark is damaged")
                 return None
             self.durable_offset = max(self.durable_offset, durable_offset)
         elif is_sound(data, offset, length):
             header = header_at(data, offset)
-            self._take(offset, header)
+            self._accept_record(offset, header)
         elif not length and data.count(0, offset) == len(data) - offset:
             # Only the zeros with which the file was extended in advance remain.
             self._is_over = True
             return None
         else:
-            self._found_damage("the record is incomplete or has a wrong checksum")
+            self._stop_at_damage("the record is incomplete or has a wrong checksum")
             return None
         self.end_offset += length
         return None if header is None else (offset, header)
@@ -131,7 +131,7 @@ class Scanned:
                 f"{damage.what}, and all before offset {damage.durable_offset} had been durable",
             )
 
-    def _take(self, offset: int, header: Header) -> None:
+    def _accept_record(self, offset: int, header: Header) -> None:
         """Accept a record with a valid checksum, after checking that it continues the log."""
         try:
             self.end = follow(header, self._data, offset, after=self.end)
@@ -145,7 +145,7 @@ class Scanned:
             raise corrupt(self.path, offset, "a record was not written by the primary of its epoch")
         self.index.add(header.index, offset)
 
-    def _found_damage(self, what: str) -> None:
+    def _stop_at_damage(self, what: str) -> None:
         by_marks = durable_by_marks(self._data, self.end_offset, self.head.salt)
         self.damage = Damage(self.end_offset, what, max(by_marks, self.durable_offset))
         self._is_over = True
@@ -157,7 +157,7 @@ def recover_last(path: Path, head: Head, events: Sink) -> tuple[int, Scanned]:
     scanned = Scanned(path, head, data)
     scanned.read()
     scanned.raise_damage(is_last=True)
-    fd = _made_durable(scanned, data)
+    fd = _make_durable(scanned, data)
     damage = scanned.damage
     if damage is not None:
         fields: dict[str, Value] = {
@@ -170,7 +170,7 @@ def recover_last(path: Path, head: Head, events: Sink) -> tuple[int, Scanned]:
     return fd, scanned
 
 
-def _made_durable(scanned: Scanned, data: bytes) -> int:
+def _make_durable(scanned: Scanned, data: bytes) -> int:
     """Make the scanned records durable, and return a descriptor for the file.
 
     Records after the last sync mark may exist only in the page cache. If their sync failed, the

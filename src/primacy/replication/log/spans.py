@@ -23,16 +23,21 @@ class Span:
 
 
 def spans_of(gtids: GtidSet, *, last: int) -> list[Span]:
-    """Convert a GTID set to spans. Raises `Rejected` unless it covers exactly 1 to `last`."""
+    """Convert a GTID set to spans. Raises `Rejected` unless it covers exactly 1 to `last`.
+
+    For example, `a@1:1-100,b@3:101-250` has a span of epoch 1 from index 1, and one of epoch 3 from
+    index 101.
+    """
     spans: list[Span] = []
-    expected = 1
+    next_index = 1
     for source, intervals in gtids.parts:
         node, epoch = node_and_epoch(source)
-        if len(intervals) != 1 or intervals[0][0] != expected:
+        # Each source must have a single interval (first, last), which continues the previous one.
+        if len(intervals) != 1 or intervals[0][0] != next_index:
             break
-        spans.append(Span(epoch, node, expected))
-        expected = intervals[0][1] + 1
-    if gtids.count != last or expected != last + 1:
+        spans.append(Span(epoch, node, next_index))
+        next_index = intervals[0][1] + 1
+    if gtids.count != last or next_index != last + 1:
         raise Rejected(
             f"{str(gtids) or 'the empty set'} is not one history without gaps up to {last}",
             hint="Take the set and the point from one snapshot of one node.",
@@ -42,13 +47,13 @@ def spans_of(gtids: GtidSet, *, last: int) -> list[Span]:
 
 def gtids_of(spans: Sequence[Span], *, last: int) -> GtidSet:
     """The GTIDs of the records up to index `last`."""
-    found: dict[str, list[tuple[int, int]]] = {}
+    intervals: dict[str, list[tuple[int, int]]] = {}
     end = last
     for span in reversed(spans):
         if span.first <= end:
-            found[span.source] = [(span.first, end)]
+            intervals[span.source] = [(span.first, end)]
             end = span.first - 1
-    return GtidSet.of(found)
+    return GtidSet.of(intervals)
 
 
 def span_at(spans: Sequence[Span], index: int) -> Span:

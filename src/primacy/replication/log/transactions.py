@@ -54,11 +54,11 @@ def transactions(log: LogReader, *, after: int, until: int | None = None) -> Ite
                 # `run` is the range of indexes that all parts of the transaction would occupy.
                 run = run_of(header, payload)
                 # The run is unbroken if the record at its end, or at `until`, still belongs to it.
-                newest = record_at(log, min(run[-1], until))
-                if run_of(*newest) == run:
+                last_header, last_payload = record_at(log, min(run[-1], until))
+                if run_of(last_header, last_payload) == run:
                     if run[-1] > until:
                         return
-                    yield Transaction(newest[0], run[0], has_changes=True, _source=log)
+                    yield Transaction(last_header, run[0], has_changes=True, _source=log)
                     after = run[-1]
                     break
             yield Transaction(header, header.index, header.kind in DATA, payload)

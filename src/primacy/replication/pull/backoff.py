@@ -24,17 +24,17 @@ class Backoff:
 
     def streamed(self) -> None:
         """Reset the backoff after a session that reached streaming."""
-        self._next_s = self._limits.backoff_min_s
-        self._prompt_left = PROMPT_TRIES
+        self._next_pause_s = self._limits.backoff_min_s
+        self._prompt_tries_left = PROMPT_TRIES
 
     def after(self, ending: Ending) -> float:
         """Return the pause in seconds, without jitter, after a session that ended as `ending`."""
         refusal = ending.refusal if isinstance(ending, WasRefused) else None
         if refusal is not None and refusal not in TEMPORARY_REFUSALS:
             return self._limits.refused_s
-        if refusal in ABOUT_TO_SERVE and self._prompt_left:
-            self._prompt_left -= 1
+        if refusal in ABOUT_TO_SERVE and self._prompt_tries_left:
+            self._prompt_tries_left -= 1
             return self._limits.backoff_min_s
-        pause_s = self._next_s
-        self._next_s = min(2 * pause_s, self._limits.backoff_max_s)
+        pause_s = self._next_pause_s
+        self._next_pause_s = min(2 * pause_s, self._limits.backoff_max_s)
         return pause_s

@@ -30,10 +30,10 @@ class Search:
             return ()
         if count <= POINTS_MAX:
             return tuple(range(self._low + 1, self._high))
-        steps = (
-            self._low + 1 + (count - 1) * each // (POINTS_MAX - 1) for each in range(POINTS_MAX)
+        indexes = (
+            self._low + 1 + (count - 1) * step // (POINTS_MAX - 1) for step in range(POINTS_MAX)
         )
-        return tuple(dict.fromkeys(steps))
+        return tuple(dict.fromkeys(indexes))
 
     def learn(self, own: Mapping[int, Point | None], other: Mapping[int, Point | None]) -> bool:
         """Narrow the range. Returns False if a log has lost a point and the search must restart.

@@ -204,10 +204,10 @@ def records_frame(records: bytes) -> bytes:
 
 def last_point(records: bytes) -> Point:
     """The point of the last of some complete records read from a log."""
-    place = following = 0
-    while following < len(records):
-        place, following = following, following + length_at(records, following)
-    return header_at(records, place).point
+    last_offset = next_offset = 0
+    while next_offset < len(records):
+        last_offset, next_offset = next_offset, next_offset + length_at(records, next_offset)
+    return header_at(records, last_offset).point
 
 
 def from_receiver(payload: bytes) -> FromReceiver:

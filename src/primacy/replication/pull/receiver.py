@@ -258,7 +258,7 @@ class ReceiverSession:
         self._applied = applied
         self._size_bytes = 0
         self._acknowledges = acknowledges
-        self._is_awaited = True
+        self._is_apply_awaited = True
         """Whether the source may be waiting for this node to apply records."""
         self._hurried_until_s = 0.0
         self._may_wait = False
@@ -267,9 +267,9 @@ class ReceiverSession:
         self._parted: Parted | None = None
         """The range of the source's log, once it has said that it lacks this log's end."""
         self._search: Search | None = None
-        self._own: dict[int, Point | None] = {}
-        """This log's points at the indexes `_asked`, in the current round of the search."""
-        self._asked: tuple[int, ...] = ()
+        self._points: dict[int, Point | None] = {}
+        """This log's points at the indexes `_asked_indexes`, in the current round of the search."""
+        self._asked_indexes: tuple[int, ...] = ()
         self._last_received_at_s = self._asked_at_s = now_s
         self._report_at_s = now_s + limits.heartbeat_s
 
@@ -288,7 +288,7 @@ class ReceiverSession:
                 return self._report(now_s)
             case Applied():
                 self._applied = event.point
-                return self._report(now_s) if self._is_awaited else ()
+                return self._report(now_s) if self._is_apply_awaited else ()
             case Switched() | Hurried() | Held():
                 return self._on_setting(now_s, event)
             case Compared():
@@ -361,7 +361,7 @@ class ReceiverSession:
         if welcome.point != self.hello.point:
             return self._lost(f"{own.upstream} welcomed another log: {welcome.point}")
         if self._is_cycle(welcome.path):
-            return self._end(self._cycle(welcome.path))
+            return self._end(self._cycle_refusal(welcome.path))
         self.state = SessionState.STREAMING
         return [Noticed(welcome, self._asked_at_s), *self._report(now_s)]
 
@@ -369,7 +369,7 @@ class ReceiverSession:
         """Whether this node is on the `path` by which the source gets its log."""
         return is_cycle(self._following.node, [each.node for each in path])
 
-    def _cycle(self, path: tuple[Hop, ...]) -> WasRefused:
+    def _cycle_refusal(self, path: tuple[Hop, ...]) -> WasRefused:
         way = " > ".join(each.node for each in path)
         return WasRefused(Refusal.CYCLE, f"{self._following.upstream} gets its log by way of {way}")
 
@@ -397,26 +397,26 @@ class ReceiverSession:
             if low > high:  # The retained part of this log begins after the source's end.
                 return self._end(IsBehind(parted.end))
             self._search = Search(low, high)
-            return self._ask(self._search)
-        self._own = dict(zip(self._asked, compared.points, strict=True))
-        return [Send(AskPoints(indexes=self._asked))]
+            return self._next_search_round(self._search)
+        self._points = dict(zip(self._asked_indexes, compared.points, strict=True))
+        return [Send(AskPoints(indexes=self._asked_indexes))]
 
     def _on_points(self, message: Points) -> Sequence[ReceiverEffect]:
         search, parted = self._search, self._parted
-        if search is None or parted is None or len(message.points) != len(self._own):
+        if search is None or parted is None or len(message.points) != len(self._points):
             return self._lost("the source sent unrequested points")
-        if not search.learn(self._own, dict(zip(self._own, message.points, strict=True))):
+        if not search.learn(self._points, dict(zip(self._points, message.points, strict=True))):
             return self._lost("one of the logs moved while they were compared")
-        return self._ask(search)
+        return self._next_search_round(search)
 
-    def _ask(self, search: Search) -> Sequence[ReceiverEffect]:
+    def _next_search_round(self, search: Search) -> Sequence[ReceiverEffect]:
         """Begin the next round of the search for the last common point, or end with its result.
 
         Each round looks up some indexes in the local log, and then asks the source for the same.
         """
-        self._asked = search.ask()
-        if self._asked:
-            return [LookUp(self._asked)]
+        self._asked_indexes = search.ask()
+        if self._asked_indexes:
+            return [LookUp(self._asked_indexes)]
         parted = self._parted
         if parted is None:
             raise InvariantBroken("compared-after-parting", "a search without a reason")
@@ -456,8 +456,8 @@ class ReceiverSession:
 
     def _on_beat(self, beat: Beat) -> Sequence[ReceiverEffect]:
         if self._is_cycle(beat.path):
-            return self._end(self._cycle(beat.path))
-        self._is_awaited = beat.awaits_applied
+            return self._end(self._cycle_refusal(beat.path))
+        self._is_apply_awaited = beat.awaits_applied
         if beat.asked_at_s is not None:
             self._asked_at_s = beat.asked_at_s
         return [Noticed(beat, self._asked_at_s)]

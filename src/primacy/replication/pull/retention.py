@@ -51,7 +51,7 @@ class Retention:
         self._threads = threads
         self._kept_s = kept_s
         self._events = events
-        self._left: deque[tuple[float, NodeId]] = deque()
+        self._departures: deque[tuple[float, NodeId]] = deque()
         """The expiry time and name of each disconnected receiver, soonest first."""
         # After a restart, every receiver that has a hold counts as having just disconnected.
         for name in log.holds:
@@ -60,14 +60,14 @@ class Retention:
 
     async def keep(self, node: NodeId, index: int) -> None:
         """Retain the records after `index` for `node`."""
-        await self._run(partial(self._log.hold, _name(node), index))
+        await self._run(partial(self._log.hold, _hold_name(node), index))
 
     def behind(self, node: NodeId) -> int | None:
         """The index after which records are retained for `node`, if it has a hold."""
-        return self._log.holds.get(_name(node))
+        return self._log.holds.get(_hold_name(node))
 
     async def release(self, node: NodeId) -> None:
-        if await self._run(partial(self._log.release, _name(node))):
+        if await self._run(partial(self._log.release, _hold_name(node))):
             self._events(Event("pull-hold-released", {"node": node, "after_s": self._kept_s}))
 
     async def release_overdue(self, here: Callable[[], AbstractSet[NodeId]], clock: Clock) -> None:
@@ -77,21 +77,21 @@ class Retention:
         """
         while True:
             now_s = clock.now_s()
-            due_s = self._left[0][0] if self._left else now_s + self._kept_s
+            due_s = self._departures[0][0] if self._departures else now_s + self._kept_s
             await clock.sleep(max(0.0, due_s - now_s))
             for node in self.overdue(here(), clock.now_s()):
                 await self.release(node)
 
     def left(self, node: NodeId, now_s: float) -> None:
         """Start the retention period of a receiver that has disconnected."""
-        self._left.append((now_s + self._kept_s, node))
+        self._departures.append((now_s + self._kept_s, node))
 
     def overdue(self, here: AbstractSet[NodeId], now_s: float) -> list[NodeId]:
         """Remove and return the receivers whose retention period ended without a reconnection."""
         expired: list[NodeId] = []
-        while self._left and self._left[0][0] <= now_s:
-            node = self._left.popleft()[1]
-            has_left_again = any(each == node for _, each in self._left)
+        while self._departures and self._departures[0][0] <= now_s:
+            _, node = self._departures.popleft()
+            has_left_again = any(each == node for _, each in self._departures)
             if node not in here and not has_left_again:
                 expired.append(node)
         return expired
@@ -136,5 +136,5 @@ def release_receivers(log: HeldLog) -> None:
                 log.release(name)
 
 
-def _name(node: NodeId) -> str:
+def _hold_name(node: NodeId) -> str:
     return f"{_PREFIX}{node}"

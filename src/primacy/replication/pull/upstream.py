@@ -5,8 +5,9 @@ One thread appends records in order, and all that arrive during a sync share the
 While the database server has no clients, small writes are made on the event loop instead, which
 saves the switch between threads.
 
-Records pass through `_take`, which queues them, `_store`, which starts a write of the whole queue,
-and `_stored`, which lets the session report them. The socket is not read while the queue is full.
+Records pass through `_enqueue`, which queues them, `_start_write`, which starts a write of the
+whole queue, and `_on_written`, which lets the session report them. The socket is not read while the
+queue is full.
 
 The *session* has the protocol's rules and does no I/O: `step` gives it an event, and performs the
 effects that it returns. A `Link` is the socket. A `Point` is a record's epoch, index and chain
@@ -160,13 +161,13 @@ class UpstreamConnection:
         self._ended: asyncio.Future[Ending] = self._loop.create_future()
         self._tasks: asyncio.TaskGroup | None = None
         self._wakes_at_s = float("inf")
-        self._known_bytes = 0
+        self._bytes_at_last_tick = 0
         """The link's received byte count when its timer last fired."""
-        self._waiting: list[bytes] = []
+        self._queue: list[bytes] = []
         self._waiting_bytes = 0
         """The bytes that are queued for the disk or being written."""
         self._stored_bytes = 0
-        self._grown: deque[tuple[bytes, int, Point]] = deque()
+        self._unoffered: deque[tuple[bytes, int, Point]] = deque()
         """Records that were appended but not yet offered to downstream replicas."""
         self._is_storing = False
 
@@ -188,7 +189,7 @@ class UpstreamConnection:
     def silence(self) -> None:
         """Abort the connection. Nothing more is sent, and no new write starts."""
         self._session.stop()
-        self._waiting.clear()
+        self._queue.clear()
         if self._link is not None:
             self._link.abort()
         self._finish(Lost("it was stopped"))
@@ -215,7 +216,7 @@ class UpstreamConnection:
         if payload[:1] == RECORDS:
             self.step(RecordsReceived())
             if not self._ended.done():
-                self._take(payload[1:])
+                self._enqueue(payload[1:])
             return
         try:
             message = from_source(payload)
@@ -227,8 +228,8 @@ class UpstreamConnection:
     def timer_expired(self, link: Link) -> None:
         self._wakes_at_s = float("inf")
         # Part of a large frame counts as a sign of life.
-        if link.received_bytes > self._known_bytes:
-            self._known_bytes = link.received_bytes
+        if link.received_bytes > self._bytes_at_last_tick:
+            self._bytes_at_last_tick = link.received_bytes
             self.step(Arriving())
         self._report_holds()
         self.step(Ticked())
@@ -291,27 +292,27 @@ class UpstreamConnection:
             compared = Compared(log.first, (), error.what)
         self.step(compared)
 
-    def _take(self, records: bytes) -> None:
-        self._waiting.append(records)
+    def _enqueue(self, records: bytes) -> None:
+        self._queue.append(records)
         self._waiting_bytes += len(records)
         if not self._is_storing:
             self._is_storing = True
-            self._loop.call_soon(self._store)  # Batches the frames that arrived together.
+            self._loop.call_soon(self._start_write)  # Batches the frames that arrived together.
         if self._waiting_bytes > self._limits.waiting_bytes and self._link is not None:
             self._link.pause()
 
-    def _store(self) -> None:
-        batch, self._waiting = self._waiting, []
+    def _start_write(self) -> None:
+        batch, self._queue = self._queue, []
         self._is_storing = bool(batch)
         if not batch:
             return
         size_bytes, write = sum(map(len, batch)), partial(self._write, batch)
         if self._writer.is_quick(size_bytes) and not (self._growth and self._growth.is_awaited):
-            self._stored(size_bytes, self._writer.run_now(write))
+            self._on_written(size_bytes, self._writer.run_now(write))
         else:
-            self._writer.begin(write, partial(self._stored, size_bytes))
+            self._writer.begin(write, partial(self._on_written, size_bytes))
 
-    def _stored(self, size_bytes: int, done: asyncio.Future[Point]) -> None:
+    def _on_written(self, size_bytes: int, done: asyncio.Future[Point]) -> None:
         """Handle the end of a write: report the new durable point, or end the session."""
         self._offer()
         if self._ended.done():
@@ -334,7 +335,7 @@ class UpstreamConnection:
             self._link.resume()
         self._on_durable(durable)
         self.step(Stored(durable, self._stored_bytes))
-        self._store()
+        self._start_write()
 
     def _write(self, batch: Sequence[bytes]) -> Point:
         """Append and sync, forwarding the records during the sync."""
@@ -343,13 +344,13 @@ class UpstreamConnection:
             after = log.end.index
             end = log.append_received(records)
             if growth is not None:
-                self._grown.append((records, after, end))
+                self._unoffered.append((records, after, end))
                 if growth.is_awaited:
                     self._loop.call_soon_threadsafe(self._offer)
         return log.sync()
 
     def _offer(self) -> None:
         """Pass the newly appended records to this node's own replicas."""
-        while self._growth is not None and self._grown:
-            data, after, end = self._grown.popleft()
+        while self._growth is not None and self._unoffered:
+            data, after, end = self._unoffered.popleft()
             self._growth.offer(data, after=after, end=end)
