@@ -60,7 +60,7 @@ class Caller:
             task = asyncio.current_task()
         except RuntimeError:
             task = None
-        enclosing = frozenset(each for each, _ in _HELD.copy().values()) & _ENTERED.get()
+        enclosing = frozenset(each for each, _ in _HELD_LOCKS.copy().values()) & _ENTERED.get()
         caller = cls(threading.get_ident(), task, is_blocking, enclosing)
         _ENTERED.set(enclosing | {caller})
         return caller
@@ -74,7 +74,7 @@ class Caller:
         return self.is_blocking or self.task is holder.task
 
 
-_HELD: dict[LeaseState, tuple[Caller, Holder]] = {}
+_HELD_LOCKS: dict[LeaseState, tuple[Caller, Holder]] = {}
 """The locks that this process holds."""
 _ENTERED: ContextVar[frozenset[Caller]] = ContextVar("entered", default=frozenset())
 """The callers that have entered a lock in the current context."""
@@ -83,11 +83,11 @@ _ENTERED: ContextVar[frozenset[Caller]] = ContextVar("entered", default=frozense
 @contextmanager
 def registered(caller: Caller, holder: Holder, state: LeaseState) -> Iterator[None]:
     """Record a held lock, so that a nested attempt to acquire it is recognised."""
-    _HELD[state] = caller, holder
+    _HELD_LOCKS[state] = caller, holder
     try:
         yield
     finally:
-        del _HELD[state]
+        del _HELD_LOCKS[state]
 
 
 class Acquisition:
@@ -121,7 +121,7 @@ class Acquisition:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s if timeout_s else None
         while self._task is None or self._task.cancelled():  # The program may cancel any task.
-            self._task = loop.create_task(self._attempts(timeout_s))
+            self._task = loop.create_task(self._try_until_won(timeout_s))
             # Without `until_s`, there is no limit. A timeout of 0 is handled by `_wait_for_turn`.
             await asyncio.wait([self._task], timeout=until_s and until_s - loop.time())
         if not self._task.done():
@@ -158,15 +158,15 @@ class Acquisition:
                     return await self._candidate.release()
                 await self._clock.sleep(POLL_S)
 
-    async def _attempts(self, timeout_s: float | None) -> tuple[int, float]:
+    async def _try_until_won(self, timeout_s: float | None) -> tuple[int, float]:
         """Try until the lock is won. Return the token and when the winning request was sent.
 
         A success that took half the TTL or more is repeated, since too little of the lease is left.
         """
         clock = self._clock
         give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
-        # Until `recovered_s`, a service that had an outage may still refuse valid credentials.
-        has_answered, recovered_s = False, 0.0
+        # For a while after an outage, a service may still refuse valid credentials.
+        has_answered, retry_refusals_until_s = False, 0.0
         while clock.now_s() < give_up_s and not self._is_abandoned:
             sent_at_s = clock.boottime_s()
             try:
@@ -184,9 +184,9 @@ class Acquisition:
                 if isinstance(error, Busy) and timeout_s is None and not has_answered:
                     has_answered = True
                     give_up_s = clock.now_s() + OUTAGE_S
-                recovered_s = clock.now_s() + RECOVERY_S if has_answered else 0.0
+                retry_refusals_until_s = clock.now_s() + RECOVERY_S if has_answered else 0.0
             except Rejected as error:
-                if isinstance(error, AlreadyHeld) or clock.now_s() >= recovered_s:
+                if isinstance(error, AlreadyHeld) or clock.now_s() >= retry_refusals_until_s:
                     raise
             await clock.sleep(POLL_S)
         raise self._failure
@@ -215,13 +215,13 @@ class Acquisition:
 
         The service is asked who holds the lock, because different URLs can lead to the same one.
         """
-        enclosing = [
+        blocked_holders = [
             holder
-            for state, (caller, holder) in _HELD.copy().items()
+            for state, (caller, holder) in _HELD_LOCKS.copy().items()
             if holder.name == self._name and self._caller.suspends(caller)
             if state.is_held and not state.is_inherited
         ]
-        if enclosing and await self._backend.holder(self._name) in enclosing:
+        if blocked_holders and await self._backend.holder(self._name) in blocked_holders:
             raise AlreadyHeld(
                 f"this thread or task already holds {self._name}",
                 hint="Locks are not re-entrant. Pass the held lock on instead, or give a timeout if"

@@ -17,14 +17,14 @@ async def stop(task: "asyncio.Task[Any]") -> None:
 
     Once is not enough, because `asyncio.wait_for` in Python 3.11 can swallow a cancellation.
     """
-    cancelled = None
+    cancellation = None
     while task.cancel():
         try:
             await asyncio.wait([task], timeout=CANCEL_AGAIN_S)
         except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation
 
 
 async def finish(work: Callable[[], Coroutine[Any, Any, None]], *, within_s: float) -> None:
@@ -36,17 +36,17 @@ async def finish(work: Callable[[], Coroutine[Any, Any, None]], *, within_s: flo
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s
     task = loop.create_task(work())
-    cancelled = None
+    cancellation = None
     while (task.cancelled() or not task.done()) and loop.time() < until_s:
         if task.cancelled():  # Programs cancel all tasks when they shut down.
             task = loop.create_task(work())
         try:
             await asyncio.wait([task], timeout=until_s - loop.time())
         except asyncio.CancelledError as error:
-            until_s, cancelled = min(until_s, loop.time() + HURRIED_S), error
+            until_s, cancellation = min(until_s, loop.time() + HURRIED_S), error
     await stop(task)
-    if cancelled is not None:
-        raise cancelled
+    if cancellation is not None:
+        raise cancellation
     if not task.cancelled():
         task.result()
 

@@ -36,6 +36,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _Holding = tuple[HeldLock[asyncio.Event], LossNotice]
 
 FILES_PER_LOCK = 3
+"""How many file descriptors a lock needs."""
 SHORTEST_WAIT_S = 1.0
 """With less of its timeout left after waiting for other threads, a caller asks the store once."""
 
@@ -117,13 +118,14 @@ class LockContext:
             options = self._options
             if not turn.is_first:
                 began_s = SystemClock().now_s()
-                options = self._left_since(began_s, has_turn=turn.wait(options.timeout_s))
+                options = self._options_after_wait(began_s, has_turn=turn.wait(options.timeout_s))
             holding = _HoldingThread(partial(self._hold, caller, options))
             self._held = held = holding.acquire()
             self._entries[os.getpid()] = turn, holding
             return held
 
     def __exit__(self, *error: Any) -> None:
+        # `error[0]` is the type of the block's exception, or None if it raised none.
         if self._is_finalizing():
             return  # The thread that could release the lock has been stopped, so it expires.
         turn, holding = self._entries.pop(os.getpid(), (None, None))
@@ -142,7 +144,7 @@ class LockContext:
             if not turn.is_first:
                 began_s = SystemClock().now_s()
                 has_turn = await turn.wait_async(options.timeout_s)
-                options = self._left_since(began_s, has_turn=has_turn)
+                options = self._options_after_wait(began_s, has_turn=has_turn)
             holding = self._hold(caller, options)
             held, _ = await holding.__aenter__()
             self._held = held
@@ -161,8 +163,8 @@ class LockContext:
 
     def __call__(self, function: F) -> F:
         """Hold the lock during each call, and while a resulting generator or context is in use."""
-        shared = LockContext(self._url, self._kind, self._options, thread_safe=True)
-        return decorated(function, shared)
+        thread_safe_lock = LockContext(self._url, self._kind, self._options, thread_safe=True)
+        return decorated(function, thread_safe_lock)
 
     def leader(self) -> Holder | None:
         """Return the current leader or holder, without contending. Blocks the calling thread."""
@@ -197,7 +199,7 @@ class LockContext:
             turn.leave()
             raise
 
-    def _left_since(self, began_s: float, *, has_turn: bool) -> LockOptions:
+    def _options_after_wait(self, began_s: float, *, has_turn: bool) -> LockOptions:
         """Return the options with the timeout that is left after waiting for other threads.
 
         Raise `Conflict` if that wait has timed out.

@@ -76,7 +76,7 @@ class LeaseKeeper:
         self._may_renew = may_renew
         self._on_extended = on_extended
         self._on_lost = on_lost
-        self._over = asyncio.Event()
+        self._has_ended = asyncio.Event()
         """Set once the lease is lost, released or abandoned."""
         self._scopes: dict[asyncio.Timeout, asyncio.Task[object] | None] = {}
         """The blocks inside `guarding`, each with its task. Expiring a scope cancels its block."""
@@ -87,7 +87,7 @@ class LeaseKeeper:
 
         It reads the clock itself, so it is always current.
         """
-        self.state.explain(self._expiry())
+        self.state.explain(self._expiry_reason())
         self.lost: asyncio.Event = AsyncLost(self.state)
         on_extended(self.deadline_boottime_s)
 
@@ -167,10 +167,10 @@ class LeaseKeeper:
         every_s = self.ttl_s / RENEWALS_PER_TTL
         attempts: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as tasks:
-            while not self._over.is_set():
+            while not self._has_ended.is_set():
                 left_s = self.state.left_s
                 if left_s <= 0 or not self.is_held:
-                    self._lose(self._expiry())
+                    self._lose(self._expiry_reason())
                     break
                 if len(attempts) < ATTEMPTS_MAX and self._may_renew():
                     attempt = tasks.create_task(self._attempt(), name=f"renew-{self.lease}")
@@ -182,18 +182,18 @@ class LeaseKeeper:
 
     async def _rest(self, pause_s: float) -> None:
         """Sleep for `pause_s`, or until the deadline passes or the lease ends."""
-        while pause_s > 0 and not self._over.is_set():
+        while pause_s > 0 and not self._has_ended.is_set():
             # The loop's timers stand still while the host is suspended, so look at the clock often.
             slept_s = min(pause_s, LOOK_S)
             try:
                 async with asyncio.timeout(slept_s):
-                    await self._over.wait()
+                    await self._has_ended.wait()
             except TimeoutError:
                 pause_s = min(pause_s - slept_s, self.state.left_s)
 
     def abandon(self) -> None:
         """Stop renewing, ignore late replies, and leave the lease to expire."""
-        if not self._over.is_set():
+        if not self._has_ended.is_set():
             self.state.release()
             self._end(spared=asyncio.current_task() if self._scopes else None)
 
@@ -215,7 +215,7 @@ class LeaseKeeper:
         paused, also raises `LeaseLost`: its last actions may have overlapped with the next holder.
         """
         if not self.is_held:
-            raise self._loss()
+            raise self._loss_error()
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -224,16 +224,16 @@ class LeaseKeeper:
                 yield
         except TimeoutError as error:
             if scope.expired():
-                raise self._loss() from error
+                raise self._loss_error() from error
             raise
         finally:
             self._scopes.pop(scope, None)
             if not self._scopes and self._timer is not None:
                 self._timer.cancel()
         # The lease was released or abandoned, and not lost.
-        was_let_go = self._over.is_set() and self.lost_reason is None
+        was_let_go = self._has_ended.is_set() and self.lost_reason is None
         if not (was_let_go or self.is_held):
-            raise self._loss()
+            raise self._loss_error()
 
     def _watch_deadline(self) -> None:
         """Cancel the guarded blocks at the deadline, without relying on `run`."""
@@ -243,7 +243,7 @@ class LeaseKeeper:
             pause_s = min(self.state.left_s, LOOK_S)
             self._timer = asyncio.get_running_loop().call_later(pause_s, self._watch_deadline)
         else:
-            self._lose(self._expiry())
+            self._lose(self._expiry_reason())
 
     async def _attempt(self, *, may_repeat: bool = True) -> None:
         """Send one renewal. If its outcome is unknown and no later one is due, repeat it once."""
@@ -275,9 +275,9 @@ class LeaseKeeper:
     def _note_obstacle(self, obstacle: str) -> None:
         if obstacle != self._obstacle and self.is_held:
             self._obstacle = obstacle
-            self.state.explain(self._expiry())
+            self.state.explain(self._expiry_reason())
 
-    def _expiry(self) -> str:
+    def _expiry_reason(self) -> str:
         """Return the reason to report if the deadline passes."""
         trusted_s = TRUSTED_SHARE * self.ttl_s
         silence = f"its deadline has passed, as no renewal was confirmed for {trusted_s:.2f} s"
@@ -287,7 +287,7 @@ class LeaseKeeper:
         return sent_at_s + TRUSTED_SHARE * self.ttl_s - self._margin_s
 
     def _lose(self, reason: str) -> None:
-        if self._over.is_set():
+        if self._has_ended.is_set():
             return
         self.state.lose(reason)
         self.lost.set()
@@ -296,13 +296,13 @@ class LeaseKeeper:
 
     def _end(self, *, spared: asyncio.Task[object] | None) -> None:
         """Cancel the guarded blocks, except those of `spared`, the task that is releasing."""
-        self._over.set()
+        self._has_ended.set()
         for scope, task in self._scopes.items():
             if spared is None or task is not spared:
                 scope.reschedule(asyncio.get_running_loop().time())
 
-    def _loss(self) -> LeaseLost:
-        why = "it was released" if self._over.is_set() else "its deadline has passed"
+    def _loss_error(self) -> LeaseLost:
+        why = "it was released" if self._has_ended.is_set() else "its deadline has passed"
         return LeaseLost(
             f"lease {self.lease} was lost: {self.lost_reason or why}",
             hint="Another process may hold the lock now. Stop, then acquire it again.",

@@ -35,7 +35,7 @@ RELEASE_WITHIN_S = LAST_WORD_S = 1.0  # The second name is kept for programs wri
 
 _Owner = tuple[int, str, "asyncio.Task[object] | None"]
 """The id of a store, a prefix in it, and a task."""
-_WON: WeakValueDictionary[_Owner, "Claim"] = WeakValueDictionary()
+_WON_CLAIMS: WeakValueDictionary[_Owner, "Claim"] = WeakValueDictionary()
 """The claims that this process has won, by which a task that waits for itself is recognised."""
 
 
@@ -67,13 +67,13 @@ class Claim:
     def keeper(self) -> LeaseKeeper:
         """The lease keeper. Like `token`, it raises `Conflict` until the claim is won."""
         if self._keeper is None or not self._is_won:
-            raise self._not_yet()
+            raise self._not_held_error()
         return self._keeper
 
     @property
     def token(self) -> Revision:
         if self._token is None or not self._is_won:
-            raise self._not_yet()
+            raise self._not_held_error()
         return self._token
 
     @property
@@ -106,13 +106,13 @@ class Claim:
         except BaseException:
             self._is_in_use = False
             raise
-        _WON[self._owner] = self
+        _WON_CLAIMS[self._owner] = self
 
     async def _refuse_nesting(self) -> None:
         """Raise `AlreadyHeld` if this task holds the lock, and still does after a short wait."""
-        if (outer := _WON.get(self._owner)) is not None and outer.is_held:
+        if (outer_claim := _WON_CLAIMS.get(self._owner)) is not None and outer_claim.is_held:
             await self._clock.sleep(NESTED_WAIT_S)
-            if outer.is_held:
+            if outer_claim.is_held:
                 hint = "Locks are not re-entrant."
                 raise AlreadyHeld(f"this task already holds {self._prefix}", hint=hint)
 
@@ -142,15 +142,15 @@ class Claim:
         async with asyncio.TaskGroup() as tasks:
             acquiring = tasks.create_task(self._keeper_or_error())
             try:
-                found = await asyncio.shield(acquiring)
+                result = await asyncio.shield(acquiring)
             except asyncio.CancelledError:
                 await asyncio.wait([acquiring], timeout=RELEASE_WITHIN_S)
-                if acquiring.done() and isinstance(late := acquiring.result(), LeaseKeeper):
-                    await _release_quickly(late)
+                if acquiring.done() and isinstance(late_keeper := acquiring.result(), LeaseKeeper):
+                    await _release_quickly(late_keeper)
                 raise
-        if isinstance(found, PrimacyError):
-            raise found
-        return found
+        if isinstance(result, PrimacyError):
+            raise result
+        return result
 
     async def _keeper_or_error(self) -> LeaseKeeper | PrimacyError:
         """Return errors instead of raising them, so that the task group does not wrap them."""
@@ -163,8 +163,8 @@ class Claim:
 
     async def give_up(self) -> None:
         """Leave the queue and revoke the lease, or let it expire if the store is unreachable."""
-        if _WON.get(self._owner) is self:
-            del _WON[self._owner]
+        if _WON_CLAIMS.get(self._owner) is self:
+            del _WON_CLAIMS[self._owner]
         try:
             await self._leave()
         finally:
@@ -196,7 +196,7 @@ class Claim:
         finally:
             await tasks.__aexit__(None, None, None)
 
-    def _not_yet(self) -> Conflict:
+    def _not_held_error(self) -> Conflict:
         return Conflict(f"{self._prefix} is not held yet", hint="Enter it with `async with` first.")
 
 

@@ -153,8 +153,8 @@ class LockBackend(ABC):
 
 def by_name(holders: Iterable[Holder | None]) -> list[Holder]:
     """Sort the holders of a listing, in which a name may be free or may appear twice."""
-    named = {each.name: each for each in holders if each is not None}
-    return [named[name] for name in sorted(named)]
+    holder_by_name = {each.name: each for each in holders if each is not None}
+    return [holder_by_name[name] for name in sorted(holder_by_name)]
 
 
 class PathLockBackend(LockBackend):

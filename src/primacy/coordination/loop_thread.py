@@ -65,6 +65,7 @@ class LoopThread(Generic[T]):
         self._paused_or_ended = Flag()
         self._ended = Flag()
         self._results: list[T] = []
+        """Empty until the coroutine has returned, and then its result, which may be None."""
         self._error: BaseException | None = None
 
     def __enter__(self) -> Self:

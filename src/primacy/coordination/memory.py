@@ -134,8 +134,8 @@ class MemoryStore:
             changed = self._changed
             for batch in self._kv.history.since(from_revision):
                 from_revision = Revision(batch.revision + 1)
-                seen = matches(batch, key, is_prefix=is_prefix)
-                yield WatchBatch(batch.revision, ()) if seen is None else seen
+                matching = matches(batch, key, is_prefix=is_prefix)
+                yield WatchBatch(batch.revision, ()) if matching is None else matching
             end_s = self._stamps.next_end_s
             try:
                 async with asyncio.timeout(

@@ -49,15 +49,15 @@ class NativeStoreLocks(LockBackend):
 
     async def holders(self) -> list[Holder]:
         items = (await read_all(self._store, self._root)).items
-        first: dict[str, KeyValue] = {}
-        queued = set()
+        oldest_items: dict[str, KeyValue] = {}
+        lock_paths = set()
         for item in sorted(items, key=lambda each: each.create):
             parent = item.key.rpartition("/")[0]
-            first.setdefault(parent, item)
+            oldest_items.setdefault(parent, item)
             # Only a key that is named after its lease shows a lock. Others are ordinary data.
             if item.key == f"{parent}/{item.lease:x}":
-                queued.add(parent)
-        return by_name(_holder(self._name(parent), first[parent]) for parent in queued)
+                lock_paths.add(parent)
+        return by_name(_holder(self._name(parent), oldest_items[parent]) for parent in lock_paths)
 
     async def break_lock(self, name: str) -> None:
         first, _ = await first_in_line(self._store, self._prefix(name))

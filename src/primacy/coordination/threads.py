@@ -58,20 +58,20 @@ def new_mutex() -> threading.Lock:
 class Flag:
     """A flag that any thread can set, once. Waiting for it lets other greenlets run.
 
-    `_unset` is held until then, so that waiters can block on it. `_setter` is taken by the first
-    `set`, so that only that one releases it.
+    Waiters block on the mutex `_held_until_set`. `_first_setter` is taken by the first `set`, so
+    that only that one releases it.
     """
 
     def __init__(self) -> None:
         self.is_set = False
-        self._unset = new_mutex()
-        self._setter = new_mutex()
-        self._unset.acquire()
+        self._held_until_set = new_mutex()
+        self._first_setter = new_mutex()
+        self._held_until_set.acquire()
 
     def set(self) -> None:
         self.is_set = True
-        if self._setter.acquire(blocking=False):
-            self._unset.release()
+        if self._first_setter.acquire(blocking=False):
+            self._held_until_set.release()
 
     def wait(self, timeout_s: float = math.inf) -> bool:
         """Return whether the flag was set in time."""
@@ -81,6 +81,6 @@ class Flag:
             if _gevent() is not None:
                 time.sleep(min(left_s, pause_s))  # noqa: TID251 - it switches greenlets.
                 pause_s = min(2 * pause_s, POLL_MAX_S)
-            elif self._unset.acquire(timeout=min(left_s, BLOCK_MAX_S)):
-                self._unset.release()
+            elif self._held_until_set.acquire(timeout=min(left_s, BLOCK_MAX_S)):
+                self._held_until_set.release()
         return self.is_set

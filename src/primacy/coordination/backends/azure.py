@@ -64,8 +64,8 @@ async def _call(method: Callable[..., Any], *arguments: object, **options: objec
         code = getattr(error, "error_code", None)
         if status in (409, 412) or code == "BlobNotFound":
             return _REFUSED
-        failed = OutcomeUnknown if status >= 500 or status == 408 else Rejected
-        kind = Busy if status in (429, 503) else failed
+        usual_kind = OutcomeUnknown if status >= 500 or status == 408 else Rejected
+        kind = Busy if status in (429, 503) else usual_kind
         reason = str(error).partition("\n")[0]
         raise kind(f"Azure refused the request: {reason}", hint=_HINT) from error
     except exceptions.AzureError as error:
@@ -131,10 +131,10 @@ class _Candidate(Candidate):
         if blob is _REFUSED:
             return None
         token = int(blob.metadata.get("primacytoken", 0)) + 1
-        ours = {"primacytoken": str(token), "primacyholder": quote(self.request.value)}
+        own_metadata = {"primacytoken": str(token), "primacyholder": quote(self.request.value)}
         written = await _call(
             self._blob.set_blob_metadata,
-            blob.metadata | ours,
+            blob.metadata | own_metadata,
             lease=self._lease,
             etag=blob.etag,
             match_condition=MatchConditions.IfNotModified,

@@ -112,11 +112,11 @@ class _Locks(PathLockBackend):
         return _holder(name, await _Key(self._http, name + SUFFIX).get())
 
     async def holders(self) -> list[Holder]:
-        start = len(self._http.url.prefix)
+        prefix_length = len(self._http.url.prefix)
         return by_name(
-            _holder(entry["Key"][start:].removesuffix(SUFFIX), entry)
+            _holder(entry["Key"][prefix_length:].removesuffix(SUFFIX), entry)
             for entry in await _Key(self._http, "").query(recurse="")
-            if entry["Key"].endswith(SUFFIX, start)
+            if entry["Key"].endswith(SUFFIX, prefix_length)
         )
 
     async def break_lock(self, name: str) -> None:

@@ -153,13 +153,13 @@ class _Resolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        found = [
+        addresses = [
             (ip, socket.AF_INET6 if ":" in ip else socket.AF_INET) for ip in await resolve(host)
         ]
         return [
-            ResolveResult(hostname=host, host=ip, port=port, family=its, proto=0, flags=0)
-            for ip, its in found
-            if family in (its, socket.AF_UNSPEC)
+            ResolveResult(hostname=host, host=ip, port=port, family=ip_family, proto=0, flags=0)
+            for ip, ip_family in addresses
+            if family in (ip_family, socket.AF_UNSPEC)
         ]
 
     async def close(self) -> None:

@@ -58,8 +58,10 @@ _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
     redis.call('set', KEYS[2], redis.call('get', KEYS[2]))
   end
 end """
-# `pcall` returns an error as a table, which is how the script learns that the user may not read the
-# shared key.
+# The script takes the lock if it is free, and stops unless this owner then has it. It starts a
+# missing counter from the shared key, increments the counter to get the token, and raises the
+# shared key to that token if it is lower. `pcall` returns an error as a table, which is how the
+# script learns that the user may not read the shared key.
 _ACQUIRE = f"""redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 {_IF_OWNER}
 redis.call('pexpire', KEYS[1], ARGV[2])

@@ -55,8 +55,8 @@ class Grants(msgspec.Struct, frozen=True):
         if key.startswith(CLUSTER_PREFIX) or (is_prefix and CLUSTER_PREFIX.startswith(key)):
             return False
         if key.startswith(SHARDING_PREFIX) or (is_prefix and SHARDING_PREFIX.startswith(key)):
-            named = tuple(each for each in self.write if each.startswith(SHARDING_PREFIX))
-            return key.startswith(named)
+            sharding_grants = tuple(each for each in self.write if each.startswith(SHARDING_PREFIX))
+            return key.startswith(sharding_grants)
         return key.startswith(self.write)
 
 

@@ -90,7 +90,7 @@ class _Session:
         self.name = name
         self._last_sequence = 0
         self._open: dict[int, None] = {}
-        """In ascending order."""
+        """The sequence numbers of the unfinished writes, as a set in ascending order."""
 
     def begin(self) -> int:
         self._last_sequence += 1
@@ -212,11 +212,11 @@ class StoreClient:
 
         Pending requests are retried there, since the previous leader may never respond.
         """
-        before = self._leader
-        if leader == before or leader not in self._addresses:
+        old_leader = self._leader
+        if leader == old_leader or leader not in self._addresses:
             return
         self._leader = leader
-        connection = self._connections.pop(before, None)
+        connection = self._connections.pop(old_leader, None)
         if connection is not None:
             connection.close()
 
@@ -229,46 +229,46 @@ class StoreClient:
         answer = await (self._ask_any(body) if is_serializable else self._ask_leader(body))
         if isinstance(answer, RangeResult):
             return answer
-        raise _surprise(answer)
+        raise _unexpected_answer(answer)
 
     async def status(self, node: NodeId | None = None) -> StoreStatus:
         """Return the status of `node`, or of any member that responds."""
         answer = await self._ask_any(ReadStatus(), node)
         if isinstance(answer, StatusRead):
             return answer.status
-        raise _surprise(answer)
+        raise _unexpected_answer(answer)
 
     async def _ask_any(self, body: RequestBody, node: NodeId | None = None) -> Answer:
         """Ask `node`, or try each member once, starting with the last known leader."""
         others = [each for each in self._nodes if each != self._leader]
-        last = "no member was tried"
+        last_problem = "no member was tried"
         for each in [self._leader, *others] if node is None else [node]:
             try:
                 answer = await self._ask(each, body)
             except (Unavailable, OutcomeUnknown) as error:  # A read is safe to retry.
-                last = error.what
+                last_problem = error.what
             else:
-                return _accepted(answer)
-        if last == NO_CONNECTIONS.what:
+                return _unless_failure(answer)
+        if last_problem == NO_CONNECTIONS.what:
             raise raised_by(NO_CONNECTIONS)
         raise self._tls_failure() or Unavailable(
-            f"no member of the store answers: {last}", hint=CUT_OFF
+            f"no member of the store answers: {last_problem}", hint=CUT_OFF
         )
 
     async def _ask_leader(self, body: RequestBody) -> Answer:
         """Send a request to the leader, with retries. It must be safe to repeat."""
-        last: PrimacyError | None = None
+        last_error: PrimacyError | None = None
         async for _ in self._attempts():
             node = self._leader
             try:
-                return _accepted(await self._ask(node, body))
+                return _unless_failure(await self._ask(node, body))
             except NotLeader as error:
-                last = error
+                last_error = error
                 self._follow(error.leader, instead_of=node)
             except (Unavailable, OutcomeUnknown) as error:
-                last = error
+                last_error = error
                 self._try_next(node)
-        raise self._gave_up(last)
+        raise self._final_error(last_error)
 
     # ---- leases ----------------------------------------------------------------------------
 
@@ -276,20 +276,20 @@ class StoreClient:
         answer = await self._write(Grant(ttl_s))
         if isinstance(answer, Granted):
             return answer.lease
-        raise _surprise(answer)
+        raise _unexpected_answer(answer)
 
     async def renew(self, lease: LeaseId) -> Lease:
         """Renew a lease, retrying only after a failure that certainly had no effect."""
-        last: PrimacyError | None = None
+        last_error: PrimacyError | None = None
         async for _ in self._attempts():
             node = self._leader
             try:
-                answer = _accepted(await self._ask(node, RenewLease(lease)))
+                answer = _unless_failure(await self._ask(node, RenewLease(lease)))
             except NotLeader as error:
-                last = error
+                last_error = error
                 self._follow(error.leader, instead_of=node)
             except Unavailable as error:
-                last = error
+                last_error = error
                 self._try_next(node)
             except OutcomeUnknown:
                 self._try_next(node)  # The caller's next renewal goes to another member.
@@ -297,13 +297,13 @@ class StoreClient:
             else:
                 if isinstance(answer, Renewed):
                     return answer.lease
-                raise _surprise(answer)
-        raise self._gave_up(last)
+                raise _unexpected_answer(answer)
+        raise self._final_error(last_error)
 
     async def revoke(self, lease: LeaseId) -> None:
         answer = await self._write(Revoke(lease))
         if not isinstance(answer, Revoked):
-            raise _surprise(answer)
+            raise _unexpected_answer(answer)
 
     # ---- writes ----------------------------------------------------------------------------
 
@@ -311,13 +311,13 @@ class StoreClient:
         answer = await self._write(Commit(txn))
         if isinstance(answer, Committed):
             return answer.result
-        raise _surprise(answer)
+        raise _unexpected_answer(answer)
 
     async def _write(self, body: Body) -> Answer:
         async with self._writes:
             # If the store has evicted the session, try once more in a new one.
             for _ in range(2):
-                session = self._session or await self._opened()
+                session = self._session or await self._open_session()
                 sequence = session.begin()
                 try:
                     answer = await self._write_once(session, sequence, body)
@@ -329,52 +329,52 @@ class StoreClient:
 
     async def _write_once(self, session: _Session, sequence: int, body: Body) -> Answer | None:
         """Send one write, with retries. Return None if its session is gone and it had no effect."""
-        last: PrimacyError | None = None
+        last_error: PrimacyError | None = None
         # This becomes true once an attempt may have been applied without an answer.
-        is_lost_on_the_way = False
+        may_be_applied = False
         async for _ in self._attempts():
             node = self._leader
             write = Write(session.name, sequence, session.done_below, body)
             try:
                 answer = await self._ask(node, write)
             except Unavailable as error:
-                last = error
+                last_error = error
                 self._try_next(node)
                 continue
             except OutcomeUnknown as error:
-                last, is_lost_on_the_way = error, True
+                last_error, may_be_applied = error, True
                 self._try_next(node)
                 continue
             match answer:
                 case Failure(Refusal.NOT_LEADER, leader=leader):
-                    last = raised_by(answer)
+                    last_error = raised_by(answer)
                     self._follow(leader, instead_of=node)
                 case Failure(Refusal.UNAVAILABLE):
-                    last = raised_by(answer)
+                    last_error = raised_by(answer)
                 case Failure(Refusal.UNKNOWN):
-                    last = raised_by(answer)
-                    is_lost_on_the_way = True
+                    last_error = raised_by(answer)
+                    may_be_applied = True
                     self._try_next(node)
-                case Failure(Refusal.SESSION_UNKNOWN) if not is_lost_on_the_way:
+                case Failure(Refusal.SESSION_UNKNOWN) if not may_be_applied:
                     if self._session is session:
                         self._session = None
                     return None
                 case _:
-                    return _accepted(answer)
-        if is_lost_on_the_way and last is not None:
+                    return _unless_failure(answer)
+        if may_be_applied and last_error is not None:
             raise OutcomeUnknown(
-                f"a write had no answer within {self._within_s:.1f} s ({last.what})",
+                f"a write had no answer within {self._within_s:.1f} s ({last_error.what})",
                 hint=MAY_STILL_APPLY,
             )
-        raise self._gave_up(last)
+        raise self._final_error(last_error)
 
-    async def _opened(self) -> _Session:
+    async def _open_session(self) -> _Session:
         """Return the session, which only one of the waiting writes opens."""
         async with self._opening.turn():
             if self._session is None:
                 answer = await self._ask_leader(OpenSession(self._cluster_id))
                 if not isinstance(answer, SessionOpened):
-                    raise _surprise(answer)
+                    raise _unexpected_answer(answer)
                 self._session = _Session(answer.session)
             return self._session
 
@@ -398,7 +398,7 @@ class StoreClient:
         is_shared = True
         while True:
             asked = WatchKeys(asked.key, asked.is_prefix, next_revision)
-            next_node = self._after(node)
+            next_node = self._member_after(node)
             try:
                 async with (
                     self._watching.connection(node, is_shared=is_shared) as connection,
@@ -490,9 +490,9 @@ class StoreClient:
     def _try_next(self, failed: NodeId) -> None:
         """Move on to the next member, unless another request has already done so."""
         if self._leader == failed:
-            self._leader = self._after(failed)
+            self._leader = self._member_after(failed)
 
-    def _after(self, node: NodeId) -> NodeId:
+    def _member_after(self, node: NodeId) -> NodeId:
         nodes = self._nodes
         return nodes[(nodes.index(node) + 1) % len(nodes)] if node in nodes else nodes[0]
 
@@ -517,8 +517,8 @@ class StoreClient:
             yield delay_s * (0.5 + 0.5 * self._rng.random())
             delay_s = min(RETRY_MAX_S, delay_s * 2)
 
-    def _gave_up(self, last: PrimacyError | None) -> Unavailable:
-        why = "no attempt was made" if last is None else last.what
+    def _final_error(self, last_error: PrimacyError | None) -> Unavailable:
+        why = "no attempt was made" if last_error is None else last_error.what
         if why == NO_CONNECTIONS.what:
             return Unavailable(why, hint=NO_CONNECTIONS.hint)
         is_connected = any(not each.is_lost for each in self._connections.values())
@@ -530,12 +530,12 @@ class StoreClient:
         )
 
 
-def _accepted(answer: Answer) -> Answer:
+def _unless_failure(answer: Answer) -> Answer:
     """Return the answer, or raise the exception for a `Failure`."""
     if isinstance(answer, Failure):
         raise raised_by(answer)
     return answer
 
 
-def _surprise(answer: Answer) -> InvariantBroken:
+def _unexpected_answer(answer: Answer) -> InvariantBroken:
     return InvariantBroken("a-reply-fits-its-request", repr(answer))

@@ -87,16 +87,16 @@ class KeySpace:
         if not op.is_prefix:
             item = self._items.get(op.key)
             return RangeResult((), revision) if item is None else RangeResult((item,), revision)
-        found: list[KeyValue] = []
+        items: list[KeyValue] = []
         read_bytes = 0
         for key in self._keys_with(op.key, after=op.after):
             item = self._items[key]
             read_bytes += weight_of(item)
-            is_over = read_bytes > bytes_max and (found or not bytes_max)
-            if is_over or len(found) == op.limit:
-                return RangeResult(tuple(found), revision, is_cut=True)
-            found.append(item)
-        return RangeResult(tuple(found), revision)
+            is_over = read_bytes > bytes_max and (items or not bytes_max)
+            if is_over or len(items) == op.limit:
+                return RangeResult(tuple(items), revision, is_cut=True)
+            items.append(item)
+        return RangeResult(tuple(items), revision)
 
     def put(self, op: Put, revision: Revision) -> KeyValue:
         before = self._items.get(op.key)
@@ -148,10 +148,10 @@ class KeySpace:
     def _keys_with(self, prefix: str, *, after: str = "") -> Iterator[str]:
         order = self._order
         first = max(bisect_left(order, prefix), bisect_right(order, after))
-        for place in range(first, len(order)):
-            if not order[place].startswith(prefix):
+        for position in range(first, len(order)):
+            if not order[position].startswith(prefix):
                 return
-            yield order[place]
+            yield order[position]
 
 
 class History:
@@ -186,8 +186,8 @@ class History:
 def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | None:
     """Return the changes in `batch` that match a watch of `key`, or None if there are none."""
     if len(batch.changes) == 1:  # The common case, which every watch pays for on every write.
-        changed = batch.changes[0].key
-        return batch if (changed.startswith(key) if is_prefix else changed == key) else None
+        changed_key = batch.changes[0].key
+        return batch if (changed_key.startswith(key) if is_prefix else changed_key == key) else None
     changes = tuple(
         change
         for change in batch.changes

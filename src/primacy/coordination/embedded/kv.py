@@ -156,9 +156,9 @@ class Kv:
 
     def _write(self, index: LogIndex, write: Write) -> Applied:
         """Execute a write, unless its session already has the answer."""
-        known = self._sessions.answer_to(write)
-        if known is not None:
-            return Applied(known)
+        stored_reply = self._sessions.answer_to(write)
+        if stored_reply is not None:
+            return Applied(stored_reply)
         applied = self._execute(index, write.body)
         if not isinstance(applied.reply, Outcome):
             raise InvariantBroken("a-write-has-an-outcome", f"entry {index}: {applied.reply}")
@@ -236,11 +236,11 @@ class Kv:
 
     def _refusal_of(self, puts: list[Put]) -> Outcome | None:
         """Check the puts in advance, so that a transaction cannot fail halfway."""
-        of_lease: dict[LeaseId, list[str]] = {}
+        keys_by_lease: dict[LeaseId, list[str]] = {}
         for put in puts:
             if put.lease != NO_LEASE:
-                of_lease.setdefault(put.lease, []).append(put.key)
-        for lease, keys in of_lease.items():
+                keys_by_lease.setdefault(put.lease, []).append(put.key)
+        for lease, keys in keys_by_lease.items():
             if self.leases.get(lease) is None:
                 return _lease_lost(lease)
             if not self.leases.has_capacity_for(lease, dict.fromkeys(keys), self.limits.lease_keys):
@@ -264,16 +264,16 @@ class Kv:
 
     def _refusal_of_reads(self, ops: tuple[Op, ...]) -> Outcome | None:
         """Check the total size of single-key reads, which cannot be truncated like prefix reads."""
-        written: dict[str, int] = {}
+        written_bytes: dict[str, int] = {}
         for op in ops:
             if isinstance(op, Put):
-                written[op.key] = max(written.get(op.key, 0), put_bytes([op]))
+                written_bytes[op.key] = max(written_bytes.get(op.key, 0), put_bytes([op]))
         read_bytes = 0
         for op in ops:
             if isinstance(op, Range) and not op.is_prefix:
                 item = self._keys.get(op.key)
-                held = 0 if item is None else weight_of(item)
-                read_bytes += max(held, written.get(op.key, 0))
+                stored_bytes = 0 if item is None else weight_of(item)
+                read_bytes += max(stored_bytes, written_bytes.get(op.key, 0))
         if read_bytes > READ_BYTES_MAX:
             return rejected(
                 f"a transaction reads {read_bytes} bytes", f"At most {READ_BYTES_MAX}: split it."

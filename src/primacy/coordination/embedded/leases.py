@@ -80,8 +80,8 @@ class LeaseTable:
     def has_capacity_for(
         self, lease: LeaseId, keys: Iterable[str], keys_max: int = LEASE_KEYS_MAX
     ) -> bool:
-        held = self._keys[lease]
-        return len(held) + sum(1 for key in keys if key not in held) <= keys_max
+        attached_keys = self._keys[lease]
+        return len(attached_keys) + sum(1 for key in keys if key not in attached_keys) <= keys_max
 
 
 class LeaseStamps:
@@ -96,7 +96,7 @@ class LeaseStamps:
         """Entries of (expiry time, lease, renewal). Outdated ones are skipped when popped."""
         self._proposed: dict[LeaseId, LogIndex] = {}
         """For each lease, the renewal whose expiry `ended` has already returned."""
-        self._ending: dict[LeaseId, LogIndex] = {}
+        self._proposed_in_term: dict[LeaseId, LogIndex] = {}
         """Like `_proposed`, but for every expiry of this term that may be in the log."""
         self.noted = NotedRenewals(now_s)
         """The times of the renewals in memory that this member knows of."""
@@ -126,7 +126,7 @@ class LeaseStamps:
         for lease in renewed:
             self._renewed_s[lease] = stamp_s
             self._push(lease)
-        if max(len(self._heap), len(self._ending)) > 2 * len(self._table) + HEAP_SLACK:
+        if max(len(self._heap), len(self._proposed_in_term)) > 2 * len(self._table) + HEAP_SLACK:
             self._rebuild()
         if len(self.noted) > len(self._table) + HEAP_SLACK:
             # A lease's id is the index of its grant, so a higher one may not be applied yet.
@@ -138,7 +138,7 @@ class LeaseStamps:
         if has_renewals_in_memory:
             unknown_s = self.noted.unknown_until_s
             self._renewed_s = {each: max(unknown_s, at_s) for each, at_s in self._renewed_s.items()}
-        self._ending.clear()
+        self._proposed_in_term.clear()
         self.propose_again()
 
     def may_renew_in_memory(self, lease: LeaseId) -> bool:
@@ -147,16 +147,16 @@ class LeaseStamps:
         Otherwise the renewal must go through the log, which decides which of the two comes first.
         """
         record = self._table.get(lease)
-        return record is not None and self._ending.get(lease) != record.renewal
+        return record is not None and self._proposed_in_term.get(lease) != record.renewal
 
     def ended(self, now_s: float) -> list[Expire]:
         """Return expiries for the leader to propose, each only once until `propose_again`."""
-        due: list[Expire] = []
-        while (end := self.next_end_s) is not None and end <= now_s:
+        expiries: list[Expire] = []
+        while (end_s := self.next_end_s) is not None and end_s <= now_s:
             _, lease, renewal = heapq.heappop(self._heap)
-            self._proposed[lease] = self._ending[lease] = renewal
-            due.append(Expire(lease, renewal))
-        return due
+            self._proposed[lease] = self._proposed_in_term[lease] = renewal
+            expiries.append(Expire(lease, renewal))
+        return expiries
 
     def propose_again(self) -> None:
         """Make `ended` repeat its results, since they may not have reached the log."""
@@ -192,7 +192,7 @@ class LeaseStamps:
     def _rebuild(self) -> None:
         self._renewed_s = {record.lease: self._renewed_s[record.lease] for record in self._table}
         self._proposed = self._still_valid(self._proposed)
-        self._ending = self._still_valid(self._ending)
+        self._proposed_in_term = self._still_valid(self._proposed_in_term)
         self._heap.clear()
         for record in self._table:
             self._push(record.lease)

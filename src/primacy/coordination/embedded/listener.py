@@ -230,7 +230,7 @@ class StoreListener:
         self._events = events
         self._connections: dict[Connection, None] = {}
         """Ordered from least to most recently used."""
-        self._asked: dict[int, tuple[Connection, int, int]] = {}
+        self._pending: dict[int, tuple[Connection, int, int]] = {}
         """The connection, the client's number and the cost of each request that the member has."""
         self._queue: quota.WorkQueue[tuple[Connection, int, RequestBody]] = quota.WorkQueue()
         self._last_id = 0
@@ -271,10 +271,10 @@ class StoreListener:
 
     def on_reply(self, reply: Reply) -> None:
         """Send the member's reply to the client, and let queued requests take its place."""
-        asked = self._asked.pop(reply.request_id, None)
-        if asked is None:
+        pending = self._pending.pop(reply.request_id, None)
+        if pending is None:
             return  # The request is no longer pending.
-        connection, number, cost = asked
+        connection, number, cost = pending
         self._queue.finish(cost)
         if self._queue.has_ready:  # Not at once: renewals may be waiting in the sockets.
             asyncio.get_running_loop().call_soon(self._start_queued)
@@ -287,10 +287,10 @@ class StoreListener:
 
     def _quotas(self) -> dict[str, Quota]:
         """Idle connections do not count, because they make way for new ones."""
-        busy = [each for each in self._connections if not each.is_idle]
+        busy_connections = [each for each in self._connections if not each.is_idle]
         return quota.quotas_of(self._member.kv) | {
-            "connections": Quota(len(busy), CONNECTIONS_MAX),
-            "watches": Quota(sum(len(each.watches) for each in busy), WATCHES_MAX),
+            "connections": Quota(len(busy_connections), CONNECTIONS_MAX),
+            "watches": Quota(sum(len(each.watches) for each in busy_connections), WATCHES_MAX),
         }
 
     def on_changes(self, batch: WatchBatch) -> None:
@@ -340,11 +340,11 @@ class StoreListener:
             del self._connections[connection]
             self._connections[connection] = None
         if connection.user and (refusal := connection.user.refusal(request)):
-            connection.send(Response(request.number, self._if_current(request, refusal)))
+            connection.send(Response(request.number, self._refusal_or_redirect(request, refusal)))
         else:
             self._dispatch(connection, request)
 
-    def _if_current(self, request: Request, refusal: Failure) -> Failure:
+    def _refusal_or_redirect(self, request: Request, refusal: Failure) -> Failure:
         """Return the refusal of a user's request, or else a redirection to the leader.
 
         A follower may not have applied a new grant yet, so only the leader refuses for good. A
@@ -407,7 +407,7 @@ class StoreListener:
     def _start(self, connection: Connection, number: int, body: RequestBody, cost: int) -> None:
         """Pass a request to the member, unless it would exceed the applications' quotas."""
         self._last_id += 1
-        self._asked[self._last_id] = (connection, number, cost)
+        self._pending[self._last_id] = (connection, number, cost)
         is_limited = cost and self._member.is_ready_leader
         refusal = quota.exhausted(body, self._member.kv) if is_limited else None
         if refusal is not None or not self._post(ClientRequest(self._last_id, body)):
@@ -453,10 +453,10 @@ class StoreListener:
         """Pass a new revision to a connection's watches, or close it if it has stalled too long."""
         for watch in tuple(connection.watches.values()):
             if not connection.is_writable:
-                behind = batch.revision - watch.next_revision
-                if behind > STALLED_REVISIONS_MAX:
+                revisions_behind = batch.revision - watch.next_revision
+                if revisions_behind > STALLED_REVISIONS_MAX:
                     self.cut_count += 1
-                    self.emit("store-watch-cut", f"{behind} revisions were not read")
+                    self.emit("store-watch-cut", f"{revisions_behind} revisions were not read")
                     connection.cut()
                     return
             elif watch.next_revision == batch.revision:
@@ -465,10 +465,10 @@ class StoreListener:
                 self._catch_up_watch(connection, watch)
 
     def _send_to_watch(self, connection: Connection, watch: _Watch, batch: WatchBatch) -> None:
-        seen = matches(batch, watch.key, is_prefix=watch.is_prefix)
+        matching = matches(batch, watch.key, is_prefix=watch.is_prefix)
         watch.next_revision = Revision(batch.revision + 1)
-        if seen is not None:
-            self._send(connection, watch, seen)
+        if matching is not None:
+            self._send(connection, watch, matching)
         elif batch.revision - watch.sent_revision >= PROGRESS_REVISIONS:
             self._send(connection, watch, WatchBatch(batch.revision, ()))
 

@@ -74,10 +74,10 @@ def exhausted(body: RequestBody, kv: Kv) -> Failure | None:
         case Grant() if len(kv.leases) >= APPLICATION_SHARE * LEASES_MAX:
             refusal = NO_LEASES
         case Commit(txn):
-            used = max(len(kv) / KEYS_MAX, kv.size_bytes / STORE_BYTES_MAX)
+            used_share = max(len(kv) / KEYS_MAX, kv.size_bytes / STORE_BYTES_MAX)
             puts = (op for op in txn.then + txn.otherwise if isinstance(op, Put))
-            if used >= APPLICATION_SHARE and any(
-                used >= CONSUMER_SHARE or not CONSUMER_KEY.search(put.key) for put in puts
+            if used_share >= APPLICATION_SHARE and any(
+                used_share >= CONSUMER_SHARE or not CONSUMER_KEY.search(put.key) for put in puts
             ):
                 refusal = NO_SPACE
         case _:

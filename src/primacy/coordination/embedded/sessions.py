@@ -87,16 +87,16 @@ class Sessions:
                 f"write {write.sequence} of session {write.session} was abandoned by its client",
                 "Read the keys to see whether the write took effect.",
             )
-        known = session.answers.get(write.sequence)
+        stored_answer = session.answers.get(write.sequence)
         # Always admit the oldest open write: the retained replies are freed only after it.
         is_full = len(session.answers) >= ANSWERS_MAX and write.sequence > session.floor
-        if known is None and is_full:
+        if stored_answer is None and is_full:
             return Failure(
                 Refusal.UNAVAILABLE,
                 f"session {write.session} already has {ANSWERS_MAX} unconfirmed replies",
                 "Wait for earlier writes before sending more.",
             )
-        return known
+        return stored_answer
 
     def keep(self, write: Write, outcome: Outcome) -> None:
         self._sessions[write.session].answers[write.sequence] = outcome
@@ -105,10 +105,10 @@ class Sessions:
 
     def frozen(self) -> Iterator[SessionRecord]:
         """Iterate over the current sessions in order of use, unaffected by later entries."""
-        kept = [(name, each.floor, each.answers.copy()) for name, each in self._sessions.items()]
+        copies = [(name, each.floor, each.answers.copy()) for name, each in self._sessions.items()]
         return (
             SessionRecord(name, floor, part, is_first=place == 0)
-            for name, floor, answers in kept
+            for name, floor, answers in copies
             for place, part in enumerate(_parts(answers))
         )
 
@@ -132,8 +132,8 @@ class Sessions:
             len(self._sessions) > SESSIONS_MAX or self._bytes > ANSWER_BYTES_MAX
         ):
             oldest = next(iter(self._sessions))
-            gone = self._sessions.pop(oldest)
-            self._bytes -= sum(_weight(outcome) for outcome in gone.answers.values())
+            evicted = self._sessions.pop(oldest)
+            self._bytes -= sum(_weight(outcome) for outcome in evicted.answers.values())
 
 
 def _weight(outcome: Outcome) -> int:

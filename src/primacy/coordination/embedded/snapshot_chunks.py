@@ -123,21 +123,21 @@ class Restorer:
         self._head: Head | None = None
         self._tail: Tail | None = None
         self._keys = KeySpace()
-        self._held: list[KeyValue] = []
+        self._leased_items: list[KeyValue] = []
         """The keys that have a lease. They are attached at the end, since the leases follow them.
         """
         self._leases = LeaseTable()
         self._sessions = Sessions()
 
     def add(self, data: bytes) -> None:
-        piece = self._next(data)
+        piece = self._decode_next(data)
         match piece:
             case Head():
                 check_version("the store's snapshot", piece.format, FORMAT_WITH_MEMBERSHIP)
                 self._head = piece
             case Keys(items):
                 self._keys.load(items)
-                self._held += [item for item in items if item.lease != NO_LEASE]
+                self._leased_items += [item for item in items if item.lease != NO_LEASE]
             case Leases(records):
                 for record in records:
                     self._leases.add(record)
@@ -147,7 +147,7 @@ class Restorer:
             case Tail():
                 self._tail = piece
 
-    def _next(self, data: bytes) -> Piece:
+    def _decode_next(self, data: bytes) -> Piece:
         """Decode a piece, and check that `Head` is the first and that none follows `Tail`."""
         try:
             piece = _DECODER.decode(data)
@@ -163,7 +163,7 @@ class Restorer:
         counts = Tail(len(self._keys), len(self._leases), len(self._sessions))
         if counts != self._tail:
             raise _corrupt(f"it holds {counts} where it says {self._tail}")
-        for item in self._held:
+        for item in self._leased_items:
             if self._leases.get(item.lease) is None:
                 raise _corrupt(f"key {item.key!r} refers to the missing lease {item.lease}")
             self._leases.attach(item.lease, item.key)

@@ -23,10 +23,10 @@ def snapshots(store: Store, prefix: str, first: RangeResult | None = None) -> ac
 
 
 async def _snapshots(store: Store, prefix: str, first: RangeResult | None) -> Snapshots:
-    found = first or await read_snapshot(store, prefix)
+    listing = first or await read_snapshot(store, prefix)
     while True:
-        items = {item.key: item for item in found.items}
-        start = Revision(found.revision + 1)
+        items = {item.key: item for item in listing.items}
+        start = Revision(listing.revision + 1)
         yield items
         with suppress(Compacted):
             async with store.watch(prefix, is_prefix=True, from_revision=start) as batches:
@@ -38,7 +38,7 @@ async def _snapshots(store: Store, prefix: str, first: RangeResult | None) -> Sn
                             items[change.key] = change.after
                     if batch.changes:
                         yield items
-        found = await retried(lambda: read_snapshot(store, prefix))
+        listing = await retried(lambda: read_snapshot(store, prefix))
 
 
 class WatchedConfig(Mapping[str, bytes]):

@@ -84,24 +84,24 @@ class IdempotencyStore:
         record_key = self._key("records", key)
         if (record := await self._read(key, digest)) and record.result is not None:
             return record.result
-        async with in_turn(self._store, self._key("locks", key), self._ttl_s) as held:
+        async with in_turn(self._store, self._key("locks", key), self._ttl_s) as lock_key:
             if record := await self._read(key, digest):
                 if record.result is None:
                     hint = "Check whether it took effect. forget() allows another attempt."
                     raise OutcomeUnknown(f"an earlier attempt of {key!r} did not finish", hint=hint)
                 return record.result
-            # `held.write` succeeds only while this caller still has the lock.
-            await held.write(self._put(record_key, digest))
+            # `lock_key.write` succeeds only while this caller still has the lock.
+            await lock_key.write(self._put(record_key, digest))
             try:
                 result = await action()
             except (Unavailable, Rejected) as error:
                 if not _comes_from_primacy(error):
-                    await held.write(Delete(record_key))
+                    await lock_key.write(Delete(record_key))
                 raise
             result = _as_bytes(key, result)
-            finished = self._put(record_key, digest, result)
+            result_put = self._put(record_key, digest, result)
             try:
-                await held.write(finished)
+                await lock_key.write(result_put)
             except Rejected as error:  # The caller would take this to mean that nothing happened.
                 what = f"the action of {key!r} ran, but its result was not stored: {error.what}"
                 raise OutcomeUnknown(what, hint=error.hint) from error

@@ -67,12 +67,12 @@ def _prefix(service: str) -> str:
 
 def decode_instances(records: Iterable[tuple[str, bytes]]) -> list[Instance]:
     """Decode keys and values, skipping those that are malformed or under the wrong key."""
-    found = []
+    instances = []
     for key, value in records:
         with suppress(msgspec.DecodeError, ValueError, Rejected):
             if (instance := from_json(value, Instance)).key == key:
-                found.append(instance)
-    return sorted(found)
+                instances.append(instance)
+    return sorted(instances)
 
 
 class Registry:
@@ -119,7 +119,8 @@ class Registry:
         try:
             while True:
                 if (state := await self._update(instance, check, ttl_s)) != reported:
-                    on_change(reported := state)
+                    reported = state
+                    on_change(state)
                 await CLOCK.sleep(ttl_s / CHECKS_PER_TTL)
         finally:
             with suppress(Unavailable, OutcomeUnknown):  # The entry then expires.
