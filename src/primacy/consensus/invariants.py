@@ -90,17 +90,19 @@ def _check_pair(one: Raft, other: Raft) -> None:
         return
     ours = one.log.slice(first, last)
     theirs = other.log.slice(first, last)
-    has_parted = False
-    for a, b in zip(ours, theirs, strict=True):
-        where = f"{one.node}, {other.node} at {a.index}"
-        if a.term == b.term:
-            _require("log-matching", not has_parted and a.data == b.data, where)
+    have_diverged = False
+    for our_entry, their_entry in zip(ours, theirs, strict=True):
+        where = f"{one.node}, {other.node} at {our_entry.index}"
+        if our_entry.term == their_entry.term:
+            _require(
+                "log-matching", not have_diverged and our_entry.data == their_entry.data, where
+            )
         else:
-            has_parted = True
-            _require("state-machine-safety", a.index > committed, where)
+            have_diverged = True
+            _require("state-machine-safety", our_entry.index > committed, where)
 
 
-class _Watched:
+class _ObservedMember:
     """The observed state of one member since it last started."""
 
     __slots__ = (
@@ -207,7 +209,7 @@ class RaftHistory:
         self._configurations: dict[tuple[int, int], tuple[int, Membership]] = {}
         """(index, term) -> the newest stored configuration up to that entry, and its index."""
         self._incarnations: dict[_Disk, str] = {}
-        self._watched: dict[NodeId, _Watched] = {}
+        self._watched: dict[NodeId, _ObservedMember] = {}
         self._leader_of: dict[int, NodeId] = {}
         self._vote_of: dict[tuple[int, NodeId], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}
@@ -225,24 +227,24 @@ class RaftHistory:
 
     def started(self, member: Raft) -> None:
         """Record a member's start, and check that it restored everything its disk confirmed."""
-        before = self._watched.get(member.node)
-        self._watched[member.node] = _Watched(member)
+        previous_run = self._watched.get(member.node)
+        self._watched[member.node] = _ObservedMember(member)
         name = "durable-before-acknowledged"
-        if before is not None:
-            holds = before.is_kept_by(member)
-            _require(name, holds, f"{member}: a term or a vote was lost from its disk")
+        if previous_run is not None:
+            is_state_kept = previous_run.is_kept_by(member)
+            _require(name, is_state_kept, f"{member}: a term or a vote was lost from its disk")
         entries = member.log.slice(member.log.base_index + 1, member.last_index)
         self._note_entries(member, entries)
         disk = _Disk()
-        earlier = self._disks.get(member.node)
+        previous_disk = self._disks.get(member.node)
         disk.snapshot = int(member.log.base_index)
         disk.put(entries)
         self._disks[member.node] = disk
         self._incarnations[disk] = member.incarnation
-        unanswered = [] if before is None else before.writes
-        lost = None if earlier is None else disk.lacks_after(earlier, unanswered)
-        detail = f"{member}: its disk lost {lost} after reporting it durable"
-        _require(name, lost is None, detail)
+        unanswered = [] if previous_run is None else previous_run.writes
+        lost_index = None if previous_disk is None else disk.lacks_after(previous_disk, unanswered)
+        detail = f"{member}: its disk lost {lost_index} after reporting it durable"
+        _require(name, lost_index is None, detail)
 
     def applied_term(self, index: LogIndex) -> Term:
         """Return the term of the entry that any member applied at `index`."""
@@ -251,9 +253,9 @@ class RaftHistory:
     def disk_replaced(self, node: NodeId) -> None:
         """Record that `node` has lost its disk and received a new one."""
         self._watched.pop(node, None)
-        gone = self._disks.pop(node, None)
-        if gone is not None:
-            self._replaced.append((node, gone))
+        old_disk = self._disks.pop(node, None)
+        if old_disk is not None:
+            self._replaced.append((node, old_disk))
 
     def observe(
         self,
@@ -275,18 +277,18 @@ class RaftHistory:
         elif isinstance(event, ReadIndex):
             self._reads[member.node, event.read_id] = self.commit_index
         if (member.term, member.voted_for) != (watched.term, watched.vote):
-            holds = member.term > watched.term or watched.vote is None
+            is_new_vote_allowed = member.term > watched.term or watched.vote is None
             detail = f"{member} voted for {watched.vote}, and now for {member.voted_for}"
-            _require("one-vote-per-term", holds, detail)
+            _require("one-vote-per-term", is_new_vote_allowed, detail)
             watched.term = int(member.term)
             watched.vote = member.voted_for
         for effect in effects:
             self._on_effect(member, watched, effect)
         if self._configurations:
             expected = self._configuration_of(member)
-            used = member.membership
-            if (expected.is_stored or used.is_stored) and used != expected:
-                raise InvariantBroken("configuration-follows-log", f"{member} uses {used}")
+            membership = member.membership
+            if (expected.is_stored or membership.is_stored) and membership != expected:
+                raise InvariantBroken("configuration-follows-log", f"{member} uses {membership}")
         if member.state is State.LEADER:
             self._on_leader(member, watched)
         if member.commit_index != watched.commit:
@@ -294,7 +296,7 @@ class RaftHistory:
         watched.was_leader = member.state is State.LEADER
         watched.last = member.last_index
 
-    def _on_effect(self, member: Raft, watched: _Watched, effect: Effect[Message]) -> None:
+    def _on_effect(self, member: Raft, watched: _ObservedMember, effect: Effect[Message]) -> None:
         match effect:
             case Send(to, message):
                 self._on_send(member, watched, to, message)
@@ -309,8 +311,8 @@ class RaftHistory:
             case Apply(entries):
                 self._on_apply(member, watched, entries)
             case Install(meta):
-                holds = meta.index >= watched.applied
-                _require("apply-in-order", holds, f"{member} installs {meta.index}")
+                is_in_order = meta.index >= watched.applied
+                _require("apply-in-order", is_in_order, f"{member} installs {meta.index}")
                 watched.applied = meta.index
             case ReadReady(read_id, index):
                 asked_at = self._reads.pop((member.node, read_id), 0)
@@ -318,7 +320,9 @@ class RaftHistory:
             case _:
                 pass
 
-    def _on_send(self, member: Raft, watched: _Watched, to: NodeId, message: Message) -> None:
+    def _on_send(
+        self, member: Raft, watched: _ObservedMember, to: NodeId, message: Message
+    ) -> None:
         """Check that an acknowledgement or a vote was on disk before it was sent."""
         name = "durable-before-acknowledged"
         node = member.node
@@ -333,19 +337,25 @@ class RaftHistory:
                     raise InvariantBroken(name, f"{member} acknowledges {index}")
         elif isinstance(message, VoteReply) and message.is_granted:
             self._vote(voter, message.term, to)
-            holds = (watched.hard_term, watched.hard_vote) == (message.term, to)
-            _require(name, holds or watched.hard_term > message.term, f"{member} votes for {to}")
+            is_vote_durable = (watched.hard_term, watched.hard_vote) == (message.term, to)
+            _require(
+                name,
+                is_vote_durable or watched.hard_term > message.term,
+                f"{member} votes for {to}",
+            )
         elif isinstance(message, VoteRequest):
             self._vote(voter, message.term, node)
-            holds = (watched.hard_term, watched.hard_vote) == (message.term, node)
-            _require(name, holds or watched.hard_term > message.term, f"{member} campaigns")
+            is_vote_durable = (watched.hard_term, watched.hard_vote) == (message.term, node)
+            _require(
+                name, is_vote_durable or watched.hard_term > message.term, f"{member} campaigns"
+            )
 
     def _vote(self, voter: NodeId, term: int, candidate: NodeId) -> None:
         """Record a vote, and check that the voter has given no other in this term."""
         first = self._vote_of.setdefault((term, voter), candidate)
         _require("one-vote-per-term", first == candidate, f"{voter}: {first}, {candidate}, {term}")
 
-    def _on_persisted(self, node: NodeId, watched: _Watched, write_id: int) -> None:
+    def _on_persisted(self, node: NodeId, watched: _ObservedMember, write_id: int) -> None:
         writes = watched.writes
         while writes and writes[0].write_id <= write_id:
             write = writes.pop(0)
@@ -381,9 +391,10 @@ class RaftHistory:
 
     def _configuration_of(self, member: Raft) -> Membership:
         end = (member.last_index, member.log.last_term)
-        return self._configurations.get(end, (0, self._initial))[1]
+        _, membership = self._configurations.get(end, (0, self._initial))
+        return membership
 
-    def _on_apply(self, member: Raft, watched: _Watched, entries: Sequence[Entry]) -> None:
+    def _on_apply(self, member: Raft, watched: _ObservedMember, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.index != watched.applied + 1:
                 detail = f"{member}: {entry.index} behind {watched.applied}"
@@ -398,19 +409,21 @@ class RaftHistory:
             detail = f"{member}: {last.index} is not on its disk"
             raise InvariantBroken("durable-before-applied", detail)
 
-    def _on_leader(self, member: Raft, watched: _Watched) -> None:
+    def _on_leader(self, member: Raft, watched: _ObservedMember) -> None:
         """Check that a new leader is the only one of its term, and has all committed entries."""
         if watched.led_term == member.term:
             return
         watched.led_term = member.term
-        first = self._leader_of.setdefault(member.term, member.node)
-        _require("election-safety", first == member.node, f"{first}, {member}")
+        first_leader = self._leader_of.setdefault(member.term, member.node)
+        _require("election-safety", first_leader == member.node, f"{first_leader}, {member}")
         for term, (index, entry_term) in self._committed.items():
             if term < member.term and index > member.log.base_index:
-                holds = member.log.term_at(index) == entry_term
-                _require("leader-completeness", holds, f"{member} lacks {index} of {entry_term}")
+                has_entry = member.log.term_at(index) == entry_term
+                _require(
+                    "leader-completeness", has_entry, f"{member} lacks {index} of {entry_term}"
+                )
 
-    def _on_commit(self, member: Raft, watched: _Watched) -> None:
+    def _on_commit(self, member: Raft, watched: _ObservedMember) -> None:
         """Check a new commit index.
 
         A follower must not be ahead of all leaders. A leader may commit only an entry of its own
@@ -432,13 +445,14 @@ class RaftHistory:
         if term != member.term:
             raise InvariantBroken("commit-by-own-term", f"{member}: {index} of term {term}")
         disks = (*self._disks.items(), *self._replaced)
-        group = self._configuration_of(member)
+        membership = self._configuration_of(member)
         holders = {
             node
             for node, disk in disks
-            if disk.holds(index, term) and group.is_voter(node, self._incarnations.get(disk, ""))
+            if disk.holds(index, term)
+            and membership.is_voter(node, self._incarnations.get(disk, ""))
         }
-        halves = [half for half in (group.voters, group.outgoing) if half]
+        halves = [half for half in (membership.voters, membership.outgoing) if half]
         if any(len(holders.intersection(half)) < majority_of(len(half)) for half in halves):
             raise InvariantBroken("commit-has-majority", f"{member}: {index} on {sorted(holders)}")
         self._committed[member.term] = (index, int(term))

@@ -46,6 +46,7 @@ class Membership(msgspec.Struct, frozen=True):
         return tuple(sorted({*self.voters, *self.outgoing, *self.learners}))
 
     def is_voter(self, node: NodeId, incarnation: str) -> bool:
+        """Whether the node is a voter with this disk. The initial configuration takes any disk."""
         is_named = node in self.voters or node in self.outgoing
         return is_named and self.incarnations.get(node, incarnation) == incarnation
 
@@ -55,6 +56,7 @@ class Membership(msgspec.Struct, frozen=True):
         return min(value, _reached(self.outgoing, values)) if self.outgoing else value
 
     def is_quorum(self, nodes: Collection[NodeId]) -> bool:
+        """Whether `nodes` are a majority of the voters, and also of any outgoing ones."""
         return bool(self.voters) and self.reached({n: int(n in nodes) for n in self.members}) == 1
 
     def entry_data(self) -> bytes:

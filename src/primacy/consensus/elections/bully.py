@@ -36,9 +36,9 @@ class Bully(Elector[Election | Alive | Coordinator]):
     """When this node wins, unless a higher one has replied by then."""
 
     def _initiate(self) -> None:
-        higher = self._nodes[self._rank(self.node) + 1 :]
-        self._broadcast(higher, Election())
-        self._alive_due_s = self._now_s + (self._timing.heartbeat_s if higher else 0.0)
+        higher_nodes = self._nodes[self._rank(self.node) + 1 :]
+        self._broadcast(higher_nodes, Election())
+        self._alive_due_s = self._now_s + (self._timing.heartbeat_s if higher_nodes else 0.0)
 
     def _on_message(self, sender: NodeId, message: Election | Alive | Coordinator) -> None:
         match message:

@@ -100,17 +100,18 @@ class Acceptor:
         """Vote for `values` in the promised ballot, and return the votes that are new."""
         if first > self.last + GAP_MAX:
             return ()
-        new = []
+        new_votes = []
         for slot, value in enumerate(values, first):
             if slot <= self.received:
                 continue
             self._unsaved.first_slot = min(self._unsaved.first_slot, slot, self.last + 1)
+            # Fill any gap, and this slot itself, with the vote of ballot 0 that stands for no vote.
             while self.last < slot:
                 self._votes.append(Entry(Term(0), LogIndex(self.last + 1), b""))
-            new.append(Entry(self.promised, LogIndex(slot), value))
-            self._votes[slot - self.base - 1] = new[-1]
+            new_votes.append(Entry(self.promised, LogIndex(slot), value))
+            self._votes[slot - self.base - 1] = new_votes[-1]
         self._advance_received()
-        return tuple(new)
+        return tuple(new_votes)
 
     def learn(self, chosen: int) -> None:
         """Mark slots as chosen, but only up to `received`: a later vote may hold a losing value."""
@@ -161,6 +162,7 @@ class Acceptor:
             self.saving_since_s = math.inf
 
     def _advance_received(self) -> None:
+        """Move `received` past the following slots that have a vote in the promised ballot."""
         while (
             self.received < self.last
             and self._votes[self.received - self.base].term == self.promised

@@ -20,26 +20,26 @@ class Candidate:
         self._votes: dict[int, list[Entry]] = {
             vote.index: [vote] for vote in acceptor.votes(self._first, acceptor.last)
         }
-        self._awaited = dict.fromkeys(group.peers, self._first)
+        self._next_page_of_peer = dict.fromkeys(group.peers, self._first)
         """The peers whose promise is not complete, each with the first slot of its next page."""
         group.broadcast(Prepare(acceptor.promised, self._first))
 
     @property
     def has_won(self) -> bool:
         # This includes the candidate's own promise.
-        promises = len(self._group.voters) - len(self._awaited)
-        return promises >= self._group.majority and self._acceptor.is_promise_durable
+        promise_count = len(self._group.voters) - len(self._next_page_of_peer)
+        return promise_count >= self._group.majority and self._acceptor.is_promise_durable
 
     def on_promise(self, sender: NodeId, promise: Promise) -> None:
-        if self._awaited.get(sender) != promise.first:
+        if self._next_page_of_peer.get(sender) != promise.first:
             return
         for vote in promise.votes:
             self._votes.setdefault(vote.index, []).append(vote)
         if promise.has_more:
-            self._awaited[sender] += len(promise.votes)
-            self._group.send(sender, Prepare(promise.ballot, self._awaited[sender]))
+            self._next_page_of_peer[sender] += len(promise.votes)
+            self._group.send(sender, Prepare(promise.ballot, self._next_page_of_peer[sender]))
         else:
-            del self._awaited[sender]
+            del self._next_page_of_peer[sender]
 
     def recovered_values(self) -> list[bytes]:
         """What the new leader must propose in each open slot. A gap is filled with a no-op."""

@@ -31,7 +31,7 @@ class Group:
         self._incarnation = incarnation
         self._acceptor = acceptor
         self._unanswered = set(self.peers)
-        self._held: dict[tuple[NodeId, type], Body] = {}
+        self._waiting_for_disk: dict[tuple[NodeId, type], Body] = {}
         """The messages that wait for the disk, by receiver and kind."""
         if not self.is_admitted:
             acceptor.incarnations.clear()
@@ -51,7 +51,7 @@ class Group:
         if self._acceptor.is_promise_durable:
             self.effects.append(Send(to, Message(self._incarnation, body)))
         else:
-            self._held[to, type(body)] = body
+            self._waiting_for_disk[to, type(body)] = body
 
     def broadcast(self, body: Body) -> None:
         for peer in self.peers:
@@ -59,8 +59,8 @@ class Group:
 
     def release(self) -> None:
         """Send the messages that were waiting for the disk."""
-        held, self._held = self._held, {}
-        for (to, _), body in held.items():
+        messages, self._waiting_for_disk = self._waiting_for_disk, {}
+        for (to, _), body in messages.items():
             self.send(to, body)
 
     def ask_for_admission(self) -> None:

@@ -96,6 +96,7 @@ class Synod:
         self._accepted_by: dict[Term, set[NodeId]] = {}
         self._write_id = 0
         self._unsent: dict[int, list[Effect[Message]]] = {}
+        """The messages that wait for the disk, by the id of the write on which they depend."""
 
     def step(self, now_s: float, event: Event[Message]) -> list[Effect[Message]]:
         match event:
@@ -107,8 +108,8 @@ class Synod:
             case Received(sender, message):
                 return self._receive(sender, message)
             case Persisted(write_id):
-                durable = [each for each in self._unsent if each <= write_id]
-                return [send for each in durable for send in self._unsent.pop(each)]
+                durable_ids = [unsent_id for unsent_id in self._unsent if unsent_id <= write_id]
+                return [send for unsent_id in durable_ids for send in self._unsent.pop(unsent_id)]
             case _:
                 return []
 

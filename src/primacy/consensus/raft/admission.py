@@ -110,12 +110,14 @@ class Admission:
         core = self._core
         if isinstance(message, Append | TimeoutNow):
             return True
-        if isinstance(message, Heartbeat):  # Without an address it may be for an earlier disk.
+        if isinstance(message, Heartbeat):
+            # This heartbeat names no disk, so it may have been meant for an earlier disk of this
+            # node. A member that has joined takes it only if it commits nothing.
             return not core.is_joined or message.commit_index == 0
-        configured = core.membership.incarnations.get(sender)
-        if configured not in (None, message.incarnation) and sender in core.membership.voters:
-            self._refuse(sender, configured or "", message)
-        return configured == message.incarnation and not isinstance(message, Hello)
+        configured_disk = core.membership.incarnations.get(sender)
+        if configured_disk not in (None, message.incarnation) and sender in core.membership.voters:
+            self._refuse(sender, configured_disk or "", message)
+        return configured_disk == message.incarnation and not isinstance(message, Hello)
 
     def on_invite(self, sender: NodeId) -> None:
         """Offer to join, if this disk is blank or takes its configuration from the log.
@@ -133,8 +135,8 @@ class Admission:
         records a peer's first disk, and refuses any other.
         """
         core = self._core
-        recorded = core.incarnations.get(sender)
-        if recorded == message.incarnation:
+        recorded_disk = core.incarnations.get(sender)
+        if recorded_disk == message.incarnation:
             return core.is_admitted or isinstance(message, Hello | HelloReply)
         if not core.is_admitted:
             if not isinstance(message, Hello | HelloReply):
@@ -144,10 +146,10 @@ class Admission:
             if sender in core.membership.voters:
                 self._unanswered.add(sender)
             return True
-        if recorded is None:
+        if recorded_disk is None:
             core.note_incarnation(sender, message.incarnation)
             return True
-        self._refuse(sender, recorded, message)
+        self._refuse(sender, recorded_disk, message)
         return False
 
     def _refuse(self, sender: NodeId, known: str, message: Message) -> None:
@@ -161,8 +163,8 @@ class Admission:
     def on_hello(self, sender: NodeId, message: Hello) -> None:
         """Answer with the end of this log. `knows` has already recorded the sender's disk."""
         core = self._core
-        log, own = core.log, core.incarnation
-        reply = HelloReply(core.term, own, message.incarnation, log.last_index, log.last_term)
+        log, own_disk = core.log, core.incarnation
+        reply = HelloReply(core.term, own_disk, message.incarnation, log.last_index, log.last_term)
         core.reply_soon(sender, reply)
 
     def on_hello_reply(self, sender: NodeId, message: HelloReply) -> None:

@@ -33,14 +33,14 @@ class Bridging:
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._searched_at_s: dict[NodeId, float] = {}
+        self._asked_for_votes_at_s: dict[NodeId, float] = {}
         """When each voter last asked this member for support."""
         self._offer_due_s = math.inf
         self._may_leave_from_s = -math.inf
 
     def on_search(self, voter: NodeId, now_s: float) -> None:
         """Note that a voter has asked for support. If it reaches the leader, it asks that too."""
-        self._searched_at_s[voter] = now_s
+        self._asked_for_votes_at_s[voter] = now_s
         self._offer_due_s = min(self._offer_due_s, now_s + self._timing.heartbeat_s)
 
     def should_offer(self, leader: NodeId, now_s: float) -> bool:
@@ -50,14 +50,18 @@ class Bridging:
         self._offer_due_s = math.inf
         recent_s = now_s - self._timing.election_timeout_max_s
         return any(
-            at_s > recent_s for voter, at_s in self._searched_at_s.items() if voter != leader
+            at_s > recent_s for voter, at_s in self._asked_for_votes_at_s.items() if voter != leader
         )
 
     def should_accept(self, heard_at_s: Mapping[NodeId, float], now_s: float) -> bool:
-        """Whether the leader accepts an offer, given when it last heard from each other voter."""
+        """Whether the leader accepts an offer, given when it last heard from each other voter.
+
+        It does if a voter has neither been heard nor asked for votes for the minimum election
+        timeout.
+        """
         silent_since_s = now_s - self._timing.election_timeout_min_s
         has_lost_a_voter = any(
-            max(at_s, self._searched_at_s.get(voter, at_s)) <= silent_since_s
+            max(at_s, self._asked_for_votes_at_s.get(voter, at_s)) <= silent_since_s
             for voter, at_s in heard_at_s.items()
         )
         return has_lost_a_voter and self.try_leaving(now_s)

@@ -24,8 +24,8 @@ class DiskLag:
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._last = self._durable = 0
-        self._timed: tuple[int, float] | None = None
+        self._last_index = self._durable_index = 0
+        self._timed_entry: tuple[int, float] | None = None
         """The index of the entry whose commit is being timed, and when it was appended."""
         self._commit_took_s = math.inf
         self._behind_since_s = math.inf
@@ -37,23 +37,28 @@ class DiskLag:
 
         The three indexes are the end of the log, what a quorum has synced, and what the leader has.
         """
-        took_s, timing = self._commit_time_s(now_s, last, committed), self._timing
+        commit_s, timing = self._commit_time_s(now_s, last, committed), self._timing
         # Disks of equal speed that sync at different moments lag by up to one commit.
-        lag_s = now_s - self._behind_since_s - took_s
-        is_late = took_s <= timing.quick_commit_s and lag_s >= timing.disk_lag_max_s
+        lag_s = now_s - self._behind_since_s - commit_s
+        is_late = commit_s <= timing.quick_commit_s and lag_s >= timing.disk_lag_max_s
         late_syncs = self._late_syncs + is_late
-        if durable > self._durable:
-            self._durable, self._behind_since_s = durable, math.inf
+        if durable > self._durable_index:
+            self._durable_index, self._behind_since_s = durable, math.inf
             self._late_syncs = late_syncs if is_late else 0
         if committed > durable:
             self._behind_since_s = min(self._behind_since_s, now_s)
         return is_late and late_syncs >= LATE_SYNCS
 
     def _commit_time_s(self, now_s: float, last: int, committed: int) -> float:
-        """Time one new entry after another, and return how long a commit currently takes."""
-        if self._timed is not None and committed >= self._timed[0]:
-            self._commit_took_s, self._timed = now_s - self._timed[1], None
-        if self._timed is None and last > self._last:
-            self._timed = (last, now_s)
-        self._last = last
-        return max(self._commit_took_s, now_s - self._timed[1] if self._timed else 0.0)
+        """Time one new entry after another, and return how long a commit currently takes.
+
+        That is the time which the last timed entry took, or the age of the one being timed if that
+        is greater.
+        """
+        # The timed entry, a pair of its index and its time, has been committed.
+        if self._timed_entry is not None and committed >= self._timed_entry[0]:
+            self._commit_took_s, self._timed_entry = now_s - self._timed_entry[1], None
+        if self._timed_entry is None and last > self._last_index:
+            self._timed_entry = (last, now_s)
+        self._last_index = last
+        return max(self._commit_took_s, now_s - self._timed_entry[1] if self._timed_entry else 0.0)

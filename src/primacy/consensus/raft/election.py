@@ -197,8 +197,8 @@ class Election:
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
         """Whether a log that ends there is at least as new as this one and all `logs_owed`."""
         core = self._core
-        own = (core.log.last_term, core.log.last_index)
-        is_as_new = (last_term, last_index) >= max(own, *core.logs_owed.values(), (0, 0))
+        own_end = (core.log.last_term, core.log.last_index)
+        is_as_new = (last_term, last_index) >= max(own_end, *core.logs_owed.values(), (0, 0))
         return is_as_new and self._recollection.may_support(last_term, last_index)
 
     # ---- transfer -----------------------------------------------------------------------
@@ -227,14 +227,14 @@ class Election:
         """Step down, and ask the responding voter with the longest log to campaign at once."""
         core = self._core
         heard_after_s = core.now_s - core.timing.election_timeout_min_s
-        matches = {
+        match_indexes = {
             peer: progress.match_index
             for peer, progress in core.progress.items()
             if progress.heard_at_s > heard_after_s and peer in core.membership.voters
         }
-        if matches:
-            best = max(matches, key=lambda peer: matches[peer])
-            core.send(best, TimeoutNow(core.term, core.incarnation))
+        if match_indexes:
+            successor = max(match_indexes, key=lambda peer: match_indexes[peer])
+            core.send(successor, TimeoutNow(core.term, core.incarnation))
         core.follow(core.term, None)
 
     def on_lossy_links(self, peers: frozenset[NodeId]) -> None:
@@ -284,5 +284,5 @@ class Election:
     def _can_take_over(self) -> bool:
         """Whether this member may campaign, and has no sign that its log has lost entries."""
         log = self._core.log
-        is_whole = self._recollection.may_support(log.last_term, log.last_index)
-        return self._core.may_campaign and is_whole
+        has_all_entries = self._recollection.may_support(log.last_term, log.last_index)
+        return self._core.may_campaign and has_all_entries

@@ -24,22 +24,26 @@ class HungDisk:
         self._replication = replication
         self._probe: tuple[int, float] | None = None
         """The index of the empty entry that the others have yet to sync, and its time."""
-        self._next_probe_s = 0.0
+        self._next_test_s = 0.0
 
     def should_leave(self) -> bool:
-        """Call this after each step of the leader."""
+        """Whether the leader should step down now. Call this after each of its steps.
+
+        While the disk hangs, one call appends the empty entry, and a later one decides once a
+        quorum has synced it.
+        """
         core, timing = self._core, self._core.timing
         if core.is_sole_voter or core.disk_silent_s < timing.disk_silence_max_s:
             self._probe = None
             return False
         if self._probe is None:
-            if core.now_s >= self._next_probe_s:
+            if core.now_s >= self._next_test_s:
                 self._probe = self._replication.append_empty(), core.now_s
             return False
         index, appended_s = self._probe
         if self._replication.synced_index < index:
             return False
         self._probe = None
-        self._next_probe_s = core.now_s + timing.election_timeout_max_s
+        self._next_test_s = core.now_s + timing.election_timeout_max_s
         is_quick = core.now_s - appended_s <= timing.election_timeout_min_s
         return is_quick or core.disk_silent_s >= SHARED_STALL_MAX_S

@@ -67,15 +67,15 @@ class Reconfiguration:
         current = self._core.membership
         if not self._is_settled():
             return
-        if sender in self._missing():
+        if sender in self._missing_nodes():
             self._append(current.voters, (*current.learners, sender), new={sender: incarnation})
         elif sender in current.learners and current.incarnations[sender] != incarnation:
             self._append(current.voters, set(current.learners) - {sender})
 
     def _may_change(self) -> bool:
         core = self._core
-        needed = max(core.membership_index, self._replication.term_start_index)
-        return core.commit_index >= needed and self._election.transfer_to is None
+        needed_index = max(core.membership_index, self._replication.term_start_index)
+        return core.commit_index >= needed_index and self._election.transfer_to is None
 
     def _is_settled(self) -> bool:
         """Whether the configuration is stored, committed, not joint, and has this leader."""
@@ -83,9 +83,9 @@ class Reconfiguration:
         is_member = self._core.node in current.voters
         return current.is_stored and not current.outgoing and is_member and self._may_change()
 
-    def _missing(self) -> list[NodeId]:
-        wanted = () if self.target is None else (*self.target.voters, *self.target.learners)
-        return sorted(set(wanted) - set(self._core.membership.members))
+    def _missing_nodes(self) -> list[NodeId]:
+        target_nodes = () if self.target is None else (*self.target.voters, *self.target.learners)
+        return sorted(set(target_nodes) - set(self._core.membership.members))
 
     def _approach(self, target: Target) -> None:
         """Take one step: store the initial configuration, drop learners, or change the voters.
@@ -97,27 +97,27 @@ class Reconfiguration:
             disks = core.incarnations | {core.node: core.incarnation}
             self._append(current.voters, disks.keys() & current.learners, new=disks)
             return
-        for node in self._missing():
+        for node in self._missing_nodes():
             core.send(node, Invite(core.term, core.incarnation))
-        wanted = {*target.voters, *target.learners}
-        if not wanted.issuperset(current.learners):
-            self._append(current.voters, wanted.intersection(current.learners))
+        target_nodes = {*target.voters, *target.learners}
+        if not target_nodes.issuperset(current.learners):
+            self._append(current.voters, target_nodes.intersection(current.learners))
         elif set(target.voters) != set(current.voters) and self._are_ready(target.voters):
-            learners = wanted.intersection(current.members).difference(target.voters)
+            learners = target_nodes.intersection(current.members).difference(target.voters)
             self._append(target.voters, learners, outgoing=current.voters)
 
     def _are_ready(self, voters: tuple[NodeId, ...]) -> bool:
         """Whether all promoted learners, and a majority of `voters`, respond and have caught up."""
         core = self._core
-        needed = max(self._caught_up_index, core.membership_index)
+        needed_index = max(self._caught_up_index, core.membership_index)
         since_s = core.now_s - core.timing.election_timeout_min_s
-        ready = {core.node} | {
+        ready_nodes = {core.node} | {
             peer
             for peer, progress in core.progress.items()
-            if progress.match_index >= needed and progress.heard_at_s >= since_s
+            if progress.match_index >= needed_index and progress.heard_at_s >= since_s
         }
-        promoted = set(voters) - set(core.membership.voters)
-        return promoted <= ready and Membership(voters).is_quorum(ready)
+        promoted_nodes = set(voters) - set(core.membership.voters)
+        return promoted_nodes <= ready_nodes and Membership(voters).is_quorum(ready_nodes)
 
     def _append(
         self,
@@ -127,7 +127,8 @@ class Reconfiguration:
         outgoing: tuple[NodeId, ...] = (),
         new: dict[NodeId, str] | None = None,
     ) -> None:
+        """Append a configuration that names each member's disk. `new` adds to the known disks."""
         names = Membership(tuple(sorted(set(voters))), tuple(sorted(learners)), outgoing)
-        known = self._core.membership.incarnations | (new or {})
-        disks = {node: known.get(node, "unknown") for node in names.members}
+        known_disks = self._core.membership.incarnations | (new or {})
+        disks = {node: known_disks.get(node, "unknown") for node in names.members}
         self._replication.configure(Membership(names.voters, names.learners, outgoing, disks))

@@ -196,7 +196,7 @@ class Replication:
                 "leader-append-only",
                 f"{peer} acknowledges {message.match_index} of {core.log.last_index}",
             )
-        is_news = progress.acknowledged(message.match_index)
+        has_advanced = progress.acknowledged(message.match_index)
         match progress.pace:
             case Pace.PROBE:
                 progress.replicate()
@@ -207,7 +207,7 @@ class Replication:
                 progress.replicate()
             case Pace.REPLICATE:
                 pass
-        if is_news:
+        if has_advanced:
             self.advance_commit()
         self._send_waiting(peer, progress)
 
@@ -234,10 +234,10 @@ class Replication:
     def advance_commit(self) -> None:
         """Commit what a quorum has stored durably, if that includes an entry of this term."""
         core = self._core
-        reached = {peer: progress.match_index for peer, progress in core.progress.items()}
-        reached[core.node] = core.stable_index
+        durable_indexes = {peer: progress.match_index for peer, progress in core.progress.items()}
+        durable_indexes[core.node] = core.stable_index
         # This is the highest index that a quorum has reached.
-        index = LogIndex(core.membership.reached(reached))
+        index = LogIndex(core.membership.reached(durable_indexes))
         if index >= self.term_start_index:
             self.synced_index = max(self.synced_index, index)
         # The flag is off only when the simulator replays earlier releases.
@@ -246,8 +246,8 @@ class Replication:
             index = min(index, core.stable_index)
         if index <= core.commit_index or index < self.term_start_index:
             return
-        newly = core.log.slice(core.commit_index + 1, index)
-        self.uncommitted_bytes -= sum(len(entry.data) for entry in newly)
+        newly_committed = core.log.slice(core.commit_index + 1, index)
+        self.uncommitted_bytes -= sum(len(entry.data) for entry in newly_committed)
         core.commit_to(index)
         for peer, progress in core.progress.items():
             self._announce_commit(peer, progress)
@@ -280,8 +280,8 @@ class Replication:
         progress = self._core.progress.get(event.to)
         if progress is None or progress.pace is not Pace.SNAPSHOT:
             return
-        delivered = event.meta.index if event.is_delivered else progress.match_index
-        progress.probe(LogIndex(delivered + 1))
+        follower_end = event.meta.index if event.is_delivered else progress.match_index
+        progress.probe(LogIndex(follower_end + 1))
         progress.is_probe_out = True  # Wait for its reply or its next heartbeat reply.
 
     # ---- follower -----------------------------------------------------------------------
@@ -306,9 +306,9 @@ class Replication:
                 AppendRejected(core.term, core.incarnation, prev_index, hint_index, hint_term),
             )
             return
-        new = log.new_of(entries)
-        if new:
-            core.extend_log(new)
+        new_entries = log.new_of(entries)
+        if new_entries:
+            core.extend_log(new_entries)
         match_index = LogIndex(prev_index + len(entries))
         core.commit_to(min(message.commit_index, match_index))
         self._note_match(match_index)
@@ -322,8 +322,8 @@ class Replication:
         """Whether a heartbeat relies on what this member acknowledged before it restarted."""
         core = self._core
         term, index = self._matched
-        matched = max(core.commit_index, index if term == core.term else 0)
-        if not core.limits.doubts_own_disk or commit_index <= matched:
+        matched_index = max(core.commit_index, index if term == core.term else 0)
+        if not core.limits.doubts_own_disk or commit_index <= matched_index:
             return False
         if commit_index > core.log.last_index:
             self.recollection.on_forgotten(commit_index)
