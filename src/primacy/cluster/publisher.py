@@ -211,9 +211,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
     undismissed = _undismissed(view)
     members = view.store.durability.members if view.store.durability else ()
     # Under load, some commit is always waiting briefly for its acknowledgement.
-    waiting_commits = (
-        engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0
-    )
+    waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0
     mismatch = engine.replication.mismatch if view.store.tracks_damage else ""
     return NodeStatus(
         node=view.node,
@@ -239,7 +237,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         is_diverged=engine.replication.is_diverged,
         is_disk_full=engine.is_disk_full,
         is_cut=engine.is_cut,
-        waiting_commits=waiting_commits,
+        waiting_commits=waiting,
         ack_on=engine.sending.ack_on,
         heartbeat=engine.heartbeat,
         heartbeat_error=view.progress.heartbeat_error,
@@ -252,7 +250,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         server_start=engine.starts,
         agent=view.agent,
         suspicion=_rounded_suspicion(view),
-        blocked_on=tuple(each.node for each in members if waiting_commits),
+        blocked_on=tuple(each.node for each in members if waiting),
         warnings=engine.warnings,
         findings=(*fault_findings(view), *engine.findings),
         local_objects=engine.local_objects,
