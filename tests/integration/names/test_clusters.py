@@ -17,10 +17,12 @@ from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
 from tests.integration.crash.schedule import draw_round_with_names
 from tests.integration.crash.short_rounds import SETUP
+from tests.integration.multiprimary import mariadb_sql, sites
+from tests.integration.multiprimary.test_mariadb_sites import single
 from tests.integration.partial import clients
 from tests.integration.partial.testbed import NODES, configured
 from tests.loops import why_no_loop
-from tests.name_servers import NamedNamespaces, isolated
+from tests.name_servers import NamedNamespaces, NameServers, isolated
 from tests.polling import until
 from tests.resolver import forget_names
 
@@ -224,6 +226,23 @@ def test_no_lease_on_an_outside_store_is_lost():
             server.kill()
             server.wait()
         assert code == 0
+
+
+@pytest.mark.soak
+@in_namespaces
+def test_mariadb_link_connects_again_without_a_name_server():
+    with closing(NameServers()) as name_servers, single("east") as east, single("west") as west:
+        name_servers.addresses["east.test"] = "127.0.0.1"
+        sites.command(east, "link", "add", "west", west.config_path)
+        url = sites.command(east, "link", "url")["url"].replace("127.0.0.1", "east.test")
+        sites.command(west, "link", "add", "east", url)
+        mariadb_sql.run(east, "CREATE TABLE t(id INT PRIMARY KEY, v VARCHAR(20))")
+        sites.verify(west)
+        with name_servers.troubled("both-fail"):
+            east.kill()
+            east.start()
+            mariadb_sql.run(east, "INSERT INTO t VALUES (1, 'a')")
+            sites.wait_for(lambda: mariadb_sql.values(west), ["a"])
 
 
 @pytest.mark.soak

@@ -39,6 +39,7 @@ from primacy.model import Address, NodeId
 from primacy.multiprimary.api import Fingerprint, LinkRun, Summary
 from primacy.multiprimary.native import NativeLink, check_servers
 from primacy.multiprimary.records import RecentConflict, SiteRecord
+from primacy.net.names import known
 from primacy.net.tls import Tls
 from primacy.node.adapters.mariadb import mariadb_settings
 from primacy.runtime.files import replace_file
@@ -160,7 +161,12 @@ class MariaDbSite:
                 replace_file(ca, [Path(target.tls.ca_file).read_bytes()], mode=0o644)
             detection.begin(own, name)
             account = Login(f"{ACCOUNT}_{origin.name}", target.login.password)
-            channels.start(own, name, address, account, ca)
+            source = address
+            # The server looks up the name itself, and with TLS it needs the name for the check of
+            # the certificate. Otherwise it can use the address at which this site has answered.
+            if target.tls is None and known(address.host).problem:
+                source = Address(sql._sock.getpeername()[0], address.port)  # noqa: SLF001
+            channels.start(own, name, source, account, ca)
 
         with _remote(url) as sql:
             yield resolution.Peer(name, Server(sql, partial(_remote, url)), start)
