@@ -32,6 +32,10 @@ services = coordination_services.services
 
 RINGS = ("cluster/decisions", "cluster/audit")
 """They have fixed numbers of entries, which a few changes do not reach."""
+ROTATED_FILES = ("*.log", "*.out", "store/*")
+"""They grow to a fixed size, which a few changes do not reach."""
+SLACK_BYTES = 32
+"""A file of fixed structure varies in size with the digits of its numbers."""
 
 
 def install_with_short_memory(machine):
@@ -54,8 +58,21 @@ def key_counts(machine):
     return Counter(key.split("/")[1] for key in keys if key.count("/") > 1)
 
 
+def file_sizes(machine):
+    """Return the size of each file in the state directories, apart from the database's own."""
+    config, sizes = load(machine.config_path), {}
+    for node in config.nodes:
+        folder = config.state_dir(node)
+        for path in folder.rglob("*"):
+            name = path.relative_to(folder)
+            if name.parts[0] != "data" and not any(map(name.match, ROTATED_FILES)):
+                with suppress(FileNotFoundError):
+                    sizes[node, str(name)] = path.stat().st_size
+    return sizes
+
+
 @pytest.mark.parametrize("store", ["embedded", "consul"])
-def test_no_prefix_has_more_keys_after_twice_as_many_changes(machine, services, store):
+def test_no_prefix_or_state_file_is_larger_after_twice_as_many_changes(machine, services, store):
     install_with_short_memory(machine)
     options = () if store == "embedded" else ("--store", services(store).url)
     machine.up("sqlite", "--set=verify.every_s=0", *options)
@@ -65,9 +82,16 @@ def test_no_prefix_has_more_keys_after_twice_as_many_changes(machine, services, 
             machine.run("switchover", "--to", "abc"["abc".index(machine.healthy_primary()) - 1])
 
     change_six_times()
-    before = key_counts(machine)
+    before, sizes_before = key_counts(machine), file_sizes(machine)
     change_six_times()
     until(lambda: key_counts(machine) <= before, f"at most {before}")
+    grown = {
+        name: (sizes_before.get(name), size)
+        for name, size in file_sizes(machine).items()
+        if name not in sizes_before or size > sizes_before[name] + SLACK_BYTES
+    }
+    assert sizes_before
+    assert not grown
 
 
 @pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb", "mysql"])
