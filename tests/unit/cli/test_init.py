@@ -43,6 +43,16 @@ def test_generated_file_can_be_loaded(tmp_path: Path, capfd: pytest.CaptureFixtu
     assert "not encrypted" in said.err
 
 
+@pytest.mark.parametrize("engine", ["SQLite", "PostgreSQL", "MariaDB", "MySQL"])
+def test_engine_in_any_case_gets_the_same_settings(tmp_path, engine):
+    texts = []
+    for spelling in (engine, engine.lower()):
+        assert init(tmp_path, *THREE, "--insecure", "--engine", spelling) == 0
+        texts.append((tmp_path / "primacy.toml").read_text())
+        (tmp_path / "primacy.toml").unlink()
+    assert texts[0] == texts[1]
+
+
 def test_containers_are_told_which_bundle_needs_the_initial_data(tmp_path, capfd):
     with closing(sqlite3.connect(source := tmp_path / "old.db")) as database:
         database.execute("CREATE TABLE t (a)")

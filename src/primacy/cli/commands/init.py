@@ -173,7 +173,7 @@ def init(  # noqa: PLR0913 - one parameter per option.
     problems: list[Problem] = []
     options = InitOptions(
         name=name,
-        engine=engine,
+        engine=engine.lower(),  # The file accepts any case, but the engine also chooses defaults.
         nodes=_parse_pairs("--node", node, problems),
         witnesses=_parse_pairs("--witness", witness or [], problems),
         sites=_parse_pairs("--site", site or [], problems, form="NAME=SITE, such as a=east"),
