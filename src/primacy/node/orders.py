@@ -12,6 +12,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from primacy.clock import Clock
+from primacy.cluster.control.requests import cluster_lease
 from primacy.coordination.api import Put, Store, Txn, absent, unchanged
 from primacy.coordination.records import read
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
@@ -51,7 +52,7 @@ async def ask(
 
     `report` is called repeatedly with each order that is still open.
     """
-    lease = (await store.grant(TTL_S)).lease
+    lease = (await cluster_lease(store, TTL_S)).lease
     answered: dict[NodeId, OrderT] = {}
     revisions = {order.node: Revision(0) for order in orders}
     last_change_s = dict.fromkeys(revisions, clock.now_s())

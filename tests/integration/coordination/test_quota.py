@@ -7,12 +7,13 @@ import pytest
 from tests.unit.operations.evidences import evidence
 
 import primacy
+from primacy.cluster.control import requests
 from primacy.coordination.api import Delete, Put, Txn
 from primacy.coordination.embedded import listener, quota
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
 from primacy.health.doctor.store_space import check_store_space
 from primacy.recipes import WorkQueue
-from primacy.replication.records import PRIMARY_KEY
+from primacy.replication.records import PRIMARY_KEY, SWITCHOVER_KEY, SwitchoverRequest
 
 pytestmark = pytest.mark.integration
 
@@ -33,6 +34,10 @@ async def test_cluster_keeps_working_when_the_quota_is_used_up(cluster, monkeypa
         with pytest.raises(Rejected, match="application leases"):
             await app.grant(600)
         await agent.txn(put("cluster/x"))
+        async with cluster.client() as command:
+            request = SwitchoverRequest(request_id="1", target=None)
+            with pytest.raises(Unavailable, match="withdrawn"):  # No agent answers it.
+                await requests.ask(command, SWITCHOVER_KEY, request, 0.1, print)
         await app.txn(Txn(then=(Delete("big"),)))
 
         monkeypatch.setattr(quota, "ACTIVE_COST_MAX", 0)

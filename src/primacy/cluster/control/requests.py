@@ -27,6 +27,7 @@ from primacy.coordination.api import (
     LEASE_TTL_MAX_S,
     Change,
     Delete,
+    Lease,
     Put,
     Store,
     Txn,
@@ -251,6 +252,18 @@ def progress_line(change: Change) -> str | None:
     return None
 
 
+async def cluster_lease(store: Store, ttl_s: float) -> Lease:
+    """Grant a lease for a key of the cluster, even if applications have used up their quota.
+
+    The embedded store's leader gives its reserve only to a connection that has used such a key.
+    """
+    try:
+        return await store.grant(ttl_s)
+    except Rejected:
+        await store.range(PRIMARY_KEY)
+        return await store.grant(ttl_s)
+
+
 async def ask(
     store: Store,
     key: str,
@@ -262,7 +275,7 @@ async def ask(
     if math.isnan(timeout_s):
         raise Rejected("the timeout is not a number", hint="Give it in seconds.")
     value = encoded(request)
-    lease = await store.grant(min(max(0.0, timeout_s) + LEASE_MARGIN_S, LEASE_TTL_MAX_S))
+    lease = await cluster_lease(store, min(max(0.0, timeout_s) + LEASE_MARGIN_S, LEASE_TTL_MAX_S))
     put = Put(key, value, lease.lease)
     result = await store.txn(Txn(compares=(absent(key),), then=(put,)))
     if not result.is_success:

@@ -19,6 +19,7 @@ import msgspec
 
 from primacy.backup.state import CREATED_KEY, OWNER_KEY
 from primacy.clock import Clock
+from primacy.cluster.control.requests import cluster_lease
 from primacy.config import Problem
 from primacy.config.changes import digest
 from primacy.config.loader import environment
@@ -69,7 +70,7 @@ async def ask(
 ) -> list[Answer]:
     """Return the answers of the nodes that can be reached."""
     request = await new_request(store, text)
-    lease = (await store.grant(LEASE_S)).lease
+    lease = (await cluster_lease(store, LEASE_S)).lease
     try:
         await store.txn(Txn(then=(Put(REQUESTS_PREFIX + request.id, encoded(request), lease),)))
         began_s = clock.now_s()
