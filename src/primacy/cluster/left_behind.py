@@ -46,8 +46,8 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
     ),
     LOGICAL_SLOT: (
         "stranded",
-        'Set postgresql.failover_slots = "all". Before PostgreSQL 17, no slot can be protected, and'
-        " the slots have to be dropped for `primacy upgrade`.",
+        'Set postgresql.failover_slots = "all", which needs PostgreSQL 17. On older versions, no'
+        " slot can be protected, and the slots have to be dropped for `primacy upgrade`.",
     ),
     PHYSICAL_SLOT: ("minor", "Create the physical slot again on the new primary."),
     UNLOGGED_CONTENTS: (

@@ -92,6 +92,15 @@ def test_a_key_is_put_read_listed_and_removed(shop: ShopLike) -> None:
     assert (gone.code, gone.err) == (1, "primacy: there is no key colours/sky\n")
 
 
+def test_kv_delete_removes_a_prefix_but_never_the_keys_of_the_cluster(shop):
+    for key in ("fruit/apple", "fruit/pear", "fruits"):
+        assert shop.run("kv", "put", key, "x").code == 0
+    for prefix in ("", "clu", "cluster/", "cluster/history/"):
+        assert "managed by the agents" in shop.run("kv", "delete", "--prefix", prefix).err
+    assert shop.run("kv", "delete", "--prefix", "fruit/").out == "keys removed: 2\n"
+    assert shop.run("kv", "list", "fruit").out == "fruits\n"
+
+
 def test_kv_list_is_complete_and_unambiguous(shop):
     for number in range(6):
         told(shop, Put(f"big/{number}", b"x" * 900_000))

@@ -98,16 +98,22 @@ def put(
 def delete(
     *,
     key: KeyArgument,
+    is_prefix: Annotated[
+        bool, typer.Option("--prefix", help="Remove every key that begins with KEY.")
+    ] = False,
     store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Remove a key. A missing key is not an error."""
-    _check_writable(key)
-    result = run_to_end(_txn(chosen_store(store, config), Txn(then=(Delete(key),))))
+    covers_cluster = is_prefix and PREFIX.startswith(key)
+    _check_writable(PREFIX if covers_cluster else key)
+    result = run_to_end(_txn(chosen_store(store, config), Txn(then=(Delete(key, is_prefix),))))
     count = sum(each.count for each in result.results if isinstance(each, Done))
     if as_json:
         echo_json({"revision": result.revision, "count": count})
+    elif is_prefix:
+        echo(f"keys removed: {count}")
     else:
         echo("removed" if count else "there was no such key")
 

@@ -70,7 +70,10 @@ _CAUSES = {
         "Let it finish, or run: SELECT pg_terminate_backend({name});",
     ),
 }
-_VACUUM = "Run `vacuumdb --all` as a superuser, or wait for autovacuum if it is making progress."
+_VACUUM = (
+    "Run `vacuumdb --all` as a superuser, or wait for autovacuum if it is making progress. If the"
+    " age stays, end old sessions that have temporary tables, which vacuum cannot reach."
+)
 
 
 class Counter(msgspec.Struct, frozen=True):

@@ -11,8 +11,8 @@ from primacy.operations.evidence import Evidence
 CRITICAL_SHARE = 0.95
 
 _DELETE = (
-    "Delete the keys that applications no longer need, with `primacy kv delete`, or shorten the"
-    " keep_s of idempotency records. Leave the keys under cluster/ to the agents."
+    "Delete the keys that applications no longer need, with `primacy kv delete --prefix`, or"
+    " shorten the keep_s of idempotency records. Leave the keys under cluster/ to the agents."
 )
 _REMEDIES = {
     "bytes": _DELETE,
