@@ -31,7 +31,7 @@ enough to affect which requests join a group commit.
 
 def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
-        return _explained("one argument is needed: the server's JSON file", EXIT_REJECTED)
+        return _report_exit("one argument is needed: the server's JSON file", EXIT_REJECTED)
     try:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         spec = read_spec(Path(arguments[0]))
@@ -41,12 +41,12 @@ def main(arguments: list[str]) -> int:
             drop_privileges(spec.account, Path(spec.page_path))
         reason = loops.run(serve(spec))
     except Corrupt as error:
-        return _explained(f"{DAMAGED}{error}", EXIT_REJECTED)
+        return _report_exit(f"{DAMAGED}{error}", EXIT_REJECTED)
     except Rejected as error:
-        return _explained(str(error), EXIT_REJECTED)
+        return _report_exit(str(error), EXIT_REJECTED)
     except (PrimacyError, OSError) as error:
-        return _explained(str(error), EXIT_FAILED)
-    return _explained(reason, EXIT_FAILED) if reason else 0
+        return _report_exit(str(error), EXIT_FAILED)
+    return _report_exit(reason, EXIT_FAILED) if reason else 0
 
 
 async def serve(spec: Spec) -> str:
@@ -72,7 +72,7 @@ def _to_stderr(event: Event) -> None:
         sys.stderr.flush()
 
 
-def _explained(text: str, code: int) -> int:
+def _report_exit(text: str, code: int) -> int:
     """Print the reason for exiting, and return the exit code."""
     with suppress(OSError):
         sys.stderr.write(f"primacy: {text}\n")

@@ -21,14 +21,15 @@ class OpenSessions:
 
     def __init__(self) -> None:
         self._open: dict[bytes, tuple[Callable[[], None], asyncio.Event]] = {}
+        """For each session, the function that ends it and an event that is set on its removal."""
 
     def add(self, nonce: bytes, end: Callable[[], None]) -> None:
         """Register a session. Calling `end` must lead to `remove`, once the writer has answered."""
         self._open[nonce] = end, asyncio.Event()
 
     def remove(self, nonce: bytes) -> None:
-        if (found := self._open.pop(nonce, None)) is not None:
-            found[1].set()
+        if (session := self._open.pop(nonce, None)) is not None:
+            session[1].set()  # This wakes `settle`.
 
     async def settle(self, nonces: Iterable[bytes], *, within_s: float) -> None:
         """End these sessions, and wait until they are removed. Unknown ones are ignored.

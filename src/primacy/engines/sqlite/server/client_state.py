@@ -68,9 +68,11 @@ class ClientState:
         # COMMIT, ROLLBACK and the directives of sharding run none of the client's SQL.
         if type(job.request) is not Run or job.directive:
             return
+        # A job is *private* if it needs the client's functions or temporary tables.
         if self.calls is not None or self.temporary is not EMPTY:
             job.calls, job.temporary, job.is_private = self.calls, self.temporary, True
-        # In these cases the client could miss a name, which would later reach a permanent table.
+        # In these two cases the driver might not learn a temporary table's name. After a
+        # reconnection, its statements could then reach a permanent table of the same name.
         if self._version < PRIVATE_STATE_VERSION:
             job.temporary_refusal = "temporary tables and views need a newer release of the driver"
         elif job.request.key:
@@ -83,7 +85,7 @@ class ClientState:
         if job is not None:
             if job.has_written:
                 self._server.data_commits += 1
-                self._commits_seen += 1
+                self._commits_seen += 1  # A client's own commit does not change its `data_version`.
             if job.new_temporary is not None and type(answer) is Done:
                 self.temporary = job.new_temporary
         self.state = answer.state or self.state

@@ -95,8 +95,8 @@ class ControlListener:
         """Log an event with its reason."""
         self._events(Event(name, {"why": reason[:300]}))
 
-    async def _answer(self, line: _Connection, number: int, request: Request) -> None:
-        line.reply(number, await self._handler.answer(request))
+    async def _answer(self, connection: _Connection, number: int, request: Request) -> None:
+        connection.reply(number, await self._handler.answer(request))
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -128,6 +128,6 @@ class ControlListener:
         self._handler.release_copies()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        for line in list(self.lines):
-            line.close()
+        for connection in list(self.lines):
+            connection.close()
         self._path.unlink(missing_ok=True)

@@ -21,7 +21,7 @@ class Cursor:
 
     def __init__(self, readers: Readers, limits: Limits) -> None:
         self.number = 0
-        """What the client fetches by, or 0 if no rows are left."""
+        """The number with which the client fetches further pages, or 0 if no rows are left."""
         self.reader: Reader | None = None
         self._readers = readers
         self._limits = limits
@@ -53,6 +53,7 @@ class Cursor:
         return first
 
     async def fetch(self, fetch: Fetch) -> Page:
+        """Return the next page, from memory or the reader. A closed cursor raises `Unavailable`."""
         if fetch.cursor != self.number or not self.number:
             raise Unavailable(f"cursor {fetch.cursor} is closed", hint=CURSOR_CLOSED)
         if (reader := self.reader) is None or self._pages:
@@ -72,7 +73,7 @@ class Cursor:
             self.reader = None
 
     def leave(self) -> None:
-        """The session has ended."""
+        """Release everything at the end of the session, including a connection reserved for it."""
         self.close()
         self._readers.forget(self._owner)
 

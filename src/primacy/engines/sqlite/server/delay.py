@@ -28,19 +28,22 @@ class Arrivals:
 
     def __init__(self, delay_s: float) -> None:
         self._delay_s = delay_s
-        self._noted: deque[tuple[float, int]] = deque()
-        """Samples of the time and the log's durable end, about `ARRIVALS_KEPT` for each delay."""
-        self._waited = 0
+        self._samples: deque[tuple[float, int]] = deque()
+        """Pairs of a time and the log's durable end at that time, oldest first."""
+        self._due_index = 0
         """The last index that has been here for the whole delay."""
 
     def waited_out(self, durable: int, now_s: float) -> int:
         """Note the log's end, and return the last index that has been here for the whole delay."""
-        noted = self._noted
-        if not noted or now_s - noted[-1][0] >= self._delay_s / ARRIVALS_KEPT:
-            noted.append((now_s, durable))
-        while noted and now_s - noted[0][0] >= self._delay_s:
-            self._waited = noted.popleft()[1]
-        if durable < self._waited or (noted and durable < noted[-1][1]):  # The log was truncated.
-            noted.clear()
-            self._waited = 0
-        return self._waited
+        samples = self._samples
+        # Take about `ARRIVALS_KEPT` samples in the course of one delay.
+        if not samples or now_s - samples[-1][0] >= self._delay_s / ARRIVALS_KEPT:
+            samples.append((now_s, durable))
+        # Once a sample is as old as the delay, all records up to its index are due.
+        while samples and now_s - samples[0][0] >= self._delay_s:
+            _, self._due_index = samples.popleft()
+        # If the log ends before an index that was sampled, it was truncated, so start again.
+        if durable < self._due_index or (samples and durable < samples[-1][1]):
+            samples.clear()
+            self._due_index = 0
+        return self._due_index

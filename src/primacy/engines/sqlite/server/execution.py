@@ -53,11 +53,11 @@ def is_quick(writer: Writer, job: Job) -> bool:
         pragmas[name] != (name == "foreign_keys") for name in FLAGS & pragmas.keys()
     ):
         return False
-    count = 0
+    execution_count = 0
     for statement in run.statements:
         for row in statement.rows:
-            count += 1
-            if count > QUICK_EXECUTIONS_MAX or not writer.is_quick(statement.sql, row):
+            execution_count += 1
+            if execution_count > QUICK_EXECUTIONS_MAX or not writer.is_quick(statement.sql, row):
                 return False
             for value in row.values() if type(row) is dict else row:
                 if isinstance(value, _SIZED) and len(value) > QUICK_VALUE_BYTES_MAX:
@@ -70,7 +70,7 @@ def is_vacuum(job: Job) -> bool:
     run = job.request
     if type(run) is not Run or job.begins or job.state.pragmas.get("query_only"):
         return False
-    sql, _ = _only(run) or ("", ())
+    sql, _ = _single_execution(run) or ("", ())
     return first_word(sql) == "VACUUM" and words_of(sql)[1:] in ([], ["MAIN"])
 
 
@@ -90,9 +90,9 @@ def run_alone(
     Returns the last statement's result, with row counts summed over its executions, and the changes
     to log.
     """
-    simple = _only(run)
-    if simple is not None and not run.key:
-        result = writer.run(*simple)
+    execution = _single_execution(run)
+    if execution is not None and not run.key:
+        result = writer.run(*execution)
         return _answer(result), writer.change()
     with writer.transaction():
         stored = kept.answer_to(writer, run) if run.key else None
@@ -110,21 +110,21 @@ def run_alone(
 
 def run_inside(writer: Writer, run: Run) -> StoredAnswer:
     """Run all of a request's statements in the open transaction."""
-    last: Result | None = None
+    last_result: Result | None = None
     affected = 0
     for statement in run.statements:
         affected = 0
         for parameters in statement.rows:
-            last = writer.execute(statement.sql, parameters)
-            affected += max(0, last.rows_affected)
-    if last is None:
+            last_result = writer.execute(statement.sql, parameters)
+            affected += max(0, last_result.rows_affected)
+    if last_result is None:
         return StoredAnswer(None, [], 0, 0)
-    return _answer(last, affected=affected)
+    return _answer(last_result, affected=affected)
 
 
 def run_undoably(writer: Writer, run: Run) -> StoredAnswer:
     """Run a request in an interactive transaction. A failure undoes only this request."""
-    if _only(run) is not None or not run.statements:
+    if _single_execution(run) is not None or not run.statements:
         return run_inside(writer, run)  # The writer undoes a single statement by itself.
     with writer.request():
         return run_inside(writer, run)
@@ -177,7 +177,7 @@ def pages_of(rows: list[Row]) -> list[list[Row]]:
     return pages
 
 
-def _only(run: Run) -> tuple[str, Parameters] | None:
+def _single_execution(run: Run) -> tuple[str, Parameters] | None:
     """The SQL and parameters, if the request is a single execution of one statement."""
     if len(run.statements) == 1 and len(run.statements[0].rows) == 1:
         return run.statements[0].sql, run.statements[0].rows[0]

@@ -48,10 +48,10 @@ def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = F
                 number, Branch.REJECTED, what, hint, code, name, is_in_transaction=is_in_transaction
             )
         case apsw.BindingsError():
-            return _made(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
+            return _mistake_failure(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
         case apsw.Error():
             DamageErrors.count += isinstance(error, apsw.CorruptError | apsw.NotADBError)
-            return _of_sqlite(error, number, is_in_transaction=is_in_transaction)
+            return _sqlite_failure(error, number, is_in_transaction=is_in_transaction)
         case PrimacyError():
             code = apsw.SQLITE_CONSTRAINT_FOREIGNKEY if isinstance(error, KeysViolated) else 0
             return Failure(
@@ -65,12 +65,12 @@ def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = F
             )
         case KeyError():
             what = f"there is no value for the parameter :{error.args[0] if error.args else ''}"
-            return _made(number, what, is_in_transaction, kind=Kind.PROGRAMMING)
+            return _mistake_failure(number, what, is_in_transaction, kind=Kind.PROGRAMMING)
         case UnicodeError():
             what = f"text that is not UTF-8 cannot be sent: {error}"
-            return _made(number, what, is_in_transaction, kind=Kind.DATA)
+            return _mistake_failure(number, what, is_in_transaction, kind=Kind.DATA)
         case _:
-            return _made(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
+            return _mistake_failure(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
 
 
 def cancelled() -> Unavailable:
@@ -95,7 +95,7 @@ def timed_out(limit_s: float) -> Rejected:
     )
 
 
-def _of_sqlite(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Failure:
+def _sqlite_failure(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Failure:
     code = int(getattr(error, "extendedresult", 0) or 0)
     hint = _TRANSIENT.get(code & 0xFF)  # The low byte is the primary result code.
     return Failure(
@@ -127,7 +127,7 @@ def _branch_of(error: PrimacyError) -> Branch:
             return Branch.REJECTED
 
 
-def _made(number: int, what: str, is_in_transaction: bool, *, kind: Kind) -> Failure:  # noqa: FBT001 - a message field.
+def _mistake_failure(number: int, what: str, is_in_transaction: bool, *, kind: Kind) -> Failure:  # noqa: FBT001 - a message field.
     """Return the response to a mistake in a statement or its parameters."""
     hint = "Change the statement or its parameters."
     return Failure(

@@ -85,8 +85,8 @@ class FeedServer:
         # A reader that has everything waits for the next record.
         if request.wait_s and _is_at(request.after, _before_markers(self._log, until)):
             with suppress(Unavailable):
-                following = f"{token_prefix(state.node, epoch)}{until + 1}"
-                await state.wait_for(following, deadline_s=self._clock.now_s() + request.wait_s)
+                next_token = f"{token_prefix(state.node, epoch)}{until + 1}"
+                await state.wait_for(next_token, deadline_s=self._clock.now_s() + request.wait_s)
             if state.epoch == epoch:
                 until = state.applied.index
         return await asyncio.to_thread(self._read, request, until)
@@ -170,18 +170,18 @@ def _page(log: LogReader, after: int, until: int) -> Page:
     pieces: list[Piece] = []
     size_bytes = 0
     epoch = 0
-    prefix = ""
-    for header, last, payload in _records(log, after, until):
+    gtid_prefix = ""
+    for header, last_of_transaction, payload in _records(log, after, until):
         if payload:
             if header.epoch != epoch:
                 epoch = header.epoch
-                prefix = str(log.gtid_of(header.index)).rpartition(":")[0]
+                gtid_prefix = str(log.gtid_of(header.index)).rpartition(":")[0]
             pieces.append(
                 Piece(
-                    f"{prefix}:{header.index}-{header.chain >> 32:08x}",
-                    f"{prefix}:{last.index}",
-                    last.commit_time_us,
-                    header.index == last.index,
+                    f"{gtid_prefix}:{header.index}-{header.chain >> 32:08x}",
+                    f"{gtid_prefix}:{last_of_transaction.index}",
+                    last_of_transaction.commit_time_us,
+                    header.index == last_of_transaction.index,
                     _without_internal(payload),
                 )
             )
@@ -198,18 +198,19 @@ def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
     size_bytes = 0
     time_us = 0
     is_whole = True
-    for header, last, payload in _records(log, after, until):
+    for header, last_of_transaction, payload in _records(log, after, until):
         for step in _raw_steps(payload) if payload else ():
             if memoryview(step)[1] == _PUBLISHED_TAG:
                 published = _published(step)
-                for at, stamp in enumerate(published.stamps):
+                for offset, stamp in enumerate(published.stamps):
                     if not has_seen(known, stamp):
-                        messages.append((stamp, published.messages[at]))
+                        messages.append((stamp, published.messages[offset]))
         after = header.index
         time_us = header.commit_time_us
-        is_whole = header.index == last.index
+        is_whole = header.index == last_of_transaction.index
         size_bytes += header.length
-        if size_bytes > BATCH_BYTES or header is not last:  # Each part is a batch of its own.
+        # Each part of a large transaction is a batch of its own.
+        if size_bytes > BATCH_BYTES or header is not last_of_transaction:
             break
     return Batch(messages, _position_at(log, after), after == until, is_whole, time_us)
 

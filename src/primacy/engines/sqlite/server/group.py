@@ -49,7 +49,11 @@ class Group:
 
     @property
     def is_due(self) -> bool:
-        """Whether to commit now instead of taking further requests."""
+        """Whether to commit now instead of taking further requests.
+
+        That is so if the group is large or old enough, or if the writer has one client's temporary
+        tables, which no other client may see.
+        """
         committer = self._committer
         return (
             self.size_bytes > GROUP_BYTES_MAX
@@ -82,8 +86,8 @@ class Group:
         is_quick = self.is_quick and self.size_bytes <= QUICK_BYTES_MAX
         # A change is one record, or several if it is large. `indexes[n]` is the log's end after the
         # first n changes.
-        counts = (1 if each.parts is None else each.parts.part_count for each in changes)
-        indexes = list(accumulate(counts, initial=committer.end_index))
+        record_counts = (1 if each.parts is None else each.parts.part_count for each in changes)
+        indexes = list(accumulate(record_counts, initial=committer.end_index))
         self._reset()
         self.is_committing = True
         try:
@@ -102,9 +106,9 @@ class Group:
             raise
         finally:
             self.is_committing = False
-        for job, answer, count in answers:
+        for job, answer, change_count in answers:
             if type(answer) is Done:
-                force_setattr(answer, "token", f"{committer.token_prefix}{indexes[count]}")
+                force_setattr(answer, "token", f"{committer.token_prefix}{indexes[change_count]}")
             job.answer(answer)
         return True
 

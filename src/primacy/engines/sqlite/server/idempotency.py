@@ -109,7 +109,7 @@ class IdempotencyTable:
         """
         rows = writer.execute_own(_FIND, (run.key,)).rows
         if rows:
-            return _same(run, rows[0])
+            return _stored_answer(run, rows[0])
         horizon = writer.execute_own(_FIND, ("",)).rows
         # The horizon is in the column `answer`, the second of the row.
         is_behind = bool(horizon) and run.key < _text(horizon[0][1])
@@ -129,7 +129,7 @@ class IdempotencyTable:
     def _is_new(self, writer: Writer, created_ms: int) -> bool:
         """Whether a key from before the horizon is known not to have been used."""
         is_recent = created_ms > self._now_ms() - self._keep_s * 1000
-        return is_recent and is_in_gap(_gaps(writer), created_ms)
+        return is_recent and is_in_gap(_read_gaps(writer), created_ms)
 
     def keep(self, writer: Writer, run: Run, answer: StoredAnswer) -> None:
         """Store a request's result under its key."""
@@ -153,19 +153,20 @@ class IdempotencyTable:
         The horizon advances only past the newest deleted key. A clock that stays ahead therefore
         expires results early, but does not make new keys look expired.
         """
-        too_old = first_key_at(max(0, int((self._time.earliest_s() - self._keep_s) * 1000)))
-        old = writer.execute_own(_OLD, (too_old, FORGET_ROWS_MAX)).rows
-        count = _fitting(old)
-        is_all = count == len(old) < FORGET_ROWS_MAX
-        self._forget_at_s = self._clock.now_s() + (FORGET_EVERY_S if is_all else 0.0)
+        first_kept_key = first_key_at(max(0, int((self._time.earliest_s() - self._keep_s) * 1000)))
+        expired = writer.execute_own(_OLD, (first_kept_key, FORGET_ROWS_MAX)).rows
+        count = _deletable_count(expired)
+        is_last_batch = count == len(expired) < FORGET_ROWS_MAX
+        self._forget_at_s = self._clock.now_s() + (FORGET_EVERY_S if is_last_batch else 0.0)
         if not count:
             return
-        keys = [_text(key) for key, _ in old[:count]]
+        keys = [_text(key) for key, _ in expired[:count]]
+        # This is "" if there is no horizon yet.
         horizon = "".join(_text(each) for _, each in writer.execute_own(_FIND, ("",)).rows)
-        gaps = _gaps(writer)
+        gaps = _read_gaps(writer)
         may_note_gaps = self._gate is None or self._gate.allows(Level.V5)
-        if may_note_gaps and (left := _gaps_without(gaps, horizon, keys)) != gaps:
-            writer.execute_own(_SET, (_GAPS, _encode(left)))
+        if may_note_gaps and (new_gaps := _gaps_without(gaps, horizon, keys)) != gaps:
+            writer.execute_own(_SET, (_GAPS, _encode(new_gaps)))
         writer.execute_own(_SET, ("", max(horizon, next_key(keys[-1])).encode()))
         writer.execute_own(_FORGET, (next_key(keys[-1]),))
 
@@ -173,7 +174,7 @@ class IdempotencyTable:
         return int(self._clock.wall_s() * 1000)
 
 
-def _gaps(writer: Writer) -> Gaps:
+def _read_gaps(writer: Writer) -> Gaps:
     """Return the stored gaps, each as its start and end in milliseconds."""
     for _, raw in writer.execute_own(_FIND, (_GAPS,)).rows:
         return msgspec.msgpack.decode(raw if isinstance(raw, bytes) else b"", type=Gaps)
@@ -193,17 +194,17 @@ def _gaps_without(gaps: Gaps, horizon: str, keys: list[str]) -> Gaps:
     return gaps
 
 
-def _fitting(old: list[Row]) -> int:
+def _deletable_count(expired: list[Row]) -> int:
     """How many of these (key, result length) rows can be deleted in one transaction."""
     size_bytes = 0
-    for count, (_, length) in enumerate(old):
+    for count, (_, length) in enumerate(expired):
         size_bytes += int(length or 0)
         if size_bytes > FORGET_BYTES_MAX:
             return count
-    return len(old)
+    return len(expired)
 
 
-def _same(run: Run, row: Row) -> StoredAnswer:
+def _stored_answer(run: Run, row: Row) -> StoredAnswer:
     """Return the stored result. Raises `Conflict` if the key was used for other statements."""
     fingerprint, raw = row
     if fingerprint != _fingerprint(run):

@@ -62,10 +62,10 @@ class InteractiveTransaction:
         self._scope = self._writer.transaction()
         self._began_s = committer.clock.now_s()
         self._blocking_since_s: float | None = None
-        self._shared: list[tuple[Job, Run, Answer]] = []
-        """What it has run on top of other transactions."""
+        self._shared_requests: list[tuple[Job, Run, Answer]] = []
+        """The requests that it has run on top of an uncommitted group, with their answers."""
         self.is_prepared = False
-        """It has ended with PREPARE, the first step of a commit across shards."""
+        """Whether it has ended with PREPARE, the first step of a commit across shards."""
         self._damage: BaseException | None = None
         """An error that shows the file to be damaged, and ends the pipeline."""
 
@@ -76,42 +76,43 @@ class InteractiveTransaction:
         """
         self._scope.__enter__()
         job: Job | None = first
-        count = 0
+        request_count = 0
         while job is not None and type(job.request) is Run:
-            count += 1
-            self._group.is_quick &= count <= QUICK_REQUESTS_MAX
-            answer = await self._request(job, job.request)
+            request_count += 1
+            self._group.is_quick &= request_count <= QUICK_REQUESTS_MAX
+            answer = await self._run_request(job, job.request)
             job.answer(answer)
             on_release = job.on_release
             # A deferred transaction can give the writer up and continue on a snapshot, either at
             # its own request or because its functions were too slow.
             keeps_writer = answer.is_in_transaction and job.request.begin is not Access.READ
             keeps_writer &= type(answer) is not Failure or answer.what != LOCK_RELEASED
-            job = await self._next(first.owner) if keeps_writer else None
+            job = await self._next_job(first.owner) if keeps_writer else None
             if job is None and on_release is not None:
                 on_release()
         if job is not None and type(job.request) is End and job.request.is_commit:
             await self._commit(job)
         else:
             if job is not None:
-                job.answer(_ended(job))
+                job.answer(_end_response(job))
             await self._undo()
         if self._group.is_open and (self._damage is not None or not self._writer.is_in_group):
             await self._group.abandon()
         if self._damage is not None:
             raise self._damage
 
-    async def _request(self, job: Job, run: Run) -> Answer:
+    async def _run_request(self, job: Job, run: Run) -> Answer:
         """Run one request, on top of the group if that is allowed, and else after its commit."""
         quick = is_quick(self._writer, job)
         group = self._group
         if group.answers:
             if quick and not run.is_read:
                 answer = self._execute(job, run)
+                # The answer may be sent only if it shows no rows of the uncommitted group.
                 if type(answer) is Done and (
                     answer.columns is None or self._writer.returns_own_rows(run.statements[-1].sql)
                 ):
-                    self._shared.append((job, run, answer))
+                    self._shared_requests.append((job, run, answer))
                     return answer
                 if self._damage is not None or not self._writer.is_in_group:
                     return answer
@@ -122,7 +123,7 @@ class InteractiveTransaction:
         group.is_quick = False
         return await self._committer.worker.run(partial(self._execute_watched, job, run))
 
-    async def _next(self, owner: object) -> Job | None:
+    async def _next_job(self, owner: object) -> Job | None:
         """Wait for the client's next request, and let the group commit if that takes too long.
 
         Returns None if the transaction has to end, which the client learns from its next request.
@@ -135,6 +136,7 @@ class InteractiveTransaction:
             until_s = self._began_s + SHARE_S if group.answers else self._deadline_s(idle_since_s)
             left_s = until_s - now_s()
             if left_s <= 0:
+                # Either the group has waited long enough and commits, or the transaction expires.
                 if not (group.answers and await self._yield_writer()):
                     return None
                 idle_since_s = now_s()
@@ -174,7 +176,7 @@ class InteractiveTransaction:
             return False
         await self._group.open()
         self._scope.__enter__()
-        shared, self._shared = self._shared, []
+        shared, self._shared_requests = self._shared_requests, []
         return all(self._execute(job, run) == answer for job, run, answer in shared)
 
     def _execute_watched(self, job: Job, run: Run) -> Answer:
@@ -225,7 +227,7 @@ class InteractiveTransaction:
             self._damage = error if is_damage(error) else None
             job.answer(failure_of(error, job.request.number))
         else:
-            group.add(job, _ended(job), self._writer.change())
+            group.add(job, _end_response(job), self._writer.change())
 
     async def _undo(self) -> None:
         if self._writer.is_in_group:
@@ -246,6 +248,6 @@ def expired(number: int) -> Failure:
     )
 
 
-def _ended(job: Job) -> Done:
+def _end_response(job: Job) -> Done:
     """The response to COMMIT or ROLLBACK: no rows, no cursor and no count of rows."""
     return Done(job.request.number, None, [], 0, -1, 0, "", is_in_transaction=False)

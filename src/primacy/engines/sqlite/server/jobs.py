@@ -120,7 +120,7 @@ class Inbox:
         """Queue a job. Returns False if the queue is full or refusing."""
         if self.is_refusing or len(self._waiting) >= self._waiting_max:
             return False
-        if job.directive:  # The others may be waiting for it.
+        if job.directive:  # It goes first, since it may end a prepared transaction that blocks all.
             self._waiting.appendleft(job)
         else:
             self._waiting.append(job)
@@ -159,7 +159,10 @@ class Inbox:
             self._waiting.extendleft(reversed(jobs))
 
     def take(self, count_max: int) -> list[Job]:
-        """One job that opens a transaction or is private, or up to `count_max` others."""
+        """Remove and return up to `count_max` jobs from the front of the queue.
+
+        A job that opens a transaction or is private is always returned alone.
+        """
         waiting = self._waiting
         taken = [waiting.popleft()]
         if not (taken[0].begins or taken[0].is_private):
@@ -223,6 +226,7 @@ class Inbox:
     def abort(self, reason: str) -> None:
         """After `pause`, also refuse the requests of the open transaction."""
         self.is_aborting = True
+        # Each queued request is replaced by `Left`, which makes its transaction roll back.
         held, self.held = self.held, deque(Left(each.owner) for each in self.held)
         refuse([each for each in held if isinstance(each, Job)], reason)
         self.wake()

@@ -6,10 +6,9 @@ generation before and after each query, and reopens the database when that chang
 The status has a *token*, the GTID of the last applied record, and the time as of which the file is
 known to be current, by which a reader judges whether it is fresh enough.
 
-A replica normally
-applies records in batches. A reader whose token is ahead of the status therefore touches
-`data/read-waiting`, at most five times a second. For the next second, the replica then receives and
-applies each record at once.
+A replica normally applies records in batches. A reader whose token is ahead of the status therefore
+touches `data/read-waiting`, at most five times a second. For the next second, the replica then
+receives and applies each record at once.
 """
 
 import asyncio
@@ -37,16 +36,16 @@ class LocalPublisher:
     def __init__(self, directory: Path, cluster: str, state: ServerState) -> None:
         self._cluster = cluster
         self._state = state
-        self._boot = boot_id()
+        self._boot_id = boot_id()
         self._timer: asyncio.TimerHandle | None = None
-        self._file = self._waiting_file = -1  # Not open.
+        self._status_fd = self._waiting_fd = -1  # Not open.
         self._waited_at_ns = 0
         """The modification time of the waiting file when it was last looked at."""
         with suppress(OSError):
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._file = os.open(directory / STATUS_FILE, flags, 0o644)
-            self._waiting_file = os.open(directory / WAITING_FILE, flags, 0o644)
-            self._waited_at_ns = os.fstat(self._waiting_file).st_mtime_ns
+            self._status_fd = os.open(directory / STATUS_FILE, flags, 0o644)
+            self._waiting_fd = os.open(directory / WAITING_FILE, flags, 0o644)
+            self._waited_at_ns = os.fstat(self._waiting_fd).st_mtime_ns
         self.withdraw()
 
     def withdraw(self) -> None:
@@ -83,18 +82,18 @@ class LocalPublisher:
         """Make a replica apply records without delay while a reader is close behind them."""
         with suppress(OSError):
             before_ns = self._waited_at_ns
-            self._waited_at_ns = os.fstat(self._waiting_file).st_mtime_ns
+            self._waited_at_ns = os.fstat(self._waiting_fd).st_mtime_ns
             if self._waited_at_ns != before_ns:
                 self._state.apply_promptly()
 
     def close(self) -> None:
         self.withdraw()
-        files = [each for each in (self._file, self._waiting_file) if each >= 0]
-        self._file = self._waiting_file = -1
+        files = [each for each in (self._status_fd, self._waiting_fd) if each >= 0]
+        self._status_fd = self._waiting_fd = -1
         for file in files:
             os.close(file)
 
     def _write(self, token: str) -> None:
-        status = LocalStatus(self._cluster, self._boot, self._generation, token, self._as_of_s)
+        status = LocalStatus(self._cluster, self._boot_id, self._generation, token, self._as_of_s)
         with suppress(OSError):
-            os.pwrite(self._file, encode_status(status), 0)
+            os.pwrite(self._status_fd, encode_status(status), 0)

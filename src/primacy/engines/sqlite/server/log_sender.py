@@ -1,4 +1,9 @@
-"""Sends the primary's records to replicas, and releases commits as they are acknowledged."""
+"""Sends the primary's records to replicas, and releases commits as they are acknowledged.
+
+The *pull server* has the replicas' connections. `Acks` does the counting, without I/O: it keeps
+a future for each waiting commit, and its `released` returns those that enough replicas have
+acknowledged since it was last called.
+"""
 
 import asyncio
 from collections.abc import Iterable
@@ -20,7 +25,7 @@ class LogSender:
         self._acks: Acks[Waiter] = Acks(epoch, held=durable)
         self._loop = asyncio.get_running_loop()
         self._pull_server = pull_server
-        self._received = 0
+        self._received_index = 0
         """The highest index that enough replicas have received."""
 
     def appended(self, data: bytes, after: int, end: Point) -> None:
@@ -35,8 +40,8 @@ class LogSender:
         """
         waiter: Waiter = self._loop.create_future()
         self._acks.persisted(point.index)
-        asked = self._acks.requirement
-        if asked is not None and asked.acks == 0:
+        requirement = self._acks.requirement
+        if requirement is not None and requirement.acks == 0:
             waiter.set_result(None)
         else:
             self._acks.wait(point.index, waiter)
@@ -60,9 +65,9 @@ class LogSender:
         elif epoch == self._acks.epoch:
             self._acks.withdraw(member, received=report.received.index)
         _finish(self._acks.released())
-        self._choose_needed()
+        self._choose_prompt_replicas()
 
-    def _choose_needed(self) -> None:
+    def _choose_prompt_replicas(self) -> None:
         """Choose the replicas that get each record at once. The others get batches.
 
         They are those that acknowledged the last commit first. If one of them is late, another
@@ -70,8 +75,9 @@ class LogSender:
         """
         if (first := self._acks.first_to_receive()) is None:
             self._pull_server.needed = None  # All of them.
-        elif first[0] > self._received:
-            self._received, self._pull_server.needed = first
+        # `first` is the highest index that enough replicas have received, and those replicas.
+        elif first[0] > self._received_index:
+            self._received_index, self._pull_server.needed = first
 
     def exclude(self, node: NodeId) -> None:
         """Disconnect a node and discard its acknowledgements."""
@@ -95,10 +101,10 @@ class LogSender:
 
     def close(self, reason: str) -> None:
         """Stop permanently, and fail all waiting commits."""
-        left = self._acks.close()
-        for waiter in left:
+        waiters = self._acks.close()
+        for waiter in waiters:
             if not waiter.done():
-                waiter.set_exception(_ended(reason))
+                waiter.set_exception(_epoch_ended(reason))
 
     def held(self, requirement: Requirement) -> int:
         """The highest index that satisfies `requirement`, which need not be the current one."""
@@ -122,7 +128,7 @@ def _finish(waiters: Iterable[Waiter]) -> None:
             waiter.set_result(None)
 
 
-def _ended(reason: str) -> Conflict:
+def _epoch_ended(reason: str) -> Conflict:
     return Conflict(
         f"the epoch ended first: {reason}", hint="The outcome depends on the next primary's log."
     )

@@ -3,11 +3,10 @@
 The *fence* is a row with the oldest version of the shard map that this shard serves. PREPARE,
 COMMIT, ROLLBACK and ABORT are *directives*, the steps of a commit across shards.
 
-PREPARE undoes
-the client's transaction and commits its changes as rows of a private table instead. They replicate
-and survive a failover like any rows, while readers, backups and the change feed see the user's
-tables unchanged. No other client may write until COMMIT replays the changes or ROLLBACK deletes
-them, so they still fit when they are replayed.
+PREPARE undoes the client's transaction and commits its changes as rows of a private table instead.
+They replicate and survive a failover like any rows, while readers, backups and the change feed see
+the user's tables unchanged. No other client may write until COMMIT replays the changes or ROLLBACK
+deletes them, so they still fit when they are replayed.
 """
 
 from typing import cast
@@ -66,6 +65,7 @@ def prepare(writer: Writer, name: str, transaction_bytes_max: int) -> None:
 
 
 def _payloads(change: Change) -> list[bytes]:
+    """Return the encoded changes, one payload for each part. A schema change raises `Rejected`."""
     if (change.parts or change).kind is Kind.DDL:
         raise Rejected(
             "a transaction that changes the schema cannot be prepared",

@@ -86,13 +86,14 @@ class PrimaryRole:
         self._end_clients = end_clients
         self._clock = clock
         self._events = events
-        self._settled = asyncio.Event()
+        self._opened_or_ended = asyncio.Event()
         """Set once the epoch record is durable, or the epoch has ended."""
         self.row = 0
         """The index of the epoch record, or 0 until it is durable."""
         self._last_acknowledged = 0
-        self._beat: asyncio.Future[int] | None = None
-        self._closing: asyncio.Future[int] | None = None
+        self._pending_heartbeat: asyncio.Future[int] | None = None
+        self._disabling: asyncio.Future[int] | None = None
+        """The outcome of the call of `disable_writes` that is in progress, if any."""
         self.log_sender: LogSender | None = None
         if pull_server is not None:
             pull_server.admit_all()
@@ -114,9 +115,9 @@ class PrimaryRole:
 
     async def opened(self) -> int:
         """Wait until the epoch record is durable locally, and return its index."""
-        await self._settled.wait()
+        await self._opened_or_ended.wait()
         if not self.row:
-            raise self._ended()
+            raise self._ended_error()
         return self.row
 
     @property
@@ -145,7 +146,7 @@ class PrimaryRole:
             Branch.NOT_PRIMARY, f"{self._node} is no longer the primary: {reason}", AGAIN
         )
         self._state.epoch = Epoch(0)
-        self._settled.set()
+        self._opened_or_ended.set()
         if was_open:
             self._events(Event("sql-doors-closed", {"epoch": self.epoch, "why": reason[:300]}))
 
@@ -176,7 +177,7 @@ class PrimaryRole:
             if self.requirement is None:
                 missing = "the number of required acknowledgements is not set"
             raise Conflict(
-                f"writes cannot be enabled in epoch {self.epoch}: {missing}", hint=_FIRST
+                f"writes cannot be enabled in epoch {self.epoch}: {missing}", hint=_BEGIN_FIRST
             )
         if self.write_access is WriteAccess.CLOSING:
             raise Conflict("writes are being disabled", hint="Wait for that to finish.")
@@ -195,21 +196,21 @@ class PrimaryRole:
         call, such as the agent's retry, gets the same result.
         """
         self._check_not_ended()
-        if self._closing is not None:
-            return await asyncio.shield(self._closing)
-        closing = self._closing = asyncio.get_running_loop().create_future()
+        if self._disabling is not None:
+            return await asyncio.shield(self._disabling)
+        disabling = self._disabling = asyncio.get_running_loop().create_future()
         try:
             end = await self._disable_writes(within_s)
         except BaseException as error:
             is_known_error = isinstance(error, PrimacyError)
-            closing.set_exception(error if is_known_error else self._not_closed())
-            closing.exception()  # Mark it as retrieved, since there may be no other caller.
+            disabling.set_exception(error if is_known_error else self._not_disabled_error())
+            disabling.exception()  # Mark it as retrieved, since there may be no other caller.
             raise
         else:
-            closing.set_result(end)
+            disabling.set_result(end)
             return end
         finally:
-            self._closing = None
+            self._disabling = None
 
     async def _disable_writes(self, within_s: float) -> int:
         was_open = self.write_access is WriteAccess.OPEN
@@ -217,15 +218,15 @@ class PrimaryRole:
         self._state.pipeline = None
         self.pipeline.pause(WRITES_DISABLED, grace_s=min(GRACE_S, within_s / 4))
         # This writes nothing, and is answered once all earlier work has finished.
-        own, done = self._put_own(None)
+        request, done = self._put_own(None)
         try:
             async with asyncio.timeout(within_s):
                 end = await asyncio.shield(done)
         except (TimeoutError, asyncio.CancelledError) as error:
-            if self.pipeline.inbox.withdraw(own):
+            if self.pipeline.inbox.withdraw(request):
                 self._reopen(was_open=was_open)
                 if isinstance(error, TimeoutError):
-                    raise self._still_busy(within_s) from error
+                    raise self._still_busy_error(within_s) from error
                 raise
             self.write_access = WriteAccess.CLOSED  # The pipeline had just started the request.
             if isinstance(error, asyncio.CancelledError):
@@ -249,12 +250,12 @@ class PrimaryRole:
         self.pipeline.resume()
         self._state.pipeline = self.pipeline
 
-    def _not_closed(self) -> Unavailable:
+    def _not_disabled_error(self) -> Unavailable:
         return Unavailable(
             "writes were not disabled", hint="Check the server's status and try again."
         )
 
-    def _still_busy(self, within_s: float) -> Unavailable:
+    def _still_busy_error(self, within_s: float) -> Unavailable:
         waits_at = self.log_sender.waits_at if self.log_sender is not None else 0
         what = f"record {waits_at} waits for acknowledgements" if waits_at else "the writer is busy"
         return Unavailable(
@@ -288,12 +289,12 @@ class PrimaryRole:
         self._check_not_ended()
         if self.log_sender is not None and self.log_sender.waiting_count:
             return self._log.end.index
-        own, done = self._put_own(Kind.MARKER)
+        request, done = self._put_own(Kind.MARKER)
         try:
             async with asyncio.timeout(MARKER_WAIT_S):
                 return await asyncio.shield(done)
         except TimeoutError:
-            if self.pipeline.inbox.withdraw(own):
+            if self.pipeline.inbox.withdraw(request):
                 return self._log.end.index
             return await done
 
@@ -306,9 +307,9 @@ class PrimaryRole:
         self._check_not_ended()
         if self.write_access is not WriteAccess.OPEN:
             raise Conflict("writes are disabled", hint="Enable writes first.")
-        if self._beat is None or self._beat.done():
-            _, self._beat = self._put_own(Kind.HEARTBEAT)
-        beat = self._beat
+        if self._pending_heartbeat is None or self._pending_heartbeat.done():
+            _, self._pending_heartbeat = self._put_own(Kind.HEARTBEAT)
+        beat = self._pending_heartbeat
         await asyncio.wait([beat], timeout=MARKER_WAIT_S)
         if not beat.done() and self.pipeline.is_held:
             return self._state.heartbeat
@@ -334,7 +335,7 @@ class PrimaryRole:
 
         own = Own(kind, answer)
         if not self.pipeline.inbox.put_own(own):
-            raise self._ended()
+            raise self._ended_error()
         return own, done
 
     def has_advanced(self) -> bool:
@@ -343,10 +344,10 @@ class PrimaryRole:
         A statement and an open transaction have limits of their own, and the agent judges the disk.
         Only a wait for replicas or for a prepared transaction could last forever.
         """
-        pipeline, before = self.pipeline, self._last_acknowledged
+        pipeline, previously_acknowledged = self.pipeline, self._last_acknowledged
         self._last_acknowledged = self.log_sender.acknowledged_index if self.log_sender else 0
         if pipeline.committer.is_awaiting_replicas:
-            return pipeline.is_committing and self._last_acknowledged > before
+            return pipeline.is_committing and self._last_acknowledged > previously_acknowledged
         return not pipeline.is_prepared
 
     # Helpers
@@ -368,7 +369,7 @@ class PrimaryRole:
     def _on_opened(self, index: int) -> None:
         if not self.why:
             self.row = index
-            self._settled.set()
+            self._opened_or_ended.set()
 
     def _on_ended(self, state: State, reason: str) -> None:
         if self.why:
@@ -380,13 +381,13 @@ class PrimaryRole:
 
     def _check_not_ended(self) -> None:
         if self.why:
-            raise self._ended()
+            raise self._ended_error()
 
-    def _ended(self) -> Conflict:
+    def _ended_error(self) -> Conflict:
         return Conflict(
             f"epoch {self.epoch} has ended: {self.why}",
             hint="An epoch cannot be reopened. Begin a new one.",
         )
 
 
-_FIRST = "Begin the epoch and set the acknowledgement policy first."
+_BEGIN_FIRST = "Begin the epoch and set the acknowledgement policy first."

@@ -85,22 +85,22 @@ class SqliteServer:
             await self._resources.aclose()
 
     async def _start(self) -> None:
-        spec, keep = self.spec, self._resources
+        spec, resources = self.spec, self._resources
         log = await asyncio.to_thread(_open_log, spec, self._events)
-        keep.callback(log.close)
+        resources.callback(log.close)
         self._log = log
-        reached = self._position()
-        check_same_history(reached, log)
+        applied = self._position()
+        check_same_history(applied, log)
         state = ServerState(
             self._node,
-            applied=reached,
+            applied=applied,
             gtid_of=log.gtid_of,
             permits=self._permits(),
             clock=self._clock,
         )
         state.leader = spec.leader
         self._state = state
-        await keep.enter_async_context(self._tasks)
+        await resources.enter_async_context(self._tasks)
         roles = Roles(
             spec,
             log,
@@ -117,7 +117,7 @@ class SqliteServer:
         if spec.pull is not None:
             secret = read_secret(Path(spec.pull.secret_path))
             listener = self._pull_server(spec.pull, secret, log, roles)
-            roles.pull_server = await keep.enter_async_context(listener)
+            roles.pull_server = await resources.enter_async_context(listener)
         # A server that runs without an agent is the primary from the start.
         if spec.epoch:
             await roles.become_primary(Epoch(spec.epoch))
@@ -125,20 +125,20 @@ class SqliteServer:
             roles.lead().enable_writes()
         await self._open_sql_listener(spec, log, state)
         if spec.control_path:
-            await keep.enter_async_context(self._control_listener(spec, roles, state, secret))
+            await resources.enter_async_context(self._control_listener(spec, roles, state, secret))
 
     async def _open_sql_listener(self, spec: Spec, log: Log, state: ServerState) -> None:
-        keep = self._resources
+        resources = self._resources
         readers = Readers(spec.database_path, spec.storage, count=spec.limits.readers)
-        keep.callback(readers.close)
-        local = LocalPublisher(Path(spec.directory), spec.cluster, state)
-        keep.callback(local.close)
+        resources.callback(readers.close)
+        publisher = LocalPublisher(Path(spec.directory), spec.cluster, state)
+        resources.callback(publisher.close)
         if readers.quick.replaces_builtins:  # A local reader would call SQLite's own version.
-            local.close()
-        state.after_applying = local.publish_soon
-        state.before_rewinding = local.withdraw
-        for work in (self._watch_statements(readers, local), self._purge(state, log)):
-            keep.callback(self._tasks.create_task(work).cancel)
+            publisher.close()
+        state.after_applying = publisher.publish_soon
+        state.before_rewinding = publisher.withdraw
+        for work in (self._watch_statements(readers, publisher), self._purge(state, log)):
+            resources.callback(self._tasks.create_task(work).cancel)
         context = SessionContext(
             state=state,
             readers=readers,
@@ -150,15 +150,15 @@ class SqliteServer:
         self._listener = SqlListener(
             spec, self._users(), context, nonce=secrets.token_bytes, events=self._events
         )
-        await keep.enter_async_context(self._listener)
+        await resources.enter_async_context(self._listener)
         state.connection_count = self._listener.connection_count
 
     def _control_listener(
         self, spec: Spec, roles: Roles, state: ServerState, secret: bytes | None
     ) -> ControlListener:
         """Open this last, so that a reply to the agent implies that the server is ready."""
-        showing = StatusReporter(spec, roles, state, clock=self._clock)
-        handler = ControlHandler(spec, roles, showing, secret=secret)
+        status_reporter = StatusReporter(spec, roles, state, clock=self._clock)
+        handler = ControlHandler(spec, roles, status_reporter, secret=secret)
         path = Path(spec.control_path)
         return ControlListener(path, handler, on_broken=self._on_broken, events=self._events)
 
@@ -237,14 +237,14 @@ class SqliteServer:
                 self._on_broken(f"{path} cannot be synced: {error}")
                 return
 
-    async def _watch_statements(self, readers: Readers, local: LocalPublisher) -> None:
+    async def _watch_statements(self, readers: Readers, publisher: LocalPublisher) -> None:
         """Report progress, and interrupt statements that have timed out or been cancelled.
 
         An interrupt between two statements is lost, so the next check repeats it.
         """
         while True:
             await self._clock.sleep(WATCH_EVERY_S)
-            local.publish()
+            publisher.publish()
             readers.interrupt_older(self.spec.limits.read_total_s)
             primary, pipeline = self.roles.primary_role, self.roles.pipeline
             if self._listener is not None:

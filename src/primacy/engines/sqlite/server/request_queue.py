@@ -14,8 +14,10 @@ class RequestQueue:
 
     def __init__(self) -> None:
         self.current: Request | None = None
+        """The request that is running."""
         self.pending: deque[Request] = deque()
         self.newest_number = 0
+        """The highest request number so far. A client numbers its requests in rising order."""
         self.is_suspended = False
         """The client is not reading its responses."""
         self.is_closed = False

@@ -72,7 +72,7 @@ class Roles:
         """The server to which replicas connect, or None if this node serves no log."""
         self.unfit = ""
         """Why the database does not match its log. A truncation or rewind clears it."""
-        self._unfit_by: Exception | None = None
+        self._unfit_error: Exception | None = None
         self.under_way = ""
         """The name of the change in progress, or ""."""
         self.log = log
@@ -92,8 +92,8 @@ class Roles:
         """The last epoch from which this server stepped down."""
         self._task: asyncio.Task[Any] | None = None
         self._is_stopping = False
-        self._must_give_up = False
-        """Cancels the replay in progress."""
+        self._is_replay_cancelled = False
+        """Once this is set, the replay in progress ends after its current step."""
 
     @property
     def now(self) -> RoleNow:
@@ -115,7 +115,7 @@ class Roles:
     @property
     def failure(self) -> Exception | None:
         """The error behind `must_clone`."""
-        return self._unfit_by if self.unfit or self.replica is None else self.replica.failure
+        return self._unfit_error if self.unfit or self.replica is None else self.replica.failure
 
     @property
     def pipeline(self) -> Pipeline | None:
@@ -144,7 +144,7 @@ class Roles:
     reign = become_primary  # Its name in release 0.1.0.
 
     async def _become_primary(self, epoch: Epoch) -> int:
-        self._check(RoleNow.RESTING)
+        self._require_role(RoleNow.RESTING)
         self._check_epoch(epoch)
         if epoch <= self._ended_epoch:
             raise Conflict(
@@ -181,9 +181,9 @@ class Roles:
 
     def lead(self) -> PrimaryRole:
         """Return the primary role, or raise `Conflict` if this server is not a primary."""
-        self._check(RoleNow.PRIMARY)
+        self._require_role(RoleNow.PRIMARY)
         if self.primary_role is None:  # Unreachable after the check.
-            raise self._is_not(RoleNow.PRIMARY)
+            raise self._wrong_role(RoleNow.PRIMARY)
         return self.primary_role
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
@@ -201,7 +201,7 @@ class Roles:
 
     async def _demote(self, index: int) -> None:
         primary_role = self.lead()
-        waiting = (
+        waiting_commits = (
             primary_role.log_sender.waiting_count if primary_role.log_sender is not None else 0
         )
         end = self.log.end.index
@@ -210,8 +210,8 @@ class Roles:
             problem = f"write access is {primary_role.write_access.value}"
         elif primary_role.writes is not Writes.TAKING:
             problem = f"its writes are {primary_role.writes.value}: {primary_role.why}"
-        elif end != index or waiting:
-            problem = f"the log ends at {end}, not at {index}, and {waiting} commits wait"
+        elif end != index or waiting_commits:
+            problem = f"the log ends at {end}, not at {index}, and {waiting_commits} commits wait"
         if problem:
             raise Conflict(
                 f"{self._node} cannot step down cleanly from epoch {primary_role.epoch}: {problem}",
@@ -228,7 +228,7 @@ class Roles:
 
     async def abdicate(self, why: str) -> None:
         """Step down unconditionally, leaving any waiting commits in doubt."""
-        await self._settled()
+        await self._wait_until_unchanging()
         await self._exclusively("abdicate", self._step_down(why))
 
     async def _step_down(self, reason: str) -> None:
@@ -276,7 +276,7 @@ class Roles:
         apply_until: int,
     ) -> None:
         if self.primary_role is not None:
-            raise self._is_not(RoleNow.RESTING)
+            raise self._wrong_role(RoleNow.RESTING)
         if self.must_clone:
             raise Conflict(
                 f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
@@ -300,7 +300,7 @@ class Roles:
 
     def acknowledge(self, *, wanted: bool) -> None:
         """Set whether this replica's reports count as acknowledgements."""
-        self._check(RoleNow.FOLLOWING)
+        self._require_role(RoleNow.FOLLOWING)
         if self.replica is not None:
             self.replica.acknowledge(wanted=wanted)
 
@@ -314,19 +314,19 @@ class Roles:
 
         An election waits for this, so it does not wait for the replica's current batch.
         """
-        await self._settled()
+        await self._wait_until_unchanging()
         return await self._exclusively("rest", self._rest())
 
     async def _rest(self) -> Point:
         if self.primary_role is not None:
-            raise self._is_not(RoleNow.RESTING)
+            raise self._wrong_role(RoleNow.RESTING)
         return self.log.durable if self.replica is None else await self.replica.halt()
 
     # Operations on an idle server
 
     async def _release_replica(self) -> None:
         """Wait for the replica's current batch, and close its database connection."""
-        self._check(RoleNow.RESTING)
+        self._require_role(RoleNow.RESTING)
         replica, self.replica = self.replica, None
         if replica is None:
             return
@@ -335,7 +335,7 @@ class Roles:
         finally:
             self._state.staleness_s = None
             if replica.must_clone:
-                self.unfit, self._unfit_by = replica.trouble, replica.failure
+                self.unfit, self._unfit_error = replica.trouble, replica.failure
 
     async def drain(self, *, within_s: float) -> Point:
         """Apply the whole log, or raise `Unavailable` after `within_s` and keep the progress.
@@ -404,7 +404,7 @@ class Roles:
             start = replay.applied
             try:
                 while not replay.is_done:
-                    if self._must_give_up:
+                    if self._is_replay_cancelled:
                         raise Conflict(
                             f"log replay was cancelled at {replay.applied.position}",
                             hint="Another request took precedence. The applied records are kept.",
@@ -427,9 +427,9 @@ class Roles:
 
     # Helpers
 
-    async def _exclusively(self, what: str, work: Coroutine[Any, Any, T]) -> T:
+    async def _exclusively(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Run a change exclusively. It completes even if the caller is cancelled."""
-        if self._is_stopping and what not in ("abdicate", "rest"):
+        if self._is_stopping and name not in ("abdicate", "rest"):
             work.close()
             raise Unavailable("the server is stopping", hint="Start it again.")
         if self._task is not None:
@@ -438,23 +438,23 @@ class Roles:
                 f"{self._node} is busy: {self.under_way}",
                 hint="Wait for that to finish.",
             )
-        self.under_way = what
-        self._must_give_up = False
-        task = asyncio.get_running_loop().create_task(work, name=what)
+        self.under_way = name
+        self._is_replay_cancelled = False
+        task = asyncio.get_running_loop().create_task(work, name=name)
         self._task = task
-        task.add_done_callback(self._is_done)
+        task.add_done_callback(self._on_change_done)
         return await asyncio.shield(task)
 
-    def _is_done(self, task: asyncio.Task[Any]) -> None:
+    def _on_change_done(self, task: asyncio.Task[Any]) -> None:
         self.under_way = ""
         self._task = None
         if not task.cancelled():
             task.exception()  # Mark it as retrieved, since the caller may be gone.
 
-    async def _settled(self) -> None:
+    async def _wait_until_unchanging(self) -> None:
         """Cancel any replay, and wait until no change is in progress."""
         while self._task is not None:
-            self._must_give_up = True
+            self._is_replay_cancelled = True
             await asyncio.wait([self._task])
 
     @contextmanager
@@ -463,7 +463,7 @@ class Roles:
         try:
             yield
         except Rejected as error:
-            self.unfit, self._unfit_by = error.what, error
+            self.unfit, self._unfit_error = error.what, error
             raise
 
     async def _new_replica(self) -> Replica:
@@ -503,18 +503,18 @@ class Roles:
         return replica
 
     def _check_epoch(self, epoch: Epoch) -> None:
-        known = max(self._known_epoch, self.log.end.epoch)
-        if epoch < known:
+        newest_epoch = max(self._known_epoch, self.log.end.epoch)
+        if epoch < newest_epoch:
             raise Conflict(
-                f"epoch {epoch} is over: {self._node} knows of epoch {known}",
+                f"epoch {epoch} is over: {self._node} knows of epoch {newest_epoch}",
                 hint="An epoch cannot be reopened. `primacy status` shows the current one.",
             )
 
-    def _check(self, wanted: RoleNow) -> None:
+    def _require_role(self, wanted: RoleNow) -> None:
         if self.now is not wanted:
-            raise self._is_not(wanted)
+            raise self._wrong_role(wanted)
 
-    def _is_not(self, wanted: RoleNow) -> Conflict:
+    def _wrong_role(self, wanted: RoleNow) -> Conflict:
         return Conflict(
             f"{self._node} is {self.now.name.lower()}, not {wanted.name.lower()}",
             hint="End its current role first.",

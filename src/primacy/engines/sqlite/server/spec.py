@@ -131,15 +131,15 @@ def read_spec(path: Path) -> Spec:
 
 def _problems(spec: Spec) -> list[str]:
     limits = spec.limits
+    is_database_name_valid = spec.database.replace("-", "_").isidentifier()
+    pull_port = spec.pull.port if spec.pull else 0
+    # Each message, with the condition that must hold for it not to be reported.
     checks = {
         "node and cluster must have names": bool(spec.node and spec.cluster),
-        "database must consist of letters, digits, - and _": spec.database.replace(
-            "-", "_"
-        ).isidentifier(),
+        "database must consist of letters, digits, - and _": is_database_name_valid,
         f"port = {spec.port}: must be from 1 to 65535": 0 < spec.port < 65536,
-        f"pull.port = {(spec.pull.port if spec.pull else 0)}: must be from 1 to 65535": spec.pull
-        is None
-        or 0 < spec.pull.port < 65536,
+        f"pull.port = {pull_port}: must be from 1 to 65535": spec.pull is None
+        or 0 < pull_port < 65536,
         f"epoch = {spec.epoch}: must not be negative": spec.epoch >= 0,
         f"readers = {limits.readers}: must be from 1 to 64": 1 <= limits.readers <= 64,
         f"group_max = {limits.group_max}: must be at least 1": limits.group_max >= 1,

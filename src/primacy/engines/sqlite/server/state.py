@@ -64,6 +64,7 @@ class ServerState:
         self._permits = permits
         self._clock = clock
         self._waiting: dict[asyncio.Future[None], int] = {}
+        """The future of each waiting read, with the log index that it waits for."""
 
     @property
     def role(self) -> ServerRole:
@@ -114,7 +115,7 @@ class ServerState:
     def has_applied(self, after: str) -> bool:
         """A quick test for a token of the current epoch. False if `wait_for` has to decide."""
         source, _, index = after.rpartition(":")
-        is_number = index.isdecimal() and len(index) < 19
+        is_number = index.isdecimal() and len(index) < 19  # It then fits in 64 bits.
         is_current = source == self.token().rpartition(":")[0]
         return is_current and is_number and int(index) <= self.applied.index
 
@@ -128,7 +129,7 @@ class ServerState:
             return
         # `place` is the index of the token's record.
         if token.place > self.applied.index:
-            await self._until(token, deadline_s)
+            await self._wait_until_applied(token, deadline_s)
         logged = str(self._gtid_of(token.place))
         if logged != after:
             raise Conflict(
@@ -136,7 +137,7 @@ class ServerState:
                 hint="That transaction was lost in a failover. Set connection.token = ''.",
             )
 
-    async def _until(self, token: Token, deadline_s: float) -> None:
+    async def _wait_until_applied(self, token: Token, deadline_s: float) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = token.place
         self.apply_promptly()
