@@ -183,14 +183,12 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
     if code == apsw.SQLITE_READ and action.first.startswith(SITE):
         return None
     # For ALTER TABLE, `first` is the database and `second` is the table.
-    named = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
-    if code == apsw.SQLITE_READ and (named, action.second) == (shards.PREPARED_TABLE, "id"):
+    object_name = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
+    # Sharded clients may list the prepared transactions, but not read their changes.
+    if code == apsw.SQLITE_READ and (object_name, action.second) == (shards.PREPARED_TABLE, "id"):
         return None
-    # For a new trigger or index, `second` is its table.
-    if is_reserved(named) or (
-        code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)
-        and is_reserved(action.second)
-    ):
+    is_second_a_table = code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)
+    if is_reserved(object_name) or (is_second_a_table and is_reserved(action.second)):
         return Refusal(
             f"names that begin with {OWN} are reserved for primacy", "Choose another name."
         )

@@ -63,7 +63,7 @@ class Capture:
         """The current statement is expected to replace its rows in the log."""
         self.on_cut: Callable[[int], None] | None = None
         self._directory = Path(connection.filename).parent
-        self._is_lost = False
+        self._has_spool_failed = False
         """A write to the spool has failed, so only a complete rollback can follow."""
         self._tables: Mapping[str, Table] = {}
         self._numbers: dict[str, int] = {}
@@ -116,12 +116,12 @@ class Capture:
             self.events.clear()
             self.spool = None
             self.size_bytes = 0
-            self._is_lost = False
-        # The mark is among the events in memory. Otherwise it is in the spool.
+            self._has_spool_failed = False
+        # `start` is the mark's place in `events`. If it is negative, the mark lies in the spool.
         elif (start := mark - (self.count - len(self.events))) >= 0:
             self.size_bytes -= _size_of(self.events[start:])
             del self.events[start:]
-        elif self.spool is not None and not self._is_lost:
+        elif self.spool is not None and not self._has_spool_failed:
             self.events[:] = self.spool.cut(mark)
             self.size_bytes = _size_of(self.events)
         self.is_provisional = False
@@ -142,15 +142,15 @@ class Capture:
     def spill(self) -> Spool:
         """Move `events` to the spool, and check the limits."""
         spool = self.spool = self.spool or Spool(self._directory)
-        if self._is_lost:
+        if self._has_spool_failed:
             raise TooLarge("the transaction's changes could not be stored", hint="Roll it back.")
         if self.events:
             # The flag stays set if `push` raises.
-            self._is_lost = True
+            self._has_spool_failed = True
             spool.push(self.events, self.maps)
             self.events.clear()
             self.size_bytes = 0
-            self._is_lost = False
+            self._has_spool_failed = False
         if self.limit is not None:
             self.limit.check(spool.size_bytes, spool.event_count, is_logged=not self.is_provisional)
             if spool.size_bytes > PAYLOAD_BYTES_MAX:
@@ -160,7 +160,7 @@ class Capture:
     def _make_hook(self, *, is_full: bool) -> Callable[[apsw.PreUpdate], None]:
         """Return the hook. It keeps old rows with `is_full`, and for tables without a rowid."""
         append, number_of = self.add, self._numbers.get
-        inserted = apsw.SQLITE_INSERT
+        insert_opcode = apsw.SQLITE_INSERT
 
         def hook(row: apsw.PreUpdate) -> None:
             if self.problem is not None:
@@ -168,11 +168,11 @@ class Capture:
             try:
                 number = number_of(row.table_name)
                 if number is None:
-                    self._note_unseen(row)
-                elif row.opcode == inserted:
+                    self._add_opaque(row)
+                elif row.opcode == insert_opcode:
                     append((INSERT, number, row.rowid, row.new))
                 else:
-                    self._note_change(row, is_full=is_full)
+                    self._add_update_or_delete(row, is_full=is_full)
             except TooLarge as error:
                 self.problem = error
                 self._connection.interrupt()
@@ -181,7 +181,7 @@ class Capture:
 
         return hook
 
-    def _note_change(self, row: apsw.PreUpdate, *, is_full: bool) -> None:
+    def _add_update_or_delete(self, row: apsw.PreUpdate, *, is_full: bool) -> None:
         table = self._tables[row.table_name]
         old = row.old if is_full or table.is_keyed else None
         if self.blobs:
@@ -189,19 +189,20 @@ class Capture:
         if row.opcode == apsw.SQLITE_DELETE:
             # SQLite reports an incremental blob write as a DELETE with the column's number.
             if row.blob_write >= 0:
-                written: list[Value] = [None]
-                self.blobs.append((table, row.rowid, row.blob_write, written))
-                change = (table.number, row.rowid, row.rowid, old, [row.blob_write], written)
+                value_slot: list[Value] = [None]
+                self.blobs.append((table, row.rowid, row.blob_write, value_slot))
+                change = (table.number, row.rowid, row.rowid, old, [row.blob_write], value_slot)
                 self.add((UPDATE, *change))
             else:
                 self.add((DELETE, table.number, row.rowid, old))
             return
+        # For an UPDATE, apsw gives a value for every column, which is `no_change` for most.
         no_change = apsw.no_change
-        changed = row.update or ()
-        columns = [at for at, value in enumerate(changed) if value is not no_change]
+        new_values = row.update or ()
+        columns = [column for column, value in enumerate(new_values) if value is not no_change]
         rowid, rowid_new = row.rowid, row.rowid_new
         if columns or rowid != rowid_new:
-            values = [changed[at] for at in columns]
+            values = [new_values[column] for column in columns]
             self.add((UPDATE, table.number, rowid, rowid_new, old, columns, values))
 
     def _settle_blobs(self, table: Table, row: apsw.PreUpdate) -> None:
@@ -211,7 +212,7 @@ class Capture:
             values[0] = (row.old or ())[column]
             self.blobs.remove(blob)
 
-    def _note_unseen(self, row: apsw.PreUpdate) -> None:
+    def _add_opaque(self, row: apsw.PreUpdate) -> None:
         """Record a change to an opaque table, without its values."""
         table = self._tables.get(row.table_name)
         if table is None:

@@ -50,20 +50,21 @@ def table_sums(path: Path, settings: StorageSettings, tables: Iterable[str]) -> 
         connection.execute("BEGIN")
         point = position.read(connection)
         schema = load(connection)
-        left_bytes = SUMMED_BYTES_MAX
+        budget_bytes = SUMMED_BYTES_MAX
         sums: list[TableSum] = []
         for name in tables:
             table = schema.tables.get(name)
             if table is None:
                 sums.append(TableSum(name, MISSING_ROWS, ""))
                 continue
-            table_sum, size_bytes = _sum_of(connection, table, left_bytes)
-            left_bytes -= size_bytes
+            table_sum, size_bytes = _sum_of(connection, table, budget_bytes)
+            budget_bytes -= size_bytes
             sums.append(table_sum)
         return TableSums(point, tuple(sums))
 
 
 def _sum_of(connection: apsw.Connection, table: Table, bytes_max: int) -> tuple[TableSum, int]:
+    """Return a table's checksum and the bytes read. Raises `Conflict` beyond `bytes_max`."""
     hasher = blake2b(_encode(table.map.columns), digest_size=16)
     size_bytes = count = 0
     rows = connection.execute(_all_rows(table))

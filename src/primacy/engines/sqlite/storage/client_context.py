@@ -66,6 +66,7 @@ class ClientContext:
             "data_version": lambda: self.data_version,
             "query_only": lambda: self.overrides.get("query_only", 0),
         }
+        """The pragmas whose table-valued form, such as `pragma_query_only`, is still SQLite's."""
         self._is_reader = is_reader
         connection.create_scalar_function("total_changes", self._running_total, 0)
         if is_reader:  # The writer primes SQLite's own counters, which triggers also change.
@@ -122,24 +123,25 @@ class ClientContext:
         if name == "data_version":
             return pragmas.reply_with(name, self.data_version)
         if argument is not None:
-            is_locked = name == "foreign_keys" and self.is_in_transaction  # As in SQLite.
-            if name not in pragmas.FIXED and not is_locked:
+            is_unchangeable = name == "foreign_keys" and self.is_in_transaction  # As in SQLite.
+            if name not in pragmas.FIXED and not is_unchangeable:
                 self._apply(self._pragmas | {name: pragmas.parse_value(name, argument)})
             if name not in pragmas.ECHOED:
                 return Reply()
+        # The reply is the client's own value, or else its default, or else the connection's.
         value = self._pragmas.get(name, 0 if name == TIME_LIMIT else self._defaults.get(name))
         if value is None:
             with self._rules.as_caller(Caller.OWN):
                 value = self._connection.pragma(name)
         return pragmas.reply_with(name, value)
 
-    def _apply(self, wanted: dict[str, int]) -> None:
-        """Make `wanted` the client's pragmas, and set the flags that change on the connection."""
+    def _apply(self, new_pragmas: dict[str, int]) -> None:
+        """Replace the client's pragmas, and set the flags that change on the connection."""
         overrides = {
             # Flags are 0 or 1, so an override is the opposite of the default.
             name: 1 - default
             for name, default in self._defaults.items()
-            if bool(wanted.get(name, default)) != default
+            if bool(new_pragmas.get(name, default)) != default
         }
         if overrides != self.overrides:
             self.on_flags_changed()
@@ -150,7 +152,7 @@ class ClientContext:
                 # These are the flags that are overridden either before or afterwards, but not both.
                 for name in overrides.keys() ^ self.overrides.keys():
                     set_flag(self._connection, name, overrides.get(name, self._defaults[name]))
-        self._pragmas = wanted
+        self._pragmas = new_pragmas
         self.overrides = overrides
 
     def _set_like(self, *, is_case_sensitive: bool) -> None:

@@ -22,6 +22,7 @@ def moved(before: State, after: State) -> Counters | None:
 
     Types are compared too, since SQLite stores 1 and 1.0 differently.
     """
+    # `old` and `new` are each a table's name and its counter.
     rowids = [
         rowid
         for rowid, new in after.items()
@@ -34,6 +35,7 @@ def moved(before: State, after: State) -> Counters | None:
 
 def apply(connection: apsw.Connection, step: Counters) -> None:
     """Set the counters to the primary's values, overriding the effects of replayed rows."""
+    # First remove the old rows, and any row that replaying has added under another rowid.
     for counter in step.counters:
         connection.execute("DELETE FROM sqlite_sequence WHERE rowid = ?", (counter.rowid,))
         if counter.new is not None:

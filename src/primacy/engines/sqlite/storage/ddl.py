@@ -51,7 +51,7 @@ def define(
         capture.stop()
     try:
         if plan.form is Form.CREATE_FROM_QUERY and capture.limit is not None:
-            _run_within(capture.limit, capture, connection, rules, run)
+            _run_with_size_limit(capture.limit, capture, connection, rules, run)
         else:
             run()
     finally:
@@ -66,23 +66,23 @@ def define(
             "table's rows before dropping it.",
         )
     # The second field of a captured row is its table's number.
-    changed = {row[1] for row in capture.rows_since(mark)}
+    changed_tables = {row[1] for row in capture.rows_since(mark)}
     with rules.as_caller(Caller.OWN):
         recording.load_schema(after=step.sql)
     after = recording.schema
     _check_own_names(before, after, rules.caller)
     if plan.form is Form.CREATE_FROM_QUERY:
-        _take_down_filled(recording, connection, before)
+        _log_created_rows(recording, connection, before)
     elif plan.form is Form.RUN_AGAIN or after.texts != before.texts or after.hash != before.hash:
         capture.add(step)
-    if changed and after.has_counters:
+    if changed_tables and after.has_counters:
         recording.note_counters()  # A trigger may have moved a counter without inserting a row.
     else:
-        recording.see_counters()
-    return {recording.names[number] for number in changed}  # type: ignore[index]  # Numbers.
+        recording.see_counters()  # This reads the counters again without logging them.
+    return {recording.names[number] for number in changed_tables}  # type: ignore[index]  # Numbers.
 
 
-def _run_within(
+def _run_with_size_limit(
     limit: SizeLimit,
     capture: Capture,
     connection: apsw.Connection,
@@ -98,8 +98,8 @@ def _run_within(
     spare_bytes = free_bytes(directory) // 2
     with rules.as_caller(Caller.OWN):
         pages_max = connection.pragma("max_page_count")
-        growth = min(allowed_bytes, spare_bytes) // connection.pragma("page_size")
-        connection.pragma("max_page_count", connection.pragma("page_count") + growth)
+        growth_pages = min(allowed_bytes, spare_bytes) // connection.pragma("page_size")
+        connection.pragma("max_page_count", connection.pragma("page_count") + growth_pages)
     try:
         run()
     except apsw.FullError as error:
@@ -112,17 +112,17 @@ def _run_within(
 
 def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
     """Reject reserved names, which ALTER TABLE ... RENAME TO does not show to the authorizer."""
-    if caller is Caller.CLIENT and _own(before) != _own(after):
+    if caller is Caller.CLIENT and _reserved_names(before) != _reserved_names(after):
         raise Rejected(
             f"names that begin with {OWN} are reserved for primacy", hint="Choose another name."
         )
 
 
-def _own(schema: Schema) -> set[str]:
+def _reserved_names(schema: Schema) -> set[str]:
     return {name for name in schema.own_names if is_reserved(name)} - {receipts.TABLE}
 
 
-def _take_down_filled(
+def _log_created_rows(
     recording: ChangeRecorder, connection: apsw.Connection, before: Schema
 ) -> None:
     """Log the result of CREATE TABLE ... AS as a plain CREATE TABLE and an insert for each row."""
@@ -133,5 +133,5 @@ def _take_down_filled(
         rowid = quoted(table.rowid_name)
         query = f"SELECT {rowid}, * FROM main.{name} ORDER BY {rowid}"
         with closing(connection.execute(query)) as rows:
-            for number, *values in rows:
-                recording.capture.add((INSERT, table.number, number, values))
+            for row_rowid, *values in rows:
+                recording.capture.add((INSERT, table.number, row_rowid, values))

@@ -48,7 +48,7 @@ class SeededRandom:
         connection.create_scalar_function("randomblob", self._blob, 1)
 
     def _integer(self, *_nothing: Value) -> int:
-        return self._drawn().getrandbits(64) - (1 << 63)
+        return self._seeded_generator().getrandbits(64) - (1 << 63)
 
     def _blob(self, *sizes: Value) -> bytes:
         """Like SQLite's `randomblob()`, this returns at least one byte."""
@@ -56,9 +56,9 @@ class SeededRandom:
         count = int(size) if isinstance(size, int | float | str) and _is_number(size) else 1
         if count > self._blob_bytes_max:
             raise apsw.TooBigError("string or blob too big")
-        return self._drawn().randbytes(max(1, count))
+        return self._seeded_generator().randbytes(max(1, count))
 
-    def _drawn(self) -> random.Random:
+    def _seeded_generator(self) -> random.Random:
         if self._generator is None:
             self._generator = random.Random(self._seed)
         return self._generator

@@ -21,7 +21,7 @@ _TEXT = SQLITE.string
 # Matches the two statements as a dump writes them: `INSERT INTO sqlite_schema(...) VALUES('table',
 # 't', 't', 0, 'CREATE VIRTUAL TABLE ...')` and `CREATE TABLE IF NOT EXISTS
 # sqlite_sequence(name,seq)`.
-_LOADS = re.compile(
+_DUMP_STATEMENT = re.compile(
     rf"""INSERT \s+ INTO \s+ sqlite_(?:schema|master) \s*
          \(type,\s*name,\s*tbl_name,\s*rootpage,\s*sql\) \s* VALUES \s*
          \('table',\s*{_TEXT},\s*{_TEXT},\s*0,\s*(?P<definition>{_TEXT})\)
@@ -38,13 +38,13 @@ _NEW_SCHEMA_VERSION = f"CREATE VIEW {OWN}load AS SELECT 1; DROP VIEW {OWN}load;"
 
 def loads_schema(sql: str) -> bool:
     """Whether the SQL is exactly one of those two statements."""
-    match = _LOADS.match(sql, blanks_end(sql))
+    match = _DUMP_STATEMENT.match(sql, blanks_end(sql))
     return match is not None and is_blank(sql[match.end() :])
 
 
 def script_for(connection: apsw.Connection, rules: Authorizer, sql: str) -> str:
     """What every node runs in place of a statement for which `loads_schema` holds."""
-    match = _LOADS.match(sql, blanks_end(sql))
+    match = _DUMP_STATEMENT.match(sql, blanks_end(sql))
     if match is None or match["definition"] is None:
         return _CREATE_SEQUENCE
     definition = match["definition"][1:-1].replace("''", "'")
@@ -59,6 +59,7 @@ def script_for(connection: apsw.Connection, rules: Authorizer, sql: str) -> str:
         f"INSERT INTO sqlite_schema VALUES('table', {names[0]}, {names[0]}, 0, "
         f"{literal(definition)}); PRAGMA writable_schema = RESET; {_NEW_SCHEMA_VERSION}"
     )
+    # Try the script on an empty database first, where a bad definition can do no harm.
     try:
         with closing(apsw.Connection(":memory:")) as scratch:
             scratch.execute(script)

@@ -40,8 +40,8 @@ def check(connection: apsw.Connection, expected: Point) -> None:
     )
 
 
-def _ends_with_foreign_commit(path: Path, own_page: int) -> bool:
-    """Whether the WAL's last commit lacks `own_page`.
+def _ends_with_foreign_commit(path: Path, position_page: int) -> bool:
+    """Whether the WAL's last commit lacks `position_page`, the page with the position row.
 
     SQLite never locks the WAL file itself, so opening and closing it here does not drop any locks.
     """
@@ -53,14 +53,14 @@ def _ends_with_foreign_commit(path: Path, own_page: int) -> bool:
         if len(head) < _HEAD_BYTES:
             return False
         _, _, page_bytes, _, salts = _HEAD.unpack_from(head)
-        is_own = is_foreign = False
+        commit_has_page = is_last_commit_foreign = False
         while len(frame := file.read(_FRAME_BYTES)) == _FRAME_BYTES:
             page, pages_at_commit, frame_salts = _FRAME.unpack_from(frame)
             if frame_salts != salts:
                 break  # From an earlier use of the file.
-            is_own = is_own or page == own_page
+            commit_has_page = commit_has_page or page == position_page
             if pages_at_commit:
-                is_foreign = not is_own
-                is_own = False
+                is_last_commit_foreign = not commit_has_page
+                commit_has_page = False
             file.seek(page_bytes, os.SEEK_CUR)
-    return is_foreign
+    return is_last_commit_foreign

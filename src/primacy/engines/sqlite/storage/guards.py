@@ -30,10 +30,10 @@ def check_guards(facts: Facts, plan: Plan, schema: Schema) -> None:
     exempt = schema.guarded_triggers if plan.form is Form.WRITE else frozenset()
     for action in facts.actions:
         table = action.first.lower()
-        inside = action.inside.lower()
-        if action.code in _USES and table in schema.guarded and inside not in exempt:
+        trigger_or_view = action.inside.lower()
+        if action.code in _USES and table in schema.guarded and trigger_or_view not in exempt:
             # A write that uses the table without naming it does so through a foreign key.
-            text = schema.texts.get(inside, facts.sql)
+            text = schema.texts.get(trigger_or_view, facts.sql)
             if plan.form is Form.READ or mentions(text, table):
                 raise Rejected(GUARD_MESSAGE.format(action.first), hint=GUARD_HINT)
 

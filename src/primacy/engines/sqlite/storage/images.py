@@ -92,8 +92,8 @@ class Rows(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=0):
 
     @property
     def maps(self) -> dict[int, TableMap]:
-        found = map(decode_table, self.tables)
-        return {each.number: each for each in found}
+        decoded = map(decode_table, self.tables)
+        return {each.number: each for each in decoded}
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -177,17 +177,17 @@ def decode_table(raw: msgspec.Raw) -> TableMap:
 def encode_events(events: Iterable[Event], tables: Mapping[int, msgspec.Raw]) -> bytes:
     """Encode a transaction's changes in order. Consecutive rows form one step."""
     steps: list[object] = []
-    run: list[RowTuple] = []
+    rows: list[RowTuple] = []
     for event in events:
         if type(event) is tuple:
-            run.append(event)
+            rows.append(event)
             continue
-        if run:
-            steps.append(_rows_step(run, tables))
-            run = []
+        if rows:
+            steps.append(_rows_step(rows, tables))
+            rows = []
         steps.append(event)
-    if run:
-        steps.append(_rows_step(run, tables))
+    if rows:
+        steps.append(_rows_step(rows, tables))
     return encode(steps)
 
 
@@ -241,7 +241,10 @@ def quoted(name: str) -> str:
 
 
 def digest(rows: Iterable[RowTuple], names: Mapping[int, str]) -> int:
-    """A digest of row changes that is independent of their order and of local table numbers."""
+    """A digest of row changes that is independent of their order and of local table numbers.
+
+    It is the sum of the CRCs of (table name, tag, remaining fields) for all rows.
+    """
     total = 0
     for row in rows:
         named = (names[row[1]], row[0], row[2:])  # type: ignore[index]  # Row[1] is a number.

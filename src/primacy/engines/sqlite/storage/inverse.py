@@ -34,8 +34,8 @@ def _reversed_step(step: Step) -> Step:
         case Rows():
             return Rows(step.tables, list(_reversed_rows(step)))
         case Counters():
-            turned = (Counter(each.rowid, each.new, each.old) for each in step.counters)
-            return Counters(list(turned))
+            reversed_counters = (Counter(each.rowid, each.new, each.old) for each in step.counters)
+            return Counters(list(reversed_counters))
         case Published():
             return Published([], [])  # Messages for linked sites change no rows.
         case Statement():

@@ -12,6 +12,7 @@ from primacy.engines.sqlite.storage.schema import LOCAL as TABLE
 from primacy.model import Epoch
 from primacy.replication.log.record import Point
 
+# `place` is the index of the last applied record, and `chain` a checksum of the log up to it.
 _CREATE = f"""
 CREATE TABLE IF NOT EXISTS {TABLE}(
     one INTEGER PRIMARY KEY CHECK (one = 1), epoch INTEGER, place INTEGER, chain INTEGER)"""
@@ -37,8 +38,8 @@ def read(connection: apsw.Connection) -> Point:
 
 def page(connection: apsw.Connection) -> int:
     """The number of the database page that contains the position row."""
-    found: int = connection.execute(_PAGE, (TABLE,)).get
-    return found
+    root_page: int = connection.execute(_PAGE, (TABLE,)).get
+    return root_page
 
 
 def write(execute: Callable[[str, tuple[int, ...]], object], point: Point) -> None:

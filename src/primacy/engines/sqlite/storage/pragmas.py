@@ -98,8 +98,9 @@ def parse_value(name: str, argument: str) -> int:
             )
         return int(argument)
     if name in TUNING:
-        is_size = name == "mmap_size"  # An in-memory database does not keep this one.
-        return _read_back("journal_size_limit" if is_size else name, argument[:100])
+        # An in-memory database does not keep `mmap_size`, so another size is parsed in its place.
+        stand_in = "journal_size_limit" if name == "mmap_size" else name
+        return _read_back(stand_in, argument[:100])
     value = _read_back("recursive_triggers", argument[:100])  # Any boolean pragma would do.
     if name in (ALWAYS_OFF if value else ALWAYS_ON):
         state = "on" if value else "off"

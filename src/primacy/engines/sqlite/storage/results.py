@@ -14,7 +14,10 @@ ANSWER_BYTES_MAX = 64 << 20
 """The size limit of such a result, which stays in memory until the client has fetched it all."""
 
 ROW_BYTES_MAX = 19 << 20
-"""One result row must fit into a message, and that must be known before the commit."""
+"""The size limit of one result row, which must fit into a message.
+
+It is checked here, so that a write fails before its commit and not when its result is sent.
+"""
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):

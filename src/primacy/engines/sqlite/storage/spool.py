@@ -81,6 +81,8 @@ def unsplittable() -> TooLarge:
 
 
 class _Part(NamedTuple):
+    """A part's place in the file, and the range of the transaction's events that it holds."""
+
     offset: int
     size_bytes: int
     first_event: int
@@ -89,7 +91,10 @@ class _Part(NamedTuple):
 
 
 class Spool:
-    """A stack of parts. Use it from one thread at a time."""
+    """A stack of parts. Use it from one thread at a time.
+
+    An *event* is one change, such as an inserted row, and a *mark* is a count of events.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.event_count = self.size_bytes = 0
@@ -121,7 +126,7 @@ class Spool:
         try:
             self._file.seek(self.size_bytes)
             self._file.write(payload)
-            if self._file.seek(0, 2) != end_offset:  # A short write.
+            if self._file.seek(0, 2) != end_offset:  # The file's end shows a short write.
                 raise no_space(self._directory)
         except OSError as error:
             raise no_space(self._directory) from error

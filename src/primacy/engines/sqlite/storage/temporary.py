@@ -28,6 +28,7 @@ _ENTRIES = "SELECT type, name, tbl_name, sql FROM sqlite_temp_schema WHERE type 
 _SMALLER = "Drop temporary tables that are no longer needed, or use an ordinary table."
 
 _image_sizes: dict[int, int] = {}
+"""The size of every live `Image` by its `id`, for the limit on all of them together."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,11 +56,11 @@ class TemporaryDatabase:
 
     def __init__(self, connection: apsw.Connection, rules: Authorizer) -> None:
         self.image = EMPTY
-        """What was loaded last."""
+        """The image that was loaded last."""
         self.is_changed = False
-        """It may differ from `image`."""
+        """Whether the database may differ from `image`."""
         self.is_in_use = False
-        """It belongs to a client, so no other client's statement may run before `load`."""
+        """Whether it has a client's data, so that no other client may use it before `load`."""
         self.names: tuple[str, ...] = ()
         """The tables and views that exist now, or would exist after a rollback."""
         self.entries: dict[str, tuple[str, str]] = {}
@@ -67,6 +68,7 @@ class TemporaryDatabase:
         self.refusal = ""
         """Why the current request may not define temporary objects."""
         self._current_names: tuple[str, ...] = ()
+        """Like `names`, but without those that the open transaction has dropped."""
         self._connection = connection
         self._rules = rules
 

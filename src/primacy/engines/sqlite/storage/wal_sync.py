@@ -32,8 +32,8 @@ def sync_commits(path: Path) -> None:
 def sync_in_steps(path: Path) -> None:
     """Sync a file that this process holds no lock on. `msync` serves as an fsync of a range."""
     if path.stat().st_size > LARGE_BYTES:
-        was_emptied = suppress(ValueError)
-        with was_emptied, path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        ignoring_empty_file = suppress(ValueError)  # It may have been truncated meanwhile.
+        with ignoring_empty_file, path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
             for offset in range(0, len(mapped), STEP_BYTES):
                 mapped.flush(offset, min(STEP_BYTES, len(mapped) - offset))
     sync_file(path)
@@ -68,8 +68,8 @@ def checkpoint_in_steps(path: str) -> bool:
     """Checkpoint as much as readers allow, and return whether that was everything."""
     with closing(apsw.Connection(path, vfs=_VFS.name)) as connection:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        _, pages, done = connection.pragma("wal_checkpoint")
-    return bool(pages == done)
+        _, wal_pages, checkpointed_pages = connection.pragma("wal_checkpoint")
+    return bool(wal_pages == checkpointed_pages)
 
 
 class _SteppedFile(apsw.VFSFile):

@@ -142,6 +142,7 @@ class Writer:
         self._start: Mark | None = None
         """Where the open client transaction began, or None if there is none."""
         self._savepoints: list[tuple[str, Mark]] = []
+        """The name and mark of each savepoint of the client or of `request`, oldest first."""
         self._change: Change | None = None
         self._is_broken = False
         self._settings = settings
@@ -202,7 +203,7 @@ class Writer:
         self._execute("BEGIN IMMEDIATE")
         with self._rules.as_caller(Caller.OWN):
             if self._recording.sees_others():
-                self._check_alone()
+                self._check_no_foreign_writes()
             self._recording.begin_group()
 
     def try_begin(self) -> bool:
@@ -216,7 +217,7 @@ class Writer:
             self._connection.set_busy_timeout(self._settings.busy_timeout_ms)
         return True
 
-    def _check_alone(self) -> None:
+    def _check_no_foreign_writes(self) -> None:
         """Raise `ChangedByOthers` if another program has written to the file."""
         try:
             external_writes.check(self._connection, self.position)
@@ -290,7 +291,7 @@ class Writer:
         execute = self._execute
         recording = self._recording
         if self._start is not None or not connection.in_transaction:
-            raise self._misplaced()
+            raise self._wrong_state_error()
         execute(_OPEN)
         try:
             result = self._runner.run_simple(sql, params)
@@ -312,7 +313,7 @@ class Writer:
         """Insert one row without a savepoint, since SQLite undoes it if it fails."""
         connection, recording = self._connection, self._recording
         if self._start is not None or not connection.in_transaction:
-            raise self._misplaced()
+            raise self._wrong_state_error()
         try:
             result = self._runner.run_simple(sql, params)
         except BaseException as error:
@@ -337,10 +338,12 @@ class Writer:
             return self._insert_inside(sql, params)
         plan = self._runner.plan(sql, params)
         if plan.form is Form.SAVEPOINT:
-            return self._move_savepoint(plan, sql)
+            return self._run_savepoint_command(plan, sql)
         if plan.form in (Form.READ, Form.PRAGMA):
             return self._runner.carry_out(plan, sql, params, rows_max=rows_max)
-        return self._part(lambda: self._runner.carry_out(plan, sql, params, rows_max=rows_max))
+        return self._run_in_savepoint(
+            lambda: self._runner.carry_out(plan, sql, params, rows_max=rows_max)
+        )
 
     def _insert_inside(self, sql: str, params: Params) -> Result:
         """Insert one row in the open transaction, without a savepoint, as in `_insert_single`."""
@@ -364,7 +367,7 @@ class Writer:
     def execute_own(self, sql: str, params: Params = ()) -> Result:
         """Like `execute`, but with access to primacy's internal tables."""
         with self._rules.as_caller(Caller.OWN):
-            return self._part(lambda: self._runner.carry_out_own(sql, params))
+            return self._run_in_savepoint(lambda: self._runner.carry_out_own(sql, params))
 
     def request(self) -> Transaction:
         """Make several statements of the open transaction atomic.
@@ -375,7 +378,7 @@ class Writer:
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> None:
         """Overwrite part of a blob, without changing its size."""
-        self._part(lambda: self._runner.write_blob(table, column, rowid, offset, data))
+        self._run_in_savepoint(lambda: self._runner.write_blob(table, column, rowid, offset, data))
 
     def change(self) -> Change | None:
         """Take the changes of the transaction that has just ended, or None if it made none."""
@@ -399,12 +402,12 @@ class Writer:
 
     def _open(self) -> None:
         if self._start is not None or not self._connection.in_transaction:
-            raise self._misplaced()
+            raise self._wrong_state_error()
         self._execute(_OPEN)
         self._start = self._recording.mark()
         self._change = None
 
-    def _misplaced(self) -> Rejected:
+    def _wrong_state_error(self) -> Rejected:
         return Rejected(
             "no group is open" if self._start is None else "a transaction is open already",
             hint="begin(), then one transaction after the other.",
@@ -450,27 +453,27 @@ class Writer:
         self._savepoints.append((_REQUEST, self._recording.mark()))
 
     def _close_request(self) -> None:
-        at = self._request_at()
+        index = self._request_index()
         # Otherwise RELEASE would also end the client's newer savepoints.
-        if at == len(self._savepoints) - 1:
+        if index == len(self._savepoints) - 1:
             self._execute(f"RELEASE {_REQUEST}")
-        del self._savepoints[at]
+        del self._savepoints[index]
 
     def _undo_request(self) -> None:
         if self._start is None:
             return  # The whole transaction has already been rolled back.
-        at = self._request_at()
+        index = self._request_index()
         self._execute(f"ROLLBACK TO {_REQUEST}")
         self._execute(f"RELEASE {_REQUEST}")
-        self._back_to(self._savepoints[at][1])
-        del self._savepoints[at:]
+        self._back_to(self._savepoints[index][1])
+        del self._savepoints[index:]
 
-    def _request_at(self) -> int:
+    def _request_index(self) -> int:
         """The position of the open request in the savepoint stack, or -1."""
         names = [name for name, _ in self._savepoints]
         return names.index(_REQUEST) if _REQUEST in names else -1
 
-    def _part(self, action: Callable[[], Result]) -> Result:
+    def _run_in_savepoint(self, action: Callable[[], Result]) -> Result:
         """Run one writing statement in its own savepoint, and undo it if it fails."""
         if self._start is None:
             raise Rejected("no transaction is open", hint="Enter transaction() first.")
@@ -520,24 +523,21 @@ class Writer:
                 hint="Call rollback(), then run it again with the missing parent rows.",
             )
 
-    def _move_savepoint(self, plan: Plan, sql: str) -> Result:
+    def _run_savepoint_command(self, plan: Plan, sql: str) -> Result:
         """Run a client's SAVEPOINT, RELEASE or ROLLBACK TO, and keep the recorder in step."""
+        action, spelling = plan.savepoint
         # Lower-case the bytes, since SQLite ignores the case of ASCII letters only.
-        action = plan.savepoint[0]
-        name = plan.savepoint[1].encode().lower().decode()
-        at = next(
-            (
-                at
-                for at in range(len(self._savepoints) - 1, -1, -1)
-                if self._savepoints[at][0] == name
-            ),
-            None,
+        name = spelling.encode().lower().decode()
+        # The index of the newest savepoint of that name, or None.
+        at = max(
+            (index for index, (each, _) in enumerate(self._savepoints) if each == name),
+            default=None,
         )
         if self._start is None:
             raise Rejected("a savepoint requires an open transaction", hint="Open one first.")
         if action != _BEGINS and at is None:
             raise NotFound(f"no such savepoint: {name}", hint="Open it in this transaction.")
-        if at is not None and action != _BEGINS and at < self._request_at():
+        if at is not None and action != _BEGINS and at < self._request_index():
             raise Rejected(
                 f"the savepoint {name} is older than this request, which is undone as a whole",
                 hint="Send RELEASE or ROLLBACK TO as a separate request.",

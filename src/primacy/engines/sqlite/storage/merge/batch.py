@@ -80,6 +80,8 @@ class Batch:
         messages = list(map(_decode, request.messages))
         kinds = {type(operation) for each in messages for operation in each.operations}
         keeps_schema = kinds.issubset(_ROW_OPERATIONS)
+        # The rows have passed triggers and constraints at their own site. A schema change may add
+        # any kind of these, so then all kinds are turned off, and not only those now in use.
         enforced = metadata.recording.schema.enforced if keeps_schema else ENFORCED
         with enforcement.suspended(metadata.connection, enforced):
             for message, data in zip(messages, request.messages, strict=True):
@@ -89,13 +91,14 @@ class Batch:
                     applied.messages.append(data)
             self._settle()
         if applied.stamps:
-            advance = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
-            metadata.connection.executemany(advance, metadata.positions.items())
+            advance_positions = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
+            metadata.connection.executemany(advance_positions, metadata.positions.items())
             # This logs the messages again, for further sites.
             metadata.recording.capture.add(applied)
             if metadata.recording.schema.has_counters:
                 metadata.recording.note_counters()
         if request.cursor is not None:
+            # The cursor is the link's name and its progress.
             metadata.put_setting("cursor", request.cursor[0], "", request.cursor[1], 0)
         return Reply(len(applied.stamps), self._rows.questions)
 
@@ -108,8 +111,8 @@ class Batch:
         if (ahead_s := seconds_of(message.stamp) - self._now_s) > self._request.max_skew_s:
             raise MergeStopped(
                 "skew",
-                f"a change from {self._named(origin)} is {ahead_s:.0f} s ahead of this site's "
-                f"clock, and the limit for clock skew is {self._request.max_skew_s:g} s",
+                f"a change from {self._describe_origin(origin)} is {ahead_s:.0f} s ahead of this "
+                f"site's clock, and the limit for clock skew is {self._request.max_skew_s:g} s",
                 hint="The link resumes as soon as the clocks of the two sites agree. Correct the "
                 "one that is wrong, or raise conflicts.max_clock_skew_s.",
             )
@@ -129,7 +132,7 @@ class Batch:
         except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
             raise MergeStopped(
                 "schema",
-                f"a change from {self._named(origin)} cannot be stored: {error}",
+                f"a change from {self._describe_origin(origin)} cannot be stored: {error}",
                 hint="Change the object that is in the way at this site. All sites must run the "
                 "same release, with the same SQL functions.",
             ) from error
@@ -153,19 +156,19 @@ class Batch:
         if message.seen.get(origin, 0) < positions.get(origin, 0):
             raise MergeStopped(
                 "fork",
-                f"{self._named(origin)} has lost changes that it had sent, "
+                f"{self._describe_origin(origin)} has lost changes that it had sent, "
                 f"or two sites use origin {origin}",
                 hint=COPY_AGAIN,
             )
-        for needed, stamp in message.seen.items():
-            if stamp > positions.get(needed, 0):
+        for seen_origin, stamp in message.seen.items():
+            if stamp > positions.get(seen_origin, 0):
                 raise MergeStopped(
                     "gap",
-                    f"earlier changes from {self._named(needed)} are missing",
+                    f"earlier changes from {self._describe_origin(seen_origin)} are missing",
                     hint="If no site's log has them any more, start this site from a new copy.",
                 )
 
-    def _named(self, origin: int) -> str:
+    def _describe_origin(self, origin: int) -> str:
         site = self._metadata.sites.get(origin)
         return f"origin {origin}" if site is None else f"site {site}"
 
@@ -209,4 +212,5 @@ class Batch:
 
 
 def _renamed(items: dict[str, T], names: Mapping[str, str | None]) -> dict[str, T]:
+    """Replace each key by its entry in `names`, and leave out those whose entry is None."""
     return {new: item for old, item in items.items() if (new := names[old]) is not None}

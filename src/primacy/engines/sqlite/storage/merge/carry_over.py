@@ -42,18 +42,19 @@ class CarryOver:
         source, target = map(self._metadata.table, (source_name, target_name))
         if source is None or target is None or source.name not in self._metadata.withholding:
             return
+        # `spelling` has all columns, and `columns` those that are neither keys nor generated.
         if len(source.spelling) > len(source.columns) + len(source.key_names):
             return  # The values of generated columns are not kept.
-        listed, tokens = parts_of_insert(sql)
+        column_list, select_tokens = parts_of_insert(sql)
         stored = {*map(fold, target.key_names), *target.columns.values()}
         columns = [each for each in target.spelling if each in stored]
-        if listed is not None:
-            columns = [item[0].name for item in items_of(sql, listed)]
+        if column_list is not None:
+            columns = [item[0].name for item in items_of(sql, column_list)]
         query = (
             f"WITH {quoted(source.name)}({', '.join(map(quoted, source.spelling))}) "
             f"AS (VALUES({', '.join('?' * len(source.spelling))})) "
             # Two rows are enough to tell that there is more than one.
-            f"SELECT * FROM ({sql[tokens[0].start : tokens[-1].end]}) LIMIT 2"
+            f"SELECT * FROM ({sql[select_tokens[0].start : select_tokens[-1].end]}) LIMIT 2"
         )
         self._copies[source.name] = _Copy(source, target.name, columns, query)
 
@@ -63,15 +64,15 @@ class CarryOver:
         copy = self._copies.pop(table.name, None)
         for name, key in withheld.rows_of(dropped_name(table.name)):
             values = withheld.stored_values(name, key) or {}
-            row = self._copied(copy, key, values) if copy and copy.target == old_name else None
-            if row is None:
+            row = self._convert_row(copy, key, values) if copy and copy.target == old_name else None
+            if row is None:  # Without a usable statement, the columns are matched by their names.
                 record = metadata.conflict(withheld.conflict_of(name, key) or 0)
                 row = dict(zip(map(fold, record.key), key, strict=True)) | values
             is_same_key = tuple(row.get(fold(each)) for each in table.key_names) == key
             if is_same_key and table.read(metadata.execute, key) is None:
                 yield key, table.with_defaults(row)
 
-    def _copied(self, copy: _Copy, key: Key, values: Values) -> Values | None:
+    def _convert_row(self, copy: _Copy, key: Key, values: Values) -> Values | None:
         """Return what the copying statement makes of a row, or None unless that is one row."""
         old = copy.source.whole(key, values)
         try:

@@ -1,6 +1,10 @@
-"""Holds the values that rules store in place of those a client wrote, such as a sorted set.
+"""Holds the values that merge rules store in place of those that a client wrote.
 
-They can be applied only after all changes of a statement have been *stamped*, that is, turned into
+At a linked site, a column may have a rule such as `max`, under which writing 3 over 5 leaves 5.
+SQLite has changed the row by then, so the right value is a *correction* that is written
+afterwards (see `local_rows.py`).
+
+Corrections can be applied only after all changes of a statement have been turned into
 operations for the other sites. A statement may change any number of rows, so they wait in a
 temporary database, which moves to disk when it grows.
 """
@@ -42,10 +46,10 @@ class Corrections:
         """Remove and return a row's pending values, which are empty if it has none."""
         if not self.written_bytes:
             return {}
-        found = self._execute(
+        cursor = self._execute(
             "DELETE FROM pending WHERE row = ? RETURNING data", encode((table, key))
         )
-        return _decode_values(data) if (data := found.get) else {}
+        return _decode_values(data) if (data := cursor.get) else {}
 
     def clear(self) -> None:
         if self._connection is not None and self.written_bytes > REUSED_BYTES_MAX:

@@ -49,7 +49,7 @@ class KeyGenerator:
         self._execute = metadata.connection.cursor().execute
         self._in_triggers = False
         self.last = 0
-        metadata.connection.create_scalar_function("primacy_key", self._next, 1)
+        metadata.connection.create_scalar_function("primacy_key", self._next_key, 1)
         metadata.connection.create_scalar_function(
             "primacy_replaces_key", lambda *_: self._in_triggers, 0
         )
@@ -61,7 +61,7 @@ class KeyGenerator:
             self.last = origin << RANGE_BITS
         self.last = max(self.last, stored or 0)
 
-    def _next(self, *names: Cell) -> int:
+    def _next_key(self, *names: Cell) -> int:
         """Implement `primacy_key(table)`: return the range's next key that the table lacks."""
         self._refresh()
         table = self._metadata.table(str(names[0]))
@@ -117,27 +117,27 @@ def _trigger_for(table: LinkedTable, number: int) -> str:
 
 def with_generated_key(sql: str, table: LinkedTable) -> str:
     """Rewrite a valid INSERT into a table with an INTEGER PRIMARY KEY."""
-    # `listed` is the list of columns, or None. `source` is the VALUES clause or the query.
-    listed, source = parts_of_insert(sql)
-    head = sql[: (listed or source[0]).start]
+    # `source` is the VALUES clause or the query.
+    column_list, source = parts_of_insert(sql)
+    head = sql[: (column_list or source[0]).start]
     tail = sql[source[-1].end :]
     key = fold(table.key_names[0])
     generated = f"primacy_key({literal(table.name)})"
     if source[0].word == "default":
         return f"{head}({quoted(key)}) VALUES({generated}) {tail}"
-    if listed is None:
+    if column_list is None:
         columns = [each for each in table.spelling if each in (key, *table.columns.values())]
     else:  # A name that is not a column's is one of the rowid's.
-        names = (item[0].name for item in items_of(sql, listed))
+        names = (item[0].name for item in items_of(sql, column_list))
         columns = [each if each in table.spelling else key for each in names]
     is_one_row = [each.word for each in source] == ["values", "("]
     if is_one_row:
-        given = [sql[item[0].start : item[-1].end] for item in items_of(sql, source[1])]
+        expressions = [sql[item[0].start : item[-1].end] for item in items_of(sql, source[1])]
     else:
-        given = [f"c{at}" for at in range(len(columns))]
+        expressions = [f"c{at}" for at in range(len(columns))]
     values = [
         f"coalesce({value}, {generated})" if column == key else value
-        for column, value in zip(columns, given, strict=True)
+        for column, value in zip(columns, expressions, strict=True)
     ]
     if key not in columns:
         columns.append(key)
@@ -147,7 +147,7 @@ def with_generated_key(sql: str, table: LinkedTable) -> str:
         return f"{head} VALUES({', '.join(values)}) {tail}"
     # Without `WHERE 1`, SQLite would take the ON of an upsert for part of a join.
     return (  # MATERIALIZED makes the keys follow the query's ORDER BY.
-        f"{head} WITH primacy_rows({', '.join(given)}) AS MATERIALIZED "
+        f"{head} WITH primacy_rows({', '.join(expressions)}) AS MATERIALIZED "
         f"({sql[source[0].start : source[-1].end]}) "
         f"SELECT {', '.join(values)} FROM primacy_rows WHERE 1 {tail}"
     )
@@ -161,9 +161,10 @@ def parts_of_insert(sql: str) -> tuple[Token | None, list[Token]]:
     start = words.index("into") + 2
     while words[start] in (".", "as"):
         start += 2
-    listed = tokens[start] if words[start] == "(" else None
-    end = start = start + (listed is not None)
+    column_list = tokens[start] if words[start] == "(" else None
+    # The source runs from after the column list to an upsert clause, RETURNING or the end.
+    end = start = start + (column_list is not None)
     upserts = (["on", "conflict", "("], ["on", "conflict", "do"])
     while words[end] not in (";", "returning") and words[end : end + 3] not in upserts:
         end += 1
-    return listed, tokens[start:end]
+    return column_list, tokens[start:end]

@@ -66,6 +66,8 @@ class Increment(Packed, tag=1):
 
 
 class EditSet(Packed, tag=2):
+    """Adds elements to a column under the rule `set`, and removes others."""
+
     added: list[str]
     removed: list[str]
 
@@ -150,6 +152,8 @@ Operation = RowOperation | SchemaOperation | Join
 
 
 class Message(Packed):
+    """One write of a site: its operations, under one stamp."""
+
     stamp: int
     seen: dict[int, int]
     """The writer's positions just before this message, including its own."""
@@ -165,7 +169,7 @@ class Enable(Packed, tag=20):
 
 
 class Disable(Packed, tag=21):
-    pass
+    """Turns linking off at this site, and drops the tables that it has needed."""
 
 
 class Apply(Packed, tag=22):

@@ -118,8 +118,8 @@ class Metadata:
         self.withholding.clear()
         name = ""
         # Find the distinct tables with one index lookup each.
-        following = f"SELECT min(tbl) FROM {WITHHELD} WHERE tbl > +?"
-        while self.has_withheld_table and (name := self.execute(following, (name,)).get):
+        next_table = f"SELECT min(tbl) FROM {WITHHELD} WHERE tbl > +?"
+        while self.has_withheld_table and (name := self.execute(next_table, (name,)).get):
             self.withholding.add(name)
 
     @property
@@ -136,8 +136,8 @@ class Metadata:
             self._gate.require(Level.V4, "a UNIQUE constraint at a linked site")
 
     def older_sites(self) -> list[str]:
-        found = self.execute(f"SELECT name FROM {SETTINGS} WHERE kind = ?", (OLDER_SITE,))
-        return [name for (name,) in found]
+        rows = self.execute(f"SELECT name FROM {SETTINGS} WHERE kind = ?", (OLDER_SITE,))
+        return [name for (name,) in rows]
 
     def may_withhold(self) -> bool:
         """Whether all sites are known to withhold a row that their schema cannot store."""
@@ -238,8 +238,8 @@ class Metadata:
         if record.id:
             self.execute(f"DELETE FROM {CONFLICTS} WHERE id = ? AND part > 0", (record.id,))
         else:
-            count = f"UPDATE {SITE} SET conflicts = conflicts + 1 RETURNING conflicts"
-            record.id, record.time_s = self.execute(count).get, self.wall_s()
+            next_id = f"UPDATE {SITE} SET conflicts = conflicts + 1 RETURNING conflicts"
+            record.id, record.time_s = self.execute(next_id).get, self.wall_s()
         for part, data in _parts(encode(record)):
             self.execute(_SAVE_CONFLICT, (record.id, part, fold(record.table), data))
 

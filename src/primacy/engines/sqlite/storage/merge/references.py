@@ -4,8 +4,7 @@ Other sites' changes are merged with foreign keys off, so the merge follows them
 `visibility.py` withholds the children of a withheld row, and `orphans.py` reports those of a
 missing one. Names are *folded* to lower case.
 
-A *withheld* row is one that a merge keeps out of its table. In a pair of columns, `theirs` is the
-parent's and `ours` the child's.
+A *withheld* row is one that a merge keeps out of its table.
 """
 
 from collections import defaultdict
@@ -43,12 +42,17 @@ class Reference(NamedTuple):
 
     def orphan_sql(self, child: LinkedTable) -> str:
         """Selects a row, given its key, if its parent is missing."""
-        pairs = [(quoted(theirs), quoted(ours)) for theirs, ours in self.columns.items()]
-        joined = " AND ".join(f"p.{theirs} = c.{ours}" for theirs, ours in pairs)
+        pairs = [
+            (quoted(parent_column), quoted(child_column))
+            for parent_column, child_column in self.columns.items()
+        ]
+        joined = " AND ".join(
+            f"p.{parent_column} = c.{child_column}" for parent_column, child_column in pairs
+        )
         return (
             f"SELECT 1 FROM {quoted(child.name)} AS c WHERE {child.where}"
             f" AND NOT EXISTS (SELECT 1 FROM {quoted(self.parent)} AS p WHERE {joined})"
-        ) + "".join(f" AND {ours} NOT NULL" for _, ours in pairs)
+        ) + "".join(f" AND {child_column} NOT NULL" for _, child_column in pairs)
 
 
 class References:
@@ -100,20 +104,24 @@ class References:
 def _read(connection: apsw.Connection) -> Iterator[Reference]:
     """Yield all foreign keys, except those whose parent table or columns do not exist."""
     for (child, _, parent), group in groupby(connection.execute(_REFERENCES), lambda row: row[:3]):
-        key, existing = (
+        parent_key, parent_columns = (
             [fold(name) for (name,) in connection.execute(sql, (parent,))]
             for sql in (KEY_COLUMNS, _COLUMNS)
         )
-        pairs = [(fold(row[4] or ""), fold(row[3])) for row in group]
+        pairs = [(fold(to or ""), fold(source)) for *_, source, to in group]
         # A foreign key that names no columns of its parent refers to the primary key.
-        if len(pairs) == len(key):
+        if len(pairs) == len(parent_key):
             pairs = [
-                (theirs or name, ours) for (theirs, ours), name in zip(pairs, key, strict=True)
+                (parent_column or name, child_column)
+                for (parent_column, child_column), name in zip(pairs, parent_key, strict=True)
             ]
         columns = dict(pairs)
-        if columns.keys() == set(key):
+        if columns.keys() == set(parent_key):
             yield Reference(
-                fold(child), fold(parent), {it: columns[it] for it in key}, is_to_key=True
+                fold(child),
+                fold(parent),
+                {column: columns[column] for column in parent_key},
+                is_to_key=True,
             )
-        elif columns.keys() <= set(existing):
+        elif columns.keys() <= set(parent_columns):
             yield Reference(fold(child), fold(parent), columns, is_to_key=False)

@@ -38,6 +38,7 @@ def extreme(rule: str, values: Iterable[Cell]) -> Cell:
     if not present:
         return None
     choose = max if rule == MAX else min
+    # The two flags put numbers before text and text before blobs.
     return choose(present, key=lambda each: (type(each) is bytes, type(each) is str, each))
 
 
