@@ -74,6 +74,7 @@ def _find_damage(path: Path, settings: StorageSettings, stop: threading.Event) -
 
 
 def _first_damage(connection: apsw.Connection) -> str:
+    """Return the first message about the file's structure or an ordinary index, or ""."""
     check_constraints(connection, are_checked=False)
     connection.execute("BEGIN")
     indexes = ordinary_indexes(connection)

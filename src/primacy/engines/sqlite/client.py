@@ -38,6 +38,7 @@ from primacy.runtime.unixsockets import connect
 from primacy.wire import FrameDecoder
 
 _OBSERVE_FIRST = "Observe, then decide."
+# Concurrent callers of these requests share one reply.
 _SHARED = (Observe, Beat)
 _ROLE_CHANGES = (Follow, BecomePrimary, Demote, Cut)
 
@@ -58,7 +59,7 @@ class _Connection(asyncio.Protocol):
     def send(self, request: Request) -> "asyncio.Future[Reply]":
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         if self._transport is None or self._transport.is_closing():
-            future.set_exception(_lost())
+            future.set_exception(_connection_lost_error())
             return future
         number = next(self._numbers)
         self._waiting[number] = future
@@ -93,7 +94,7 @@ class _Connection(asyncio.Protocol):
     def _fail(self, error: Corrupt | None) -> None:
         for future in list(self._waiting.values()):
             if not future.done():
-                future.set_exception(error or _lost())
+                future.set_exception(error or _connection_lost_error())
 
 
 class ControlClient:
@@ -103,12 +104,12 @@ class ControlClient:
         self._path = path
         self._connection: _Connection | None = None
         self._connecting = asyncio.Lock()
-        self._latest: dict[type[Request], asyncio.Future[Reply]] = {}
+        self._latest_replies: dict[type[Request], asyncio.Future[Reply]] = {}
 
     async def observe(self, *, within_s: float) -> Shown:
         """Return the server's status, a `Shown` message. Raises `Unavailable` on a timeout."""
         try:
-            reply = await self._answer(Observe(), within_s)
+            reply = await self._ask(Observe(), within_s)
         except OutcomeUnknown as error:
             raise Unavailable(error.what, hint="Look again.") from error
         if not isinstance(reply, Shown):
@@ -120,21 +121,21 @@ class ControlClient:
 
         Raises the server's error if it has failed.
         """
-        reply = await self._answer(request, within_s)
+        reply = await self._ask(request, within_s)
         if not isinstance(reply, Done):
             raise _unexpected(reply)
         return reply.index
 
     async def copied(self, request: Snapshot, *, within_s: float) -> Copied:
         """Have the server copy its database, and return its description of the copy."""
-        reply = await self._answer(request, within_s)
+        reply = await self._ask(request, within_s)
         if not isinstance(reply, Copied):
             raise _unexpected(reply)
         return reply
 
     async def sums(self, request: TableSums, *, within_s: float) -> Sums:
         """Return the checksums of the server's tables."""
-        reply = await self._answer(request, within_s)
+        reply = await self._ask(request, within_s)
         if not isinstance(reply, Sums):
             raise _unexpected(reply)
         return reply
@@ -142,11 +143,12 @@ class ControlClient:
     def forget(self) -> None:
         """Disconnect from a server that is stopping or has stopped. Pending requests fail."""
         connection, self._connection = self._connection, None
-        self._latest.clear()
+        self._latest_replies.clear()
         if connection is not None:
             connection.close()
 
-    async def _answer(self, request: Request, within_s: float) -> Reply:
+    async def _ask(self, request: Request, within_s: float) -> Reply:
+        """Send a request and return its reply, or raise the error that the server reports."""
         future: asyncio.Future[Reply] | None = None
         try:
             async with asyncio.timeout(within_s):
@@ -157,6 +159,7 @@ class ControlClient:
                 f"the server has not answered within {within_s:.1f} s", hint=_OBSERVE_FIRST
             ) from error
         finally:
+            # A shared request or a role change stays pending, because later calls wait for it.
             if future is not None and not isinstance(request, _SHARED + _ROLE_CHANGES):
                 future.cancel()  # Has no effect if the reply has arrived.
         reply = future.result()
@@ -172,18 +175,18 @@ class ControlClient:
                 return earlier
             connection = self._connection
             if connection is None or not connection.is_open:
-                connection = self._connection = await self._connected()
+                connection = self._connection = await self._connect()
             future = connection.send(request)
             if isinstance(request, _SHARED + _ROLE_CHANGES):
-                self._latest[type(request)] = future
+                self._latest_replies[type(request)] = future
             return future
 
     def _unanswered(self, request: Request) -> "asyncio.Future[Reply] | None":
         """Return the pending reply to an earlier request of the same type, if there is one."""
-        future = self._latest.get(type(request))
+        future = self._latest_replies.get(type(request))
         return None if future is None or future.done() else future
 
-    async def _connected(self) -> _Connection:
+    async def _connect(self) -> _Connection:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
             connect(sock, self._path)
@@ -199,7 +202,7 @@ class ControlClient:
         return connection
 
 
-def _lost() -> OutcomeUnknown:
+def _connection_lost_error() -> OutcomeUnknown:
     """Return the error for a request whose connection has ended."""
     return OutcomeUnknown("the server ended the control connection", hint=_OBSERVE_FIRST)
 

@@ -60,7 +60,7 @@ class CloneServer:
         self._clock = clock
         self._events = events
         self._copies = Copies(settings.layout.copies, donor, clock=clock, events=events)
-        self._serving: dict[str, asyncio.Task[None]] = {}
+        self._transfers: dict[str, asyncio.Task[None]] = {}
         """The transfer to each receiver. A new connection replaces the previous one."""
 
     @asynccontextmanager
@@ -95,18 +95,18 @@ class CloneServer:
             self._emit("comparison-asked", receiver=request.node, tables=len(request.compare))
             await wire.send(writer, await self._donor.table_sums(request.compare))
             return
-        older = self._serving.pop(request.node, None)
+        older = self._transfers.pop(request.node, None)
         if older is not None:  # Its connection is dead, even if this end has not noticed.
             older.cancel()
             await asyncio.wait([older])
         task = asyncio.get_running_loop().create_task(self._send_copy(request, reader, writer))
-        self._serving[request.node] = task
+        self._transfers[request.node] = task
         try:
             await task
         finally:
             task.cancel()
-            if self._serving.get(request.node) is task:
-                del self._serving[request.node]
+            if self._transfers.get(request.node) is task:
+                del self._transfers[request.node]
 
     async def _send_copy(
         self, request: Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -116,14 +116,15 @@ class CloneServer:
             copy = self._copies.known(request.ticket, request.node)
             if copy is None:
                 copy = await self._copies.begin(request.node, bytes_per_s=bytes_per_s)
-            copied = await self._made(copy, writer)
+            copied = await self._wait_for_copy(copy, writer)
         except PrimacyError as error:
             await wire.send(writer, Status(error_message=error.what))
             raise
         is_resumed = copy.ticket == request.ticket
+        # The digest is computed while sending, so the transfer must not skip any unhashed bytes.
         offset = min(request.offset, copy.hashed_bytes) if is_resumed else 0
-        name = "clone-resumed" if is_resumed else "clone-begun"
-        self._emit(name, receiver=request.node, total_bytes=copied.size_bytes, offset=offset)
+        event_name = "clone-resumed" if is_resumed else "clone-begun"
+        self._emit(event_name, receiver=request.node, total_bytes=copied.size_bytes, offset=offset)
         offer = Offer(
             point=copied.point, gtids=copied.gtids, size_bytes=copied.size_bytes, offset=offset
         )
@@ -135,41 +136,41 @@ class CloneServer:
             await self._copies.fetched(copy)
             self._emit("clone-given", receiver=request.node)
 
-    async def _made(self, held: Held, writer: asyncio.StreamWriter) -> Copied:
+    async def _wait_for_copy(self, copy: Held, writer: asyncio.StreamWriter) -> Copied:
         """Wait for the copy while reporting progress. A failed copy is discarded."""
         total_bytes = await asyncio.to_thread(self._size_bytes)
-        while not held.making.done():
-            await asyncio.wait([held.making], timeout=STATUS_S)
-            self._copies.touch(held)
-            done_bytes = await asyncio.to_thread(_size_of, held.path)
+        while not copy.making.done():
+            await asyncio.wait([copy.making], timeout=STATUS_S)
+            self._copies.touch(copy)
+            done_bytes = await asyncio.to_thread(_size_of, copy.path)
             status = Status(
-                ticket=held.ticket, done_bytes=min(done_bytes, total_bytes), total_bytes=total_bytes
+                ticket=copy.ticket, done_bytes=min(done_bytes, total_bytes), total_bytes=total_bytes
             )
             await wire.send(writer, status)
         try:
-            return held.making.result()
+            return copy.making.result()
         except (PrimacyError, OSError):
-            await self._copies.give_up(held)
+            await self._copies.give_up(copy)
             raise
 
     async def _stream(
-        self, writer: asyncio.StreamWriter, held: Held, offer: Offer, *, bytes_per_s: int
+        self, writer: asyncio.StreamWriter, copy: Held, offer: Offer, *, bytes_per_s: int
     ) -> None:
         """Send the file from the offered offset, at up to `bytes_per_s`, and then its digest."""
         offset = offer.offset
         began_at_s = self._clock.now_s()
         error_message = ""
-        fd = os.open(held.path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(copy.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             while offset < offer.size_bytes and not error_message:
-                piece = await to_its_end(held.piece, fd, offset, wire.PIECE_BYTES)
+                piece = await to_its_end(copy.piece, fd, offset, wire.PIECE_BYTES)
                 error_message = (
                     "" if piece else f"the copy ends at {offset} of {offer.size_bytes} bytes"
                 )
                 offset += len(piece)
                 if piece:
                     await send_piece(writer, piece, ends_of(self._settings))
-                self._copies.touch(held)
+                self._copies.touch(copy)
                 if bytes_per_s:
                     required_s = (offset - offer.offset) / bytes_per_s
                     elapsed_s = self._clock.now_s() - began_at_s
@@ -177,7 +178,7 @@ class CloneServer:
         finally:
             os.close(fd)
         await wire.send_piece(writer, b"")  # An empty piece marks the end of the data.
-        digest = held.hasher.hexdigest()
+        digest = copy.hasher.hexdigest()
         await wire.send(
             writer, Trailer(is_ok=not error_message, error_message=error_message, digest=digest)
         )

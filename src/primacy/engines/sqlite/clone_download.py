@@ -96,28 +96,29 @@ async def fetch(  # noqa: PLR0913 - one argument per dependency.
     path = database_in(settings.layout.incoming, settings.database)
     with closing(Download(path, donor)) as download:
         await to_its_end(download.begin, directory)
-        moved_at_s = clock.now_s()
-        moved_bytes = download.done_bytes
+        progressed_at_s = clock.now_s()
+        received_bytes = download.done_bytes
         while not download.is_whole:
             try:
                 await receive_copy(settings, donor, download, progress)
             except (Declined, DiskFull):
                 raise
             except Unavailable as error:  # Resume, unless nothing has arrived for `RESUME_S`.
-                if download.done_bytes != moved_bytes:
-                    moved_at_s = clock.now_s()
-                    moved_bytes = download.done_bytes
-                if not download.ticket or clock.now_s() - moved_at_s > RESUME_S:
+                if download.done_bytes != received_bytes:
+                    progressed_at_s = clock.now_s()
+                    received_bytes = download.done_bytes
+                if not download.ticket or clock.now_s() - progressed_at_s > RESUME_S:
                     raise
                 fields: dict[str, Value] = {
                     "node": settings.node,
-                    "done_bytes": moved_bytes,
+                    "done_bytes": received_bytes,
                     "why": error.what,
                 }
                 events(Event("clone-cut", fields))
                 await clock.sleep(RETRY_S)
         progress(Progress("checking", download.done_bytes, download.done_bytes))
         damage = await find_damage(path, settings.storage)
+        # A node that has data of its own keeps it rather than taking a damaged copy.
         if damage and directory.state()[0] is not ServerState.ABSENT:
             await to_its_end(directory.clear_incoming)
             raise damaged_copy(donor, damage)
@@ -204,11 +205,11 @@ class Download:
         Otherwise `directory` is used to empty `incoming` first. An export passes None.
         """
         note = _note_in(self._path.parent)
-        is_known = note is not None and note.donor == self._donor
-        if not is_known and directory is not None:
+        is_resumable = note is not None and note.donor == self._donor
+        if not is_resumable and directory is not None:
             directory.clear_incoming()
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        if note is not None and is_known:
+        if note is not None and is_resumable:
             self._resume(note.ticket)
 
     def _resume(self, ticket: str) -> None:
@@ -265,7 +266,7 @@ class Download:
             raise Unavailable(f"only {self.done_bytes} bytes arrived", hint="Try again.")
         if trailer.digest != self._hasher.hexdigest():
             self._restart()
-            self._forget()
+            self._drop_ticket()
             raise Declined(
                 "the copy arrived damaged: its checksum does not match", hint="Try again."
             )
@@ -280,20 +281,20 @@ class Download:
         offer = self.offer
         if offer is None or not self.is_whole:
             raise Unavailable("the copy is incomplete", hint="Try again.")
-        self._forget()
+        self._drop_ticket()
         with closing(Applier(self._path, settings.storage)) as applier:
-            reached = applier.position
-        if reached != offer.point:
+            stored = applier.position
+        if stored != offer.point:
             directory.clear_incoming()
             raise Corrupt(
-                f"the copy from {self._donor} is at {reached}, but was offered as {offer.point}",
+                f"the copy from {self._donor} is at {stored}, but was offered as {offer.point}",
                 hint="Look at the donor's disk, and clone from another node.",
             )
         gtids = GtidSet.parse(offer.gtids)
         log_path = self._path.parent / LOG_NAME
-        Log.begin(log_path, at=reached, gtids=gtids, limits=LogLimits(), events=ignore).close()
+        Log.begin(log_path, at=stored, gtids=gtids, limits=LogLimits(), events=ignore).close()
         sync_file(self._path)
-        return reached
+        return stored
 
     def _restart(self) -> None:
         """Discard the bytes received so far."""
@@ -301,7 +302,7 @@ class Download:
         self.done_bytes = self._synced_bytes = 0
         self._hasher = blake2b(digest_size=DIGEST_BYTES)
 
-    def _forget(self) -> None:
+    def _drop_ticket(self) -> None:
         """Prevent the download from being resumed."""
         self.ticket = ""
         (self._path.parent / NOTE_NAME).unlink(missing_ok=True)

@@ -44,7 +44,10 @@ class Maker(Protocol):
 
 @dataclass(slots=True)
 class Held:
-    """A copy and the state of its transfer."""
+    """A copy and the state of its transfer.
+
+    `making` is the task that writes the file. `hasher` has seen its first `hashed_bytes` bytes.
+    """
 
     ticket: str
     receiver: str
@@ -58,10 +61,10 @@ class Held:
     def piece(self, fd: int, offset: int, size_bytes: int) -> bytes:
         """Read a piece (blocking), and hash its new bytes. A resumed transfer may repeat some."""
         data = os.pread(fd, size_bytes, offset)
-        new = offset + len(data) - self.hashed_bytes
-        if new > 0:
-            self.hasher.update(data[-new:])
-            self.hashed_bytes += new
+        unhashed_bytes = offset + len(data) - self.hashed_bytes
+        if unhashed_bytes > 0:
+            self.hasher.update(data[-unhashed_bytes:])
+            self.hashed_bytes += unhashed_bytes
         return data
 
 
@@ -73,42 +76,42 @@ class Copies:
         self._maker = maker
         self._clock = clock
         self._events = events
-        self._held: dict[str, Held] = {}
+        self._copies: dict[str, Held] = {}
 
     def known(self, ticket: str, receiver: str) -> Held | None:
         """Return the copy with this ticket, if `receiver` can still download it."""
-        held = self._held.get(ticket)
-        if held is None or held.receiver != receiver or held.is_fetched:
+        copy = self._copies.get(ticket)
+        if copy is None or copy.receiver != receiver or copy.is_fetched:
             return None
-        return held
+        return copy
 
     async def begin(self, receiver: str, *, bytes_per_s: int) -> Held:
         """Start making a copy, replacing any that this receiver has not finished downloading.
 
         Raises `Conflict` while another receiver is being served.
         """
-        while held := next((each for each in self._held.values() if not each.is_fetched), None):
-            if held.receiver != receiver:
+        while copy := next((each for each in self._copies.values() if not each.is_fetched), None):
+            if copy.receiver != receiver:
                 raise Conflict(
-                    f"another clone is under way, for {held.receiver}",
+                    f"another clone is under way, for {copy.receiver}",
                     hint="Try again later, or ask another node.",
                 )
-            await self.give_up(held)
+            await self.give_up(copy)
         ticket = f"clone-{receiver}-{secrets.token_hex(8)}"
         path = self._folder / ticket
         making = asyncio.get_running_loop().create_task(
             self._make(ticket, path, bytes_per_s), name="copy"
         )
-        held = Held(ticket, receiver, path, making, self._clock.now_s())
-        self._held[ticket] = held
-        return held
+        copy = Held(ticket, receiver, path, making, self._clock.now_s())
+        self._copies[ticket] = copy
+        return copy
 
     async def _make(self, ticket: str, path: Path, bytes_per_s: int) -> Copied:
         """Write the marker file, and have the server make the copy.
 
         The ticket must be registered first, or a sweep would take its marker for a leftover.
         """
-        await asyncio.to_thread(_mark, self._folder, ticket)
+        await asyncio.to_thread(_write_marker, self._folder, ticket)
         return await self._maker.snapshot(ticket, path, bytes_per_s)
 
     def touch(self, held: Held) -> None:
@@ -123,7 +126,7 @@ class Copies:
 
     async def give_up(self, held: Held) -> None:
         """Cancel and delete a copy, and release its log hold."""
-        self._held.pop(held.ticket, None)
+        self._copies.pop(held.ticket, None)
         held.making.cancel()
         await asyncio.wait([held.making])
         if not held.making.cancelled():
@@ -140,20 +143,20 @@ class Copies:
                     self._events(Event("clone-sweep-failed", {"why": str(error)}))
                 await self._clock.sleep(SWEEP_S)
         finally:
-            for held in self._held.values():
-                held.making.cancel()
+            for copy in self._copies.values():
+                copy.making.cancel()
 
     async def sweep(self) -> None:
         """Remove expired copies and those left by an earlier agent."""
         now_s = self._clock.now_s()
-        for held in list(self._held.values()):
-            limit_s = HOLD_S if held.is_fetched else KEEP_S
-            if now_s - held.used_at_s > limit_s:
-                self._events(Event("clone-copy-dropped", {"receiver": held.receiver}))
-                await self.give_up(held)
-        for mark in await asyncio.to_thread(_marks, self._folder):
-            if mark not in self._held:
-                await self._remove(mark)
+        for copy in list(self._copies.values()):
+            limit_s = HOLD_S if copy.is_fetched else KEEP_S
+            if now_s - copy.used_at_s > limit_s:
+                self._events(Event("clone-copy-dropped", {"receiver": copy.receiver}))
+                await self.give_up(copy)
+        for ticket in await asyncio.to_thread(_marks, self._folder):
+            if ticket not in self._copies:
+                await self._remove(ticket)
 
     async def _remove(self, ticket: str) -> None:
         """Remove the copy, then its log hold, and finally its marker file."""
@@ -165,7 +168,7 @@ class Copies:
         await asyncio.to_thread((self._folder / f"{ticket}{MARK}").unlink, missing_ok=True)
 
 
-def _mark(folder: Path, ticket: str) -> None:
+def _write_marker(folder: Path, ticket: str) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     (folder / f"{ticket}{MARK}").touch(mode=0o600)
     sync_directory(folder)

@@ -33,15 +33,20 @@ class SqliteDamage(NodeDamage):
         super().__init__(
             settings.layout, lambda: find_damage(path, settings.storage), clock, events
         )
-        self._errors = 0
+        self._damage_errors_seen = 0
 
     def observe(self, shown: Shown) -> None:
-        """Look for signs of damage in the server's status."""
+        """Look for signs of damage in `shown`, the server's status.
+
+        Damage that the server has proved becomes the `finding`. A statement that has failed as
+        if the file were damaged, or a writer that has stopped for a fault, only leads to a
+        check.
+        """
         if damage := shown.damage or (shown.log_damage and f"its log: {shown.log_damage}"):
             self.finding = damage
-        elif shown.damage_errors > self._errors or shown.writes is Writes.BROKEN:
+        elif shown.damage_errors > self._damage_errors_seen or shown.writes is Writes.BROKEN:
             self.request_check(shown.writes_reason or "a statement met a damaged page")
-        self._errors = shown.damage_errors
+        self._damage_errors_seen = shown.damage_errors
 
     @contextmanager
     def noticing(self) -> Iterator[None]:
@@ -50,8 +55,8 @@ class SqliteDamage(NodeDamage):
             yield
         except Rejected as error:
             # A server that cannot start prints `DAMAGED` before the description of the damage.
-            _, is_named, reason = error.what.partition(DAMAGED)
-            if is_named or isinstance(error, Corrupt):
+            _, damage_prefix, reason = error.what.partition(DAMAGED)
+            if damage_prefix or isinstance(error, Corrupt):
                 self.finding = _HINT.sub("", reason) or error.what
             raise
 

@@ -57,30 +57,32 @@ def _save(
     """
     after = max(branch.first_sequence - 1, log.first.index)
     last = log.end.index
-    with suppress(Corrupt):  # Reported below.
-        if (first := next(transactions(log, after=after, until=last), None)) is not None:
-            after = max(first.first_index - 1, log.first.index)  # All parts of a large one.
+    # A large transaction has several records. If the logs part within one, save it from its start.
+    with suppress(Corrupt):  # The loop below meets the same damage, and reports it.
+        if (earliest := next(transactions(log, after=after, until=last), None)) is not None:
+            after = max(earliest.first_index - 1, log.first.index)
     ident = f"{settings.node}-{branch.epoch}-{last}"
-    message = "" if damage is None else damage.what
-    # `saving` writes the directory, and counts the transactions in its `tally`.
-    with beginning(settings.layout.diverged / ident, log, after=after) as saving:
+    read_error = "" if damage is None else damage.what
+    # The export writes the directory. Its `after` is the index of the last record that it has
+    # taken, and its `tally` counts the transactions.
+    with beginning(settings.layout.diverged / ident, log, after=after) as export:
         try:
-            while saving.after < last:
-                saving.take(log.read(saving.after, bytes_max=READ_BYTES))
+            while export.after < last:
+                export.take(log.read(export.after, bytes_max=READ_BYTES))
         except (Corrupt, Conflict) as error:
-            message = error.what
-        saving.end(message)
-    tally = saving.tally
+            read_error = error.what
+        export.end(read_error)
+    tally = export.tally
     return Diverged(
         ident=ident,
         epoch=branch.epoch,
         count=tally.count,
         own_count=tally.own_count,
         first=str(log.gtid_of(after + 1)),
-        last=str(log.gtid_of(saving.after)),
+        last=str(log.gtid_of(export.after)),
         tables=tally.application_tables,
-        path=str(saving.path),
-        is_certain=not message and log.first.index < branch.first_sequence,
+        path=str(export.path),
+        is_certain=not read_error and log.first.index < branch.first_sequence,
         parts_at=branch.first_sequence,
         obstacle=tally.obstacle,
     )

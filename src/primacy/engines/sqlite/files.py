@@ -58,14 +58,15 @@ def _log_end(settings: SqliteSettings) -> Point:
 
 
 def _on_disk(settings: SqliteSettings) -> OnDisk:
+    """Read both positions. An unreadable or mismatched database is reported as unfit."""
     with _open(settings) as log:
         try:
-            reached = _applied(settings)
-            check_same_history(reached, log)
+            applied = _applied(settings)
+            check_same_history(applied, log)
         except Rejected as error:
             damage = error.what if isinstance(error, Corrupt) else ""
             return OnDisk(log.durable, ORIGIN_POINT, error.what, damage)
-        return OnDisk(log.durable, reached)
+        return OnDisk(log.durable, applied)
 
 
 def _applied(settings: SqliteSettings) -> Point:

@@ -145,14 +145,14 @@ def _detail(shown: Shown) -> str:
 
 
 def _sending(shown: Shown) -> Sending:
-    connections = Counter(each.node for each in shown.attached)
+    connections = Counter(replica.node for replica in shown.attached)
     return Sending(
         acks=shown.acks,
         ack_on=shown.ack_on,
         repeats_acks=True,
         receivers=frozenset(connections),
         connections=dict(connections),
-        acknowledging_count=sum(each.acknowledges for each in shown.attached),
+        acknowledging_count=sum(replica.acknowledges for replica in shown.attached),
         excluded=frozenset(shown.excluded),
         waiting_commits=shown.waiting_commits,
         waits_at=shown.waits_at,

@@ -64,14 +64,14 @@ class QuickReader:
         # When the running query's budget ends, or 0 until `_is_overdue` has started it.
         self._until_s = 0.0
         # The authorizer sets `_was_prepared`, because SQLite calls it only while it prepares.
-        self._was_prepared = self._is_own_query = False
+        self._was_prepared = self._is_reading_position = False
         with closing(apsw.Connection(":memory:")) as plain:  # Added functions have no time bound.
             listing = "SELECT name, builtin FROM pragma_function_list"
             added = set(connection.execute(listing)) - set(plain.execute(listing))
             standard = {name for name, _ in plain.execute(listing)}
         # Whether the connection has a function of its own under one of SQLite's names.
         self.replaces_builtins = any(name in standard for name, _ in added)
-        self._excluded = _EXCLUDED_FUNCTIONS | {name for name, _ in added}
+        self._excluded_functions = _EXCLUDED_FUNCTIONS | {name for name, _ in added}
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, value_bytes_max)  # Also bounds each function.
         connection.set_busy_timeout(0)
         connection.set_progress_handler(self._is_overdue, STEPS_PER_CHECK)
@@ -83,17 +83,20 @@ class QuickReader:
 
     def position(self) -> tuple[int, int]:
         """The epoch and index of the last record in the file, or zeros if they cannot be read."""
-        self._is_own_query, self._until_s = True, 0.0
+        self._is_reading_position, self._until_s = True, 0.0
         try:
             epoch, index = self._connection.execute(_POSITION).get
         except (apsw.Error, TypeError):
             return 0, 0
         finally:
-            self._is_own_query = False
+            self._is_reading_position = False
         return epoch, index
 
     def rows(self, sql: str, parameters: Parameters | Row) -> list[Row] | None:
-        """All rows of a query, or None if it has to run the ordinary way."""
+        """All rows of a query, or None if it has to run the ordinary way.
+
+        After a failure or too large a result, the query is skipped `SKIPS_AFTER_A_MISS` times.
+        """
         query = self._queries.get(sql) or self._new_query(sql)
         if query.skips:
             query.skips -= 1
@@ -131,17 +134,17 @@ class QuickReader:
         is_new = not query.rows_max
         query.rows_max = 0
 
-        def note(cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
-            described = cursor.get_description()
-            if described and cursor.is_readonly and is_blank(sql[len(text) :]):
-                query.columns = [name for name, _ in described]
-                query.types = [declared for _, declared in described]
-                query.rows_max = min(PAGE_ROWS_MAX, self._values_max // len(described))
+        def record_columns(cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+            columns = cursor.get_description()
+            if columns and cursor.is_readonly and is_blank(sql[len(text) :]):
+                query.columns = [name for name, _ in columns]
+                query.types = [declared for _, declared in columns]
+                query.rows_max = min(PAGE_ROWS_MAX, self._values_max // len(columns))
             return False
 
         cursor = self._connection.cursor()
         # The tracer sees the prepared statement, and stops it from running by returning False.
-        cursor.exec_trace = note
+        cursor.exec_trace = record_columns
         try:
             cursor.execute(sql, parameters)
         except apsw.ExecTraceAbort:
@@ -151,7 +154,7 @@ class QuickReader:
         if is_new and query.rows_max:
             # Counting a whole table is a single step, which the budget could not interrupt.
             program = self._connection.execute(sql, parameters, explain=1, can_cache=False)
-            return "Count" not in [step[1] for step in program]
+            return "Count" not in [opcode for _address, opcode, *_ in program]
         return query.rows_max > 0
 
     def _is_overdue(self) -> bool:
@@ -163,14 +166,19 @@ class QuickReader:
     def _authorize(
         self, code: int, first: str | None, second: str | None, *rest: str | None
     ) -> int:
-        if self._is_own_query:
+        """Deny excluded tables and functions, and reads that the original authorizer denies.
+
+        For a read, `first` is the table. For a function call, `second` is the function. `rest` has
+        the database, and the trigger or view.
+        """
+        if self._is_reading_position:
             return apsw.SQLITE_OK
         self._was_prepared = True
         reads = code in (apsw.SQLITE_SELECT, apsw.SQLITE_READ)
         # The connection's own authorizer returns 0, which is SQLITE_OK, if it has no objection.
         if reads and self._rules and self._rules(code, first, second, rest[0], rest[1]):
             return apsw.SQLITE_DENY
-        is_excluded = (code == apsw.SQLITE_FUNCTION and second in self._excluded) or (
+        is_excluded = (code == apsw.SQLITE_FUNCTION and second in self._excluded_functions) or (
             code == apsw.SQLITE_READ and (first or "").lower().startswith(_EXCLUDED_TABLES)
         )
         return apsw.SQLITE_DENY if is_excluded else apsw.SQLITE_OK

@@ -47,7 +47,7 @@ def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator["TailExpo
             Log.begin(records, at=point, gtids=gtids, limits=LogLimits(), events=ignore) as kept,
             sql_path.open("w", encoding="utf-8") as sql,
         ):
-            sql.write(HEAD.format(point=_named(log, point)))
+            sql.write(HEAD.format(point=_gtid_text(log, point)))
             yield TailExport(folder, log, after=after, kept=kept, sql=sql)
     finally:
         sql_path.unlink(missing_ok=True)
@@ -95,10 +95,10 @@ class TailExport:
         sync_directory(self._folder.parent)
 
     def _write(self, header: Header, payload: bytes) -> None:
-        is_own = self.tally.add(header, payload)
+        is_internal = self.tally.add(header, payload)
         gtid = self._source.gtid_of(header.index)
         lines = [f"\n-- transaction {gtid}, {commit_time(header)}"]
-        if is_own:
+        if is_internal:
             lines.append(f"-- {header.kind.name}: primacy's own")
         try:
             lines += sql_of_record(header, payload)
@@ -107,7 +107,7 @@ class TailExport:
         self._sql.writelines(f"{line}\n" for line in lines)
 
 
-def _named(log: LogReader, point: Point) -> str:
+def _gtid_text(log: LogReader, point: Point) -> str:
     """Name a point by its GTID, for the heading of the SQL file."""
     return str(log.gtid_of(point.index)) if point.index else "its beginning"
 

@@ -34,7 +34,9 @@ class TailSummary:
     touched: set[str] = field(default_factory=set)
     """The tables whose rows were changed, including internal ones."""
     _obstacle: str = ""
+    """The first reason that a single record has given against undoing it."""
     _part_tables: set[str] = field(default_factory=set)
+    """The tables changed so far by the large transaction whose parts are being read."""
 
     def add(self, header: Header, payload: bytes) -> bool:
         """Count a record, and return whether it is internal."""
@@ -55,26 +57,24 @@ class TailSummary:
         self.row_count += sum(len(step.rows) for step in steps if isinstance(step, Rows))
         self.touched |= tables
         only_rows = all(isinstance(step, Rows) for step in steps)
-        is_own = header.kind not in DATA or (
-            only_rows and bool(steps) and all(map(_is_own, tables))
-        )
-        self.own_count += is_own
-        return is_own
+        changes_only_internal_rows = only_rows and bool(steps) and all(map(_is_internal, tables))
+        is_internal = header.kind not in DATA or changes_only_internal_rows
+        self.own_count += is_internal
+        return is_internal
 
     def _add_part(self, header: Header, payload: bytes) -> None:
         """Count one part of a large transaction.
 
         All but the last part count as internal records, because they have no effect without it.
         """
-        # `run` is the range of indexes that all parts of the transaction occupy.
-        run = run_of(header, payload)
-        if header.index == run[0]:
+        part_indexes = run_of(header, payload)
+        if header.index == part_indexes[0]:
             self._part_tables.clear()
         for step in decode(payload[PART_PREFIX.size :]):
             if isinstance(step, Rows):
                 self._part_tables |= {table.name for table in step.maps.values()}
         self.count += 1
-        if header.index == run[-1]:
+        if header.index == part_indexes[-1]:
             self.touched |= self._part_tables
             self._note_obstacle(header, "the transaction is too large to be undone")
         else:
@@ -96,7 +96,7 @@ class TailSummary:
     @property
     def application_tables(self) -> tuple[str, ...]:
         """The quoted names of the affected application tables."""
-        return tuple(sorted(quoted(each) for each in self.touched if not _is_own(each)))
+        return tuple(sorted(quoted(each) for each in self.touched if not _is_internal(each)))
 
     def _check_reversible(self, header: Header, steps: list[Step]) -> None:
         if self._obstacle or self.row_count > ROWS_MAX:
@@ -110,5 +110,5 @@ class TailSummary:
         self._obstacle = self._obstacle or f"record {header.point.position}: {what}"
 
 
-def _is_own(table: str) -> bool:
+def _is_internal(table: str) -> bool:
     return table.lower().startswith(OWN_TABLES)

@@ -27,10 +27,10 @@ def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int)
     `Applier.rewind`. The database is then unchanged.
     """
     with closing(Applier(database_path, settings)) as applier:
-        reached = applier.position.index
+        applied_index = applier.position.index
         # First remove the records that were never applied, and so need no undoing.
-        log.cut(max(reached, to))
-        if reached > to:
+        log.cut(max(applied_index, to))
+        if applied_index > to:
             point = log.point(to)
             if point is None:
                 raise Conflict(
@@ -58,5 +58,5 @@ def _tail(log: Log, *, after: int) -> list[tuple[Header, bytes]]:
                 hint="Clone the node.",
             )
         records += decode(data)
-        after = records[-1][0].index
+        after = records[-1][0].index  # Continue after the last header that was read.
     return records

@@ -17,7 +17,10 @@ USERS_BYTES_MAX = 1 << 20
 CHANGES_FILE = "secrets/users.json"
 """The file with the changes, relative to the node's state directory."""
 OUTDATED_FILE = "users-outdated"
-"""A file in the state directory, from the agent's start until it has read the store's users."""
+"""A marker file in the state directory, which says that the users may be outdated.
+
+It exists from the agent's start until the agent has read the users from the store.
+"""
 
 
 class UserEntry(msgspec.Struct, frozen=True):
@@ -85,6 +88,7 @@ class UserTable:
         self._from_file = from_file
         self._path = Path(changes_path) if changes_path else None
         self._stamp: object = None
+        """The inode and change time of the file of changes when it was last read."""
         self.is_current = self._path is None
         """Whether the agent has compared the users with the store's. It then stays true."""
         self.users = merged(from_file, UserChanges())

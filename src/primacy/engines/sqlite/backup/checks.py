@@ -27,7 +27,7 @@ _INDEX = re.compile(
 )
 _VIRTUAL_TABLES = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND NOT rootpage"
 _FULL_TEXT = re.compile(r"\bUSING\s+[\"'`\[]?fts\d", re.IGNORECASE)
-_OTHER_CONTENT = re.compile(r"\bcontent\s*=", re.IGNORECASE)
+_EXTERNAL_CONTENT = re.compile(r"\bcontent\s*=", re.IGNORECASE)
 
 
 def find_faults(database: apsw.Connection) -> list[Fault]:
@@ -36,12 +36,12 @@ def find_faults(database: apsw.Connection) -> list[Fault]:
     database.execute("BEGIN")
     ordinary = ordinary_indexes(database)
     faults: dict[tuple[str, ...], Fault] = {}
-    others: dict[str, None] = {}  # The remaining messages, as an ordered set.
+    other_messages: dict[str, None] = {}  # The remaining messages, as an ordered set.
     for (message,) in database.execute(f"PRAGMA integrity_check({_ALL_MESSAGES})"):
         if message.startswith(STRUCTURE):
-            first = message.removeprefix(STRUCTURE).strip().partition("\n")[0]
+            first_line = message.removeprefix(STRUCTURE).strip().partition("\n")[0]
             raise Corrupt(
-                f"the file fails PRAGMA integrity_check: {first}",
+                f"the file fails PRAGMA integrity_check: {first_line}",
                 hint="Check the node from which the backup was taken.",
             )
         if match := _INDEX.fullmatch(message):
@@ -51,18 +51,18 @@ def find_faults(database: apsw.Connection) -> list[Fault]:
                 repair = f"Run REINDEX {quoted(name)}."
                 faults[name,] = Fault((name,), text, repair, is_advice=name not in ordinary)
         elif message != "ok":
-            others[message] = None
+            other_messages[message] = None
     # Check each virtual table alone, to learn which of the remaining messages are about it.
-    for name, sql in list(database.execute(_VIRTUAL_TABLES)) if others else ():
+    for name, sql in list(database.execute(_VIRTUAL_TABLES)) if other_messages else ():
         messages = [each for (each,) in database.execute(f"PRAGMA integrity_check({quoted(name)})")]
         if messages != ["ok"]:
-            faults[name,] = _of_virtual_table(name, sql, messages[0])
-            others = {each: None for each in others if each not in messages}
+            faults[name,] = _virtual_table_fault(name, sql, messages[0])
+            other_messages = {each: None for each in other_messages if each not in messages}
     database.execute("COMMIT")
-    return [*faults.values(), *map(_of_rows, others)]
+    return [*faults.values(), *map(_row_fault, other_messages)]
 
 
-def _of_virtual_table(name: str, sql: str, message: str) -> Fault:
+def _virtual_table_fault(name: str, sql: str, message: str) -> Fault:
     """Describe a virtual table's fault.
 
     It is inconclusive with external content, which the application itself must keep in step.
@@ -75,23 +75,27 @@ def _of_virtual_table(name: str, sql: str, message: str) -> Fault:
             f" INSERT INTO {table} ({table}) VALUES ('rebuild')."
         )
     text = f"the table {name} fails PRAGMA integrity_check: {message}"
-    is_conclusive = not _OTHER_CONTENT.search(sql)
+    is_conclusive = not _EXTERNAL_CONTENT.search(sql)
     return Fault((name,), text, repair, is_advice=True, is_conclusive=is_conclusive)
 
 
-def _of_rows(message: str) -> Fault:
+def _row_fault(message: str) -> Fault:
     """Describe a fault such as NULL in a NOT NULL column, which a later write may correct."""
     text = f"PRAGMA integrity_check reports: {message}"
     return Fault(("", message), text, "Correct those rows.", is_advice=True, is_conclusive=False)
 
 
 def look_up(database: apsw.Connection, faults: Sequence[Fault]) -> list[Presence]:
-    """For each fault: PRESENT in the live file, ABSENT from its object, or else REPLACED."""
-    live = {each.subject for each in find_faults(database)}
+    """Say for each fault of a backup whether the live database has it too.
+
+    It is PRESENT if so, and ABSENT if the index or table exists without it. Otherwise it is
+    REPLACED, which is also the answer for a fault in rows, since that names no object.
+    """
+    live_subjects = {each.subject for each in find_faults(database)}
     names = {name for (name,) in database.execute("SELECT name FROM sqlite_schema")}
 
     def presence(fault: Fault) -> Presence:
-        if fault.subject in live:
+        if fault.subject in live_subjects:
             return Presence.PRESENT
         return Presence.ABSENT if fault.subject[0] in names else Presence.REPLACED
 

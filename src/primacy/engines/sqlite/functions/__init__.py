@@ -71,13 +71,13 @@ def register_functions(
     connection.create_scalar_function(
         "primacy_is_configured", lambda *kind_and_name: kind_and_name in configured, 2
     )
-    source = ""
+    source = ""  # The extension or module being loaded, which an error names.
     try:
-        before = _added_names(connection) if extensions else set()
+        earlier_names = _added_names(connection) if extensions else set()
         for source in extensions:
             connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)  # Not for SQL.
             connection.load_extension(source)
-        configured |= _added_names(connection) - before if extensions else set()
+        configured |= _added_names(connection) - earlier_names if extensions else set()
         for source in modules:
             _load(source)(registrar)
     except Exception as error:
@@ -100,6 +100,7 @@ def is_configured(connection: apsw.Connection, name: str) -> bool:
 
 
 def _added_names(connection: apsw.Connection) -> set[tuple[str, str]]:
+    """Return the kind and name of each collation, and of each function that is not built in."""
     functions = connection.execute("PRAGMA function_list")
     names = {
         ("function", str(name).lower()) for name, is_builtin, *_ in functions if not is_builtin
@@ -110,6 +111,7 @@ def _added_names(connection: apsw.Connection) -> set[tuple[str, str]]:
 
 @cache
 def _load(source: str) -> Any:
+    """Return the `register` function of a Python file or of a module."""
     is_file = source.endswith(".py")
     names = runpy.run_path(source) if is_file else vars(importlib.import_module(source))
     if "register" not in names:

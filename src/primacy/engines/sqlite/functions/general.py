@@ -30,6 +30,7 @@ def _unrolled_size(node: Any) -> int:
     `regex` compiles `x{1000}` into a thousand copies of `x`.
     """
     match getattr(node, "data", node):
+        # `re` parses a repetition into (operation, (minimum, maximum, repeated pattern)).
         case (operation, (int(minimum), _, repeated)) if "REPEAT" in str(operation):
             return max(1, minimum) * _unrolled_size(repeated)
         case [*children]:
@@ -99,7 +100,8 @@ FUNCTIONS: dict[str, tuple[int, Callable[..., Any]]] = {
 """Name -> (argument count, function). None of them is called with NULL."""
 
 AGGREGATES = {
-    f"{measure}_{kind}": type(measure, (_Variance,), {"correction": less, "exponent": exponent})
+    f"{measure}_{kind}": type(measure, (_Variance,), {"correction": ddof, "exponent": exponent})
     for measure, exponent in (("var", 1.0), ("stddev", 0.5))
-    for kind, less in (("pop", 0), ("samp", 1))
+    for kind, ddof in (("pop", 0), ("samp", 1))
 }
+"""The classes of `var_pop`, `var_samp`, `stddev_pop` and `stddev_samp`."""
