@@ -54,7 +54,7 @@ class _Stream(asyncio.Protocol):
         self._waiter: asyncio.Future[bytes] | None = None
         self._timer: asyncio.TimerHandle | None = None
         # When the current wait ends, and when the timer fires, which may be earlier.
-        self._deadline_s = self._timer_s = math.inf
+        self._deadline_s = self._timer_at_s = math.inf
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -93,20 +93,20 @@ class _Stream(asyncio.Protocol):
         """A future for the next bytes, which are b"" at the end. It may raise `TimeoutError`."""
         self._waiter = waiter = self.loop.create_future()
         self._deadline_s = self.loop.time() + within_s
-        if self._deadline_s < self._timer_s:
+        if self._deadline_s < self._timer_at_s:
             self._set_timer()
         return waiter
 
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_s = self._deadline_s
-        self._timer = self.loop.call_at(self._timer_s, self._on_timer)
+        self._timer_at_s = self._deadline_s
+        self._timer = self.loop.call_at(self._timer_at_s, self._on_timer)
 
     def _on_timer(self) -> None:
         """Time the current wait out, or start again if the timer was set for an earlier wait."""
-        is_due = self._deadline_s <= self._timer_s
-        self._timer_s = math.inf
+        is_due = self._deadline_s <= self._timer_at_s
+        self._timer_at_s = math.inf
         if self._waiter is None or self._waiter.done():
             return
         if is_due:
@@ -146,8 +146,8 @@ class AsyncRunner:
                     effect = steps.throw(error)
                 else:
                     effect = steps.send(outcome)
-        except StopIteration as end:
-            result: T = end.value
+        except StopIteration as stop:
+            result: T = stop.value
             return result
         finally:
             self.is_busy = False

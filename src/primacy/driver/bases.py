@@ -85,15 +85,15 @@ def _detect_types_of_base(connection: Any) -> int:
     cursor.executescript("CREATE TABLE probe (a primacy_probe); INSERT INTO probe VALUES (0)")
     connection.is_base_probed = True
     try:
-        declared, named, is_used = cursor.execute(_PROBE).fetchall()[0]
+        uses_decltypes, uses_colnames, was_base_used = cursor.execute(_PROBE).fetchall()[0]
     finally:
         connection.is_base_probed = False
-    if is_used:
+    if was_base_used:
         raise NotSupportedError(
             "the subclass has run SQL through sqlite3.Connection, which bypasses the cluster",
             hint=_USE_SUPER,
         )
-    return int(declared * sqlite3.PARSE_DECLTYPES | named * sqlite3.PARSE_COLNAMES)
+    return int(uses_decltypes * sqlite3.PARSE_DECLTYPES | uses_colnames * sqlite3.PARSE_COLNAMES)
 
 
 def prepare_on_base(connection: Any, *arguments: object) -> object:
@@ -112,10 +112,10 @@ def on_cluster(subclass: Any, own: Any) -> Any:
 
 
 @lru_cache(maxsize=200)
-def _combined(subclass: Any, own: Any) -> Any:
-    names = {"__module__": subclass.__module__, "__qualname__": subclass.__qualname__}
-    names["derives_from_sqlite3"] = True
-    return type(subclass)(subclass.__name__, (subclass, own), names)
+def _combined(subclass: Any, driver_class: Any) -> Any:
+    namespace = {"__module__": subclass.__module__, "__qualname__": subclass.__qualname__}
+    namespace["derives_from_sqlite3"] = True
+    return type(subclass)(subclass.__name__, (subclass, driver_class), namespace)
 
 
 def made_by(factory: Any, own: Any, database: Any, options: dict[str, Any]) -> Any:
@@ -125,13 +125,13 @@ def made_by(factory: Any, own: Any, database: Any, options: dict[str, Any]) -> A
     function.
     """
     if not (isinstance(factory, type) and issubclass(factory, ConnectionBase)):
-        made = factory(database, **options)
-        if not isinstance(made, own):
+        product = factory(database, **options)
+        if not isinstance(product, own):
             raise NotSupportedError(
                 "the factory of a connection to a cluster must be a class",
                 hint="Pass a subclass of sqlite3.Connection.",
             )
-        return made
+        return product
     combined_class = on_cluster(factory, own)
     if combined_class.__init__ is own.__init__:
         return combined_class(database, **options)
@@ -154,11 +154,11 @@ def made_by(factory: Any, own: Any, database: Any, options: dict[str, Any]) -> A
 
 def new_cursor(factory: Any, own: Any, connection: Any, *arguments: Any, **options: Any) -> Any:
     """Make a cursor of the driver's class `own` that is also an instance of `factory`."""
-    kind = on_cluster(factory, own)
-    cursor = kind.__new__(kind)
-    if kind is not factory:  # It may initialize sqlite3's class by name.
+    cursor_class = on_cluster(factory, own)
+    cursor = cursor_class.__new__(cursor_class)
+    if cursor_class is not factory:  # It may initialize sqlite3's class by name.
         own.__init__(cursor, connection)
-    kind.__init__(cursor, connection, *arguments, **options)
+    cursor_class.__init__(cursor, connection, *arguments, **options)
     return cursor
 
 

@@ -72,9 +72,9 @@ class Callbacks:
 
     def __init__(self, now_s: Clock) -> None:
         self.is_running = False
-        """The application's code is being called."""
+        """Whether the application's code is being called right now."""
         self.is_needed = False
-        """The latest request has functions or a progress handler."""
+        """Whether the latest request has functions or a progress handler."""
         self.progress_handler: Callable[[], object] | None = None
         self.progress_instructions = 0
         self.error: Exception | None = None
@@ -103,6 +103,7 @@ class Callbacks:
     def begin_until(self, functions: tuple[ClientFunction, ...], cancel_at_s: float) -> None:
         """As `begin`, for a request of the driver's own that is interrupted at a given time."""
         self.begin(functions, reports_progress=False)
+        # This is a progress handler that is first called at that time, and always interrupts.
         self._handler, self._due_s, self.is_needed = lambda: True, cancel_at_s, True
 
     def ask(
@@ -113,22 +114,23 @@ class Callbacks:
         Each call starts the time limit again. If the progress handler asks for it, the request is
         cancelled, and its failure is reported as SQLite's "interrupted".
         """
-        allowed_s = deadline_s - self._now_s()
+        time_limit_s = deadline_s - self._now_s()
         is_interrupted = self._wants_interrupt()
         yield from channel.check_idle()
-        # The handler has already said no. The request must still be sent, to get its response.
+        # If the handler interrupts at once, `Cancel` goes first. The request is still sent, so that
+        # the server answers it with the failure.
         if is_interrupted:
             yield from channel.send(Cancel(request.number), deadline_s=deadline_s)
         yield from channel.send(request, deadline_s=deadline_s)
         while True:
-            is_watched = self._handler is not None and not is_interrupted
-            if is_watched and self._due_s < deadline_s:
+            has_handler = self._handler is not None and not is_interrupted
+            if has_handler and self._due_s < deadline_s:
                 message = yield from channel.poll(until_s=self._due_s)
             else:
                 message = yield from channel.receive(deadline_s=deadline_s)
             if isinstance(message, Call):
                 reply = self._answer(message)
-                deadline_s = self._now_s() + allowed_s
+                deadline_s = self._now_s() + time_limit_s
                 yield from channel.send(reply, deadline_s=deadline_s)
             elif isinstance(message, Progress):
                 channel.note_progress()
@@ -136,7 +138,7 @@ class Callbacks:
             elif message is not None:
                 answer = channel.response_to(request, message)
                 return _as_interrupted(answer) if is_interrupted else answer
-            if is_watched and (is_interrupted := self._wants_interrupt()):
+            if has_handler and (is_interrupted := self._wants_interrupt()):
                 yield from channel.send(Cancel(request.number), deadline_s=deadline_s)
 
     def error_for(self, failure: Failure) -> Error:

@@ -67,7 +67,7 @@ class Channel:
     def send(self, message: FromClient, *, deadline_s: float) -> Steps[None]:
         """Send a message. If it is too large, raise `DataError` without sending anything."""
         try:
-            yield Send(_frame_of(message), self._left_s(deadline_s))
+            yield Send(_frame_of(message), self._remaining_s(deadline_s))
         except OSError as error:
             raise Lost(f"sending failed: {error}") from error
 
@@ -75,12 +75,12 @@ class Channel:
         """Return the next message. Raises `Lost` on a timeout or a connection failure."""
         while not self._inbox:
             try:
-                data = yield Receive(self._left_s(deadline_s))
+                data = yield Receive(self._remaining_s(deadline_s))
             except TimeoutError as error:
                 raise Lost(SILENCE) from error
             except OSError as error:
                 raise Lost(f"the connection failed: {error}") from error
-            self._take(data)
+            self._decode(data)
         return self._inbox.popleft()
 
     def poll(self, *, until_s: float) -> Steps[FromServer | None]:
@@ -95,6 +95,7 @@ class Channel:
 
     def check_idle(self) -> Steps[None]:
         """Raise `NotSent` if the server has ended the connection. `ask` does this by itself."""
+        # A healthy idle connection has nothing to read, so a timeout is the good outcome.
         try:
             data = b"" if self._inbox else (yield Receive(0))
         except OSError as error:
@@ -119,14 +120,14 @@ class Channel:
         if self._inbox:
             raise NotSent(self._final_message(b""))
         try:
-            data = yield Exchange(_frame_of(request), self._left_s(deadline_s))
-        except Unsolicited as early:
-            raise NotSent(early.__cause__ or self._final_message(early.data)) from None
+            data = yield Exchange(_frame_of(request), self._remaining_s(deadline_s))
+        except Unsolicited as unsolicited:
+            raise NotSent(unsolicited.__cause__ or self._final_message(unsolicited.data)) from None
         except TimeoutError as error:
             raise Lost(SILENCE) from error
         except OSError as error:
             raise Lost(f"the connection failed: {error}") from error
-        self._take(data)
+        self._decode(data)
         inbox = self._inbox
         message = inbox.popleft() if inbox else (yield from self.receive(deadline_s=deadline_s))
         if type(message) is Done and message.number == request.number:
@@ -158,11 +159,11 @@ class Channel:
     def _final_message(self, data: bytes) -> str:
         """Why the server ended an idle connection."""
         with suppress(Lost):
-            self._take(data)
+            self._decode(data)
         message = self._inbox.popleft() if self._inbox else None
         return message.what if isinstance(message, Failure) else "the server closed the connection"
 
-    def _take(self, data: bytes) -> None:
+    def _decode(self, data: bytes) -> None:
         if not data:
             raise Lost("the server closed the connection")
         try:
@@ -170,7 +171,7 @@ class Channel:
         except Corrupt as error:
             raise Lost(error.what) from error
 
-    def _left_s(self, deadline_s: float) -> float:
+    def _remaining_s(self, deadline_s: float) -> float:
         left_s = deadline_s - self._now_s()
         # Never 0 or less, which would not wait at all.
         return left_s if left_s > 0.001 else 0.001

@@ -97,13 +97,15 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
         sqlite3_options = {
             name: options.pop(name) for name in Database.ARGUMENTS if name in options
         }
-        file = target if isinstance(target, Database) and target.is_redirected else None
-        is_like_sqlite3 = file is not None
+        redirected_file = target if isinstance(target, Database) and target.is_redirected else None
+        is_like_sqlite3 = redirected_file is not None
+        # Reduce the three kinds of `target` to a `Target`.
         if isinstance(target, Database):
             if options:
                 raise TypeError(f"{next(iter(options))!r} is not an argument of sqlite3.connect()")
             target = target.target
-        elif target == ":memory:" and not self.has_base:  # A subclass has applied `os.fspath`.
+        # A subclass has applied `os.fspath` to the `Database`, so keep the first call's target.
+        elif target == ":memory:" and not self.has_base:
             target = self._sql_session.core.target
         elif not isinstance(target, Target):
             target = target_of(str(target), **options)
@@ -114,7 +116,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
             vars(self).update({name: getattr(stdlib.sqlite3, name) for name in _ERROR_CLASSES})
         is_new = not self._is_open_once  # Otherwise a subclass passes its arguments on.
         if is_new:
-            self._set_up(target, file)
+            self._set_up(target, redirected_file)
         self._sql_session.isolation_level = checked_level(
             sqlite3_options.get("isolation_level", "")
         )
@@ -292,12 +294,12 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
                 raise exceptions.Conflict("the blob has changed", hint="Open it again.")
             changes_seen = self.total_changes
 
-        def check_current(own: bytes) -> None:
+        def check_current(expected: bytes) -> None:
             """Raise if the BLOB has changed. As on a file, look only after our own writes."""
             nonlocal changes_seen
             if self.total_changes != changes_seen:
                 digests = list(self._plain_rows(f"SELECT sha256({value}) FROM {table} {where}"))
-                if [each for (each,) in digests] != [hashlib.sha256(own).hexdigest()]:
+                if [each for (each,) in digests] != [hashlib.sha256(expected).hexdigest()]:
                     raise exceptions.Conflict("the blob has changed", hint="Open it again.")
                 changes_seen = self.total_changes
 

@@ -42,19 +42,20 @@ class Shortcut:
         self._address = address_of(channel.welcome.address) if target.direct else None
         self.due_s = math.inf if self._address is None else -math.inf
         """From this time on, call `step` before each request outside a transaction."""
-        self._requests = 0
-        self._is_open = self._is_direct = False
+        self._request_count = 0
+        # `_is_direct` says that the direct socket is the active one at the moment.
+        self._has_direct_socket = self._is_direct = False
 
     def step(self) -> Steps[None]:
         """Open the direct socket when it is time, or change sockets around a keepalive request."""
-        self._requests += 1
-        if self._is_open:
+        self._request_count += 1
+        if self._has_direct_socket:
             yield Swap()
             self._is_direct = not self._is_direct
-        elif self._address is not None and self._requests > REQUESTS_FIRST:
+        elif self._address is not None and self._request_count > REQUESTS_FIRST:
             self.due_s = math.inf
             if self._now_s() >= _unreachable_until_s.get(self._address, -math.inf):
-                self._is_open = self._is_direct = yield from self._open(self._address)
+                self._has_direct_socket = self._is_direct = yield from self._open(self._address)
         if self._is_direct:
             self.due_s = self._now_s() + KEEPALIVE_S
 
@@ -75,7 +76,7 @@ class Shortcut:
         """Connect and present the ticket. Returns False if another node answers, or it refuses."""
         within_s = min(ATTEMPT_S, self._target.timeout_s / 4)
         channel = Channel(self._now_s)
-        first = self._channel.greeting
+        routed_greeting = self._channel.greeting
         until_s = self._now_s() + within_s
         yield Connect(address, within_s)
         greeting = yield from channel.expect(Greeting, deadline_s=until_s)
@@ -83,9 +84,9 @@ class Shortcut:
             yield StartTls(tls, within_s)
             channel = Channel(self._now_s)
             greeting = yield from channel.expect(Greeting, deadline_s=until_s)
-        if first is None or not isinstance(greeting, Greeting):
+        if routed_greeting is None or not isinstance(greeting, Greeting):
             return False
-        if (greeting.cluster, greeting.node) != (first.cluster, first.node):
+        if (greeting.cluster, greeting.node) != (routed_greeting.cluster, routed_greeting.node):
             return False
         yield from channel.send(Attach(self._channel.welcome.ticket), deadline_s=until_s)
         return isinstance((yield from channel.expect(Welcome, deadline_s=until_s)), Welcome)

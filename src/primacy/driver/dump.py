@@ -25,7 +25,7 @@ THE_END = "-- The dump is whole."
 STATEMENT_CHARS = 100_000
 TRANSACTION_CHARS = 1 << 20
 
-_FRAGILE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Characters that text files and terminals do not pass on unchanged."""
 
 
@@ -85,7 +85,7 @@ def _statements(
         yield terminated(sql)
         if kind == "table":
             yield from _rows(ask, name, has_rowid=has_rowid)
-    yield from _bookkeeping(ask, kinds)
+    yield from _counters_and_statistics(ask, kinds)
     for pragma in ("user_version", "application_id") if is_whole else ():
         ((value,),) = ask(f"PRAGMA {pragma}")
         if value:
@@ -121,16 +121,16 @@ def _rows(ask: Ask, name: str, *, has_rowid: bool) -> Iterator[str]:
 
 
 def _hidden_rowid(ask: Ask, table: str, info: list[Row]) -> str:
-    """A name for the table's rowid, or "" if it is the primary key."""
-    has_key_index = "pk" in [row[3] for row in ask(f"PRAGMA main.index_list({table})")]
-    # Column 5 marks the primary key. A key without an index of its own is the rowid.
-    if any(row[5] for row in info) and not has_key_index:
+    """A name for the table's rowid, or "" if it is the primary key. `info` is its `table_xinfo`."""
+    origins = [origin for _, _, _, origin, *_ in ask(f"PRAGMA main.index_list({table})")]
+    # A primary key without an index of its own is the rowid.
+    if any(key_place for *_, key_place, _hidden in info) and "pk" not in origins:
         return ""
-    taken = {str(row[1]).lower() for row in info}
+    taken = {str(name).lower() for _, name, *_ in info}
     return next((name for name in ("rowid", "_rowid_", "oid") if name not in taken), "")
 
 
-def _bookkeeping(ask: Ask, tables: Collection[bytes]) -> Iterator[str]:
+def _counters_and_statistics(ask: Ask, tables: Collection[bytes]) -> Iterator[str]:
     """The AUTOINCREMENT counters and the query planner's statistics."""
 
     def rows_of(name: str) -> list[Row]:
@@ -179,7 +179,7 @@ def literal(value: Value) -> str:
             return repr(value)
         case bytes():
             return f"x'{value.hex()}'"
-        case str() if _FRAGILE.search(value):
+        case str() if _CONTROL_CHARACTERS.search(value):
             return f"CAST(x'{value.encode().hex()}' AS TEXT)"
         case str():
             return _string(value)

@@ -160,13 +160,13 @@ _BY_PRIMARY_CODE: dict[int, type[Error]] = {
 
 def raised_by(failure: Failure) -> Error:
     """Convert a server's `Failure` to the exception that the caller receives."""
-    made = _BY_KIND.get(failure.kind) or _BY_BRANCH.get(failure.branch)
+    error_class = _BY_KIND.get(failure.kind) or _BY_BRANCH.get(failure.branch)
     if failure.hint == TEMPORARY_LOST:
-        made = TemporaryObjectLost
-    elif made is None:
+        error_class = TemporaryObjectLost
+    elif error_class is None:
         # The low byte of an extended result code is its primary code.
-        made = _BY_PRIMARY_CODE.get(failure.code & 0xFF, StatementRefused)
-    return made(failure.what, hint=failure.hint, code=failure.code, name=failure.name)
+        error_class = _BY_PRIMARY_CODE.get(failure.code & 0xFF, StatementRefused)
+    return error_class(failure.what, hint=failure.hint, code=failure.code, name=failure.name)
 
 
 def misused(error: errors.Rejected) -> ProgrammingError:

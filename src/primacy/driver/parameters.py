@@ -28,7 +28,7 @@ def parameters_of(given: Given, sql: str = "") -> Parameters:
                 kind is not int or not _INTEGER_MIN <= value <= _INTEGER_MAX
             ):
                 break
-        else:
+        else:  # No value needs a conversion.
             return list(given)
     if isinstance(given, Mapping):
         return _named(given, sql)

@@ -76,7 +76,7 @@ class ReadSet:
         self._results: list[tuple[_Query, ReceivedRows]] = []
         self._latest: dict[_Query, tuple[_Query, ReceivedRows]] = {}
         """By query, its first object and its latest result, so that results share one text."""
-        self._repeated: ReceivedRows | None = None
+        self._previous_result: ReceivedRows | None = None
         """The previous result of the last query, if that has run before."""
         self._size_bytes = 0
         # The result to which `add_page` adds.
@@ -95,14 +95,15 @@ class ReadSet:
         if not reads_data(request.statements[-1].sql):
             return
         query = _Query(_encode(request.statements[-1]), request.functions, _flags_of(core.state))
-        known_query, self._repeated = self._latest.get(query, (None, None))
+        known_query, self._previous_result = self._latest.get(query, (None, None))
         if known_query is None:
             self._size_bytes += len(query.statement)
         query = known_query or query
-        results_max = QUERIES_MAX + (known_query is not None)  # A repetition is probably dropped.
+        # A repeated query may exceed the limit by one, since its result is probably dropped again.
+        results_max = QUERIES_MAX + (known_query is not None)
         if len(self._results) >= results_max or self._size_bytes > QUERY_BYTES_MAX:
             self.is_over_limit = True
-            self._results, self._latest, self._repeated = [], {}, None
+            self._results, self._latest, self._previous_result = [], {}, None
             return
         if isinstance(outcome, Done):
             result = self._fetching = ReceivedRows(outcome.columns)
@@ -119,7 +120,7 @@ class ReadSet:
         A query can give another result on the same snapshot, for example if it reads a clock. Both
         are kept then, so that any check fails.
         """
-        earlier, self._repeated = self._repeated, None
+        earlier, self._previous_result = self._previous_result, None
         if earlier is not None:
             query, result = self._results[-1]
             if _outline(result) == _outline(earlier):
@@ -142,7 +143,7 @@ class ReadSet:
             _set_flags(core, query.flags)
             try:
                 core.callbacks.take_calls_digest()
-                is_same = yield from _holds(core, query, result, cancel_at_s)
+                is_same = yield from _gives_same_result(core, query, result, cancel_at_s)
                 if not is_same or core.callbacks.take_calls_digest() != result.calls_digest:
                     return False
             finally:
@@ -163,7 +164,7 @@ def _set_flags(core: Core, flags: tuple[int, ...]) -> None:
         core.set_pragmas(dict(zip(QUERY_FLAGS, flags, strict=True)))
 
 
-def _holds(
+def _gives_same_result(
     core: Core, query: _Query, earlier_result: ReceivedRows, cancel_at_s: float | None
 ) -> Steps[bool]:
     """Whether the result begins with the same rows, and has no more if those were all."""

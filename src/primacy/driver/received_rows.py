@@ -28,7 +28,8 @@ class ReceivedRows:
         self._hash = hashlib.sha256(_encode(heading))
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
-        # Encoding the rows together is faster. The array's header, of 1, 3 or 5 bytes, is cut off.
+        # Encoding the rows together is faster than one by one. MessagePack then begins with the
+        # array's length, in 1, 3 or 5 bytes, which is cut off so that page sizes do not matter.
         length_bytes = 1 if len(rows) < 1 << 4 else 3 if len(rows) < 1 << 16 else 5
         self._hash.update(memoryview(_encode(rows))[length_bytes:])
         self.row_count += len(rows)
@@ -43,10 +44,10 @@ class ReceivedRows:
 
         Returns the rest of the last page that was needed, and whether the rows were the same.
         """
-        again = ReceivedRows(page.columns)
+        repeated = ReceivedRows(page.columns)
         while True:
-            missing_count = self.row_count - again.row_count
-            again.add(page.rows[:missing_count], is_last=not page.cursor)
-            if again.is_complete or again.row_count == self.row_count:
-                return replace(page, rows=page.rows[missing_count:]), again.digest == self.digest
+            missing_count = self.row_count - repeated.row_count
+            repeated.add(page.rows[:missing_count], is_last=not page.cursor)
+            if repeated.is_complete or repeated.row_count == self.row_count:
+                return replace(page, rows=page.rows[missing_count:]), repeated.digest == self.digest
             page = yield from fetch(page.cursor)

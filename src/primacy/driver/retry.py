@@ -78,7 +78,8 @@ class Attempts:
         if isinstance(cause, RETRYABLE) and monotonic_s() < self._deadline_s:
             self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
             return self._pause_s
-        # A failed look-up must not be mistaken for "nothing was applied".
+        # If an earlier commit's outcome is still unknown, raise that error. The failure to look its
+        # receipt up must not be mistaken for "nothing was applied".
         raise (self._unknown or error) if isinstance(cause, Connection.OperationalError) else error
 
 

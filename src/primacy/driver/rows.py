@@ -82,9 +82,9 @@ def unique_names(names: Sequence[str]) -> list[str]:
     """Column names in which repetitions of `id` have become `id:1`, `id:2` and so on."""
     unique: dict[str, None] = {}
     for name in names:
-        free, count = name, 0
-        while free in unique or (count and free in names):
+        candidate, count = name, 0
+        while candidate in unique or (count and candidate in names):
             count += 1
-            free = f"{name}:{count}"
-        unique[free] = None
+            candidate = f"{name}:{count}"
+        unique[candidate] = None
     return list(unique)

@@ -33,8 +33,8 @@ class TokenScope:
         self._holders.add(holder)
         newest = self.tokens()[holder.cluster]
         if newest != holder.token:
-            own, _ = self._lent.get(holder, (holder.token, ""))
-            self._lent[holder] = own, newest
+            own_token, _ = self._lent.get(holder, (holder.token, ""))
+            self._lent[holder] = own_token, newest
             holder.token = newest
 
     def tokens(self) -> dict[str, str]:
@@ -48,9 +48,9 @@ class TokenScope:
 
         A lent token may name a transaction that was lost, and must not stay on a pooled connection.
         """
-        for holder, (own, lent) in list(self._lent.items()):
-            if holder.token == lent:
-                holder.token = own
+        for holder, (own_token, lent_token) in list(self._lent.items()):
+            if holder.token == lent_token:
+                holder.token = own_token
 
 
 current_scope: ContextVar[TokenScope | None] = ContextVar("primacy_tokens", default=None)

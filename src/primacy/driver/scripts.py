@@ -51,16 +51,16 @@ def bound(sql: str) -> tuple[str, list[Value]]:
         return sql, []
     values: list[Value] = []
 
-    def taken(found: re.Match[str]) -> str:
+    def to_parameter(match: re.Match[str]) -> str:
         """Replace a long literal by `?`. An invalid blob, with an odd length, stays."""
-        blob = found["blob"]
-        text = (found["text"] or "")[1:-1]
+        blob = match["blob"]
+        text = (match["text"] or "")[1:-1]
         if len(blob or text) < LONG_VALUE_CHARS or len(blob or "") % 2:
-            return found[0]
+            return match[0]
         values.append(text.replace("''", "'") if blob is None else bytes.fromhex(blob))
         return "?"
 
-    return _VALUES.sub(taken, sql), values
+    return _VALUES.sub(to_parameter, sql), values
 
 
 def is_complete(text: str) -> bool:

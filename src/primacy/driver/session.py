@@ -10,8 +10,8 @@ will, and no statement may continue it until `core.forget_abort` is called.
 
 Two things differ from a local file:
 
-- The server keeps one cursor for each connection. Before another statement runs, `_settle` fetches
-  the remaining rows of the previous one into memory.
+- The server keeps one cursor for each connection. Before another statement runs,
+  `_drain_previous_cursor` fetches the remaining rows of the previous one into memory.
 - A failover can abort a transaction. The transaction belongs to the `with` block in which it began,
   and entering or leaving an inner block does not clear the abort. Otherwise the rest of the outer
   block could commit alone.
@@ -209,7 +209,7 @@ class Session:
             yield from self._control(*control, sql)
         elif word or not is_blank(sql):
             if self._open is not None:
-                yield from self._settle()
+                yield from self._drain_previous_cursor()
             request = self._build_request(sql, [parameters], word, key, is_read=is_read)
             done = yield from self.send(request)
             self.take(results, done, request)
@@ -249,11 +249,11 @@ class Session:
             self.isolation_level = level
 
     def describe(self, sql: str) -> Steps[Description]:
-        yield from self._settle()
-        asked = RunRequest(
+        yield from self._drain_previous_cursor()
+        request = RunRequest(
             statements=[Statement(checked_sql(sql), [])], is_read=True, describe=True
         )
-        description = (yield from self.send(asked)).description
+        description = (yield from self.send(request)).description
         if description is None:
             raise NotSupportedError(
                 "the server's release cannot describe statements", hint="Upgrade the cluster."
@@ -262,9 +262,9 @@ class Session:
 
     def read_pragma(self, name: str) -> Steps[Value]:
         """Ask for a setting without the application's seeing it."""
-        yield from self._settle()
-        asked = RunRequest([Statement(f"PRAGMA {name}", [[]])], is_read=True, is_internal=True)
-        return (yield from self.send(asked)).rows[0][0]
+        yield from self._drain_previous_cursor()
+        request = RunRequest([Statement(f"PRAGMA {name}", [[]])], is_read=True, is_internal=True)
+        return (yield from self.send(request)).rows[0][0]
 
     def execute_many(
         self, results: Results, sql: str, given: Iterable[Given], *, key: str = ""
@@ -359,7 +359,7 @@ class Session:
                 )
         is_read = all(is_query(each.sql) for each in prepared)
         self._check_key(key)
-        yield from self._settle()
+        yield from self._drain_previous_cursor()
         begin = self._build_request(
             prepared[-1].sql if is_read else "", [], "", key, is_read=is_read
         ).begin
@@ -376,7 +376,7 @@ class Session:
             )
         if self._depth_at_begin and self._is_implicit:  # This BEGIN is not a retry.
             self.core.check_not_aborted()
-        yield from self._settle()
+        yield from self._drain_previous_cursor()
         self.core.forget_abort()
         self._note_begin(is_implicit=False)
         if is_deferred:
@@ -402,7 +402,7 @@ class Session:
     def end(self, *, is_commit: bool) -> Steps[None]:
         """Commit or roll back, whatever `is_autocommit` says."""
         try:
-            yield from self._settle()
+            yield from self._drain_previous_cursor()
         except Unavailable:
             if is_commit:
                 raise
@@ -451,7 +451,7 @@ class Session:
         """Discard the remaining rows of the cursor's last statement. Its attributes stay."""
         results.check_open()
         if results.cursor:
-            self._is_done_with(results)
+            self._forget_open_results(results)
             yield from self.core.forget_cursor(results.cursor, generation=results.generation)
         results.cursor = 0
         results.deferred_error = None
@@ -466,7 +466,7 @@ class Session:
         self._open = None
         if not done.cursor:
             return
-        self._open = self._watched(results, done.cursor)
+        self._open = self._close_cursor_when_collected(results, done.cursor)
         # Losing a transaction that has written aborts it, so its queries cannot be continued.
         survives_loss = self.core.is_deferred or not done.is_in_transaction
         if request is not None and request.is_read and survives_loss:
@@ -474,7 +474,7 @@ class Session:
             received.add(done.rows, is_last=False)
             results.resumable = request, received
 
-    def _watched(self, results: Results, cursor: int) -> "weakref.ref[Results]":
+    def _close_cursor_when_collected(self, results: Results, cursor: int) -> "weakref.ref[Results]":
         """Close the server's cursor when `results` is garbage-collected.
 
         Applications often drop a cursor after its first row, and the server has few readers.
@@ -483,7 +483,7 @@ class Session:
         frame = frame_of(CloseCursor(cursor))
         return weakref.ref(results, lambda _: send_nowait(frame))
 
-    def _is_done_with(self, results: Results) -> None:
+    def _forget_open_results(self, results: Results) -> None:
         """Forget that the server has a cursor for `results`."""
         if self._open is not None and self._open() is results:
             self._open = None
@@ -504,7 +504,7 @@ class Session:
         results.cursor = done.cursor
         results.deferred_error = None
         if not done.cursor:
-            self._is_done_with(results)
+            self._forget_open_results(results)
         results.rows.extend(done.rows)
 
     def _fetch_page(self, results: Results, cursor: int) -> Steps[Done]:
@@ -534,13 +534,13 @@ class Session:
         rest, is_same = yield from received.skip(first, partial(self._fetch_page, results))
         self._open = None
         if is_same:
-            self._open = self._watched(results, rest.cursor)
+            self._open = self._close_cursor_when_collected(results, rest.cursor)
             return rest
         if rest.cursor:
             yield from core.forget_cursor(rest.cursor, generation=core.generation)
         raise rows_lost("its snapshot was lost, and the rows that it had read have changed")
 
-    def _settle(self) -> Steps[None]:
+    def _drain_previous_cursor(self) -> Steps[None]:
         """Fetch the remaining rows of an earlier cursor before running another statement.
 
         A failure is raised when that cursor is read, and also here if it ended the transaction. A
@@ -560,7 +560,7 @@ class Session:
                     raise
 
     def _run(self, sql: str, rows: list[Parameters], *, word: str, key: str) -> Steps[Done]:
-        yield from self._settle()
+        yield from self._drain_previous_cursor()
         return (
             yield from self.send(self._build_request(sql, rows, word, key, is_read=is_query(sql)))
         )
@@ -573,13 +573,14 @@ class Session:
             self._check_key(key)
         request = RunRequest([Statement(sql, rows)], _NO_BEGIN, is_read, key)
         if self.is_manual:
-            begins = word != "VACUUM" and (may_write(request) or reads_data(sql))
+            would_begin = word != "VACUUM" and (may_write(request) or reads_data(sql))
             if self.is_only_reading:  # The block of its first write owns the transaction.
                 self._depth_at_begin = self._depth if may_write(request) else 0
         else:
-            begins = self.isolation_level is not None and word in CHANGES_ROWS
+            would_begin = self.isolation_level is not None and word in CHANGES_ROWS
+        # A request with a key commits by itself, and an aborted transaction still counts as open.
         if (
-            not begins
+            not would_begin
             or key
             or self.is_autocommit
             or self.core.is_aborted
@@ -596,7 +597,7 @@ class Session:
         match control:
             case Control.BEGIN:
                 is_immediate = "IMMEDIATE" in sql.upper() or "EXCLUSIVE" in sql.upper()
-                yield from self.begin(self._access, is_deferred=not is_immediate)
+                yield from self.begin(self._access_for_begin, is_deferred=not is_immediate)
             case Control.COMMIT | Control.ROLLBACK:
                 if not (self.is_in_transaction or self.core.is_aborted or self.is_manual):
                     raise TransactionStateError(
@@ -614,7 +615,7 @@ class Session:
             # Repeating the savepoint that began an aborted transaction is a retry of all of it.
             if not (self._is_begun_by_savepoint and self._savepoints[:1] == [name]):
                 self.core.check_not_aborted()
-            yield from self.begin(self._access, is_deferred=True)
+            yield from self.begin(self._access_for_begin, is_deferred=True)
             self._is_begun_by_savepoint = not self.is_manual
         try:
             yield from self._send_savepoint(sql)
@@ -646,7 +647,7 @@ class Session:
             yield from self._run(sql, [[]], word="", key="")
 
     @property
-    def _access(self) -> Access:
+    def _access_for_begin(self) -> Access:
         """The kind of transaction that BEGIN starts: writable only on the primary."""
         greeting = self.core.greeting
         if greeting is None:

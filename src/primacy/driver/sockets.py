@@ -47,7 +47,7 @@ READ_BYTES = 64 << 10
 URGENT_WITHIN_S = 5.0
 
 
-class _OfASignal(BaseException):
+class _SignalTimeout(BaseException):
     """Wraps a `TimeoutError` that the application's signal handler raised to end the call.
 
     The core would otherwise take it for a server timeout and retry on another server.
@@ -75,12 +75,13 @@ class BlockingRunner:
 
         A forked child must not use its copy, or it would read the parent's responses.
         """
-        self._sending = threading.Lock()
-        """Also guards the TLS session."""
+        self._send_lock = threading.Lock()
+        """Keeps two threads from sending at once, and also guards the TLS session."""
         self._tls: TlsSession | None = None
         self._unread = b""
         """Plaintext that arrived with the end of the TLS handshake."""
         self._spare: tuple[socket.socket | None, TlsSession | None] = None, None
+        """The spare socket and its TLS session."""
         self._poll: select.poll | None = None
         """Watches both sockets. It is made again after either has changed."""
 
@@ -91,7 +92,7 @@ class BlockingRunner:
         """
         try:
             return self._run(steps)
-        except _OfASignal as raised:
+        except _SignalTimeout as raised:
             raise raised.error from None
         except BaseException as error:
             if getgeneratorstate(steps) == GEN_CLOSED:
@@ -109,32 +110,32 @@ class BlockingRunner:
                 except TimeoutError as error:
                     took_s = time.monotonic() - begun_s  # noqa: TID251 - as above.
                     # A timeout that has no errno and comes too early is a signal handler's.
-                    is_ours = (
+                    is_socket_timeout = (
                         error.errno is not None
                         or isinstance(error, _NothingYet)
                         or 0 < 0.9 * _within_s(effect) <= took_s
                     )
-                    effect = steps.throw(error if is_ours else _OfASignal(error))
+                    effect = steps.throw(error if is_socket_timeout else _SignalTimeout(error))
                 except BaseException as error:  # noqa: BLE001 - the core raises it again.
                     effect = steps.throw(error)
                 else:
                     effect = steps.send(outcome)
-        except StopIteration as end:
-            result: T = end.value
+        except StopIteration as stop:
+            result: T = stop.value
             return result
 
     def send_urgent(self, data: bytes) -> None:
         """Send a cancellation while a call is running. Does nothing if disconnected."""
-        with self._sending:
+        with self._send_lock:
             self._send_if_open(data)
 
     def send_nowait(self, data: bytes) -> None:
         """Like `send_urgent`, but skipped during another send, in which a finalizer may run."""
-        if self._sending.acquire(blocking=False):
+        if self._send_lock.acquire(blocking=False):
             try:
                 self._send_if_open(data)
             finally:
-                self._sending.release()
+                self._send_lock.release()
 
     def _send_if_open(self, data: bytes) -> None:
         with contextlib.suppress(OSError):
@@ -170,7 +171,7 @@ class BlockingRunner:
             return self._exchange(effect)
         match effect:
             case Swap(discard):
-                with self._sending:
+                with self._send_lock:
                     self._swap(discard=discard)
             case Connect(host, within_s):
                 self._close_active()
@@ -207,7 +208,7 @@ class BlockingRunner:
         return self._receive(exchange.within_s)
 
     def _send(self, data: bytes, within_s: float) -> None:
-        with self._sending:
+        with self._send_lock:
             _send_all(self._connected(), self._tls.encrypt(data) if self._tls else data, within_s)
 
     def _readable(self, within_s: float) -> Collection[int]:
@@ -224,7 +225,7 @@ class BlockingRunner:
         return dict(self._poll.poll(within_s * 1000))
 
     def _start_tls(self, tls: Tls, within_s: float) -> None:
-        with self._sending:
+        with self._send_lock:
             self._tls = session = TlsSession(tls, is_server=False)
             data = b""
             while True:
@@ -240,7 +241,7 @@ class BlockingRunner:
             return self._read(within_s)
         plain, self._unread = self._unread, b""
         while not plain and not session.is_closed and (data := self._read(within_s)):
-            with self._sending:
+            with self._send_lock:
                 plain = session.decrypt(data)
         return plain
 

@@ -70,16 +70,16 @@ class ReadYourWritesASGI:
             b"; ".join(value for key, value in scope["headers"] if key == name).decode("latin-1")
             for name in (HEADER.lower().encode(), b"cookie")
         )
-        before = self._signer.read(header, cookies)
+        request_tokens = self._signer.read(header, cookies)
 
         async def send_with_token(message: Message) -> None:
             if message["type"] == "http.response.start":
-                added = self._signer.headers(before, seen.tokens())
-                encoded = [(name.lower().encode(), value.encode()) for name, value in added]
+                token_headers = self._signer.headers(request_tokens, tokens_in_use.tokens())
+                encoded = [(name.lower().encode(), value.encode()) for name, value in token_headers]
                 message = {**message, "headers": [*message.get("headers", ()), *encoded]}
             await send(message)
 
-        with token_scope(before) as seen:
+        with token_scope(request_tokens) as tokens_in_use:
             await self._app(scope, receive, send_with_token)
 
 
@@ -92,11 +92,11 @@ class ReadYourWritesWSGI:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         header = environ.get("HTTP_PRIMACY_TOKEN", "")
         cookies = environ.get("HTTP_COOKIE", "")
-        before = self._signer.read(header, cookies)
+        request_tokens = self._signer.read(header, cookies)
 
         def start_with_token(status: str, headers: list[tuple[str, str]], *error: Any) -> Any:
-            added = self._signer.headers(before, seen.tokens())
-            return start_response(status, [*headers, *added], *error)
+            token_headers = self._signer.headers(request_tokens, tokens_in_use.tokens())
+            return start_response(status, [*headers, *token_headers], *error)
 
-        with token_scope(before) as seen:
+        with token_scope(request_tokens) as tokens_in_use:
             return self._app(environ, start_with_token)

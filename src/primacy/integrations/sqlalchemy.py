@@ -145,8 +145,8 @@ def _report_lost_flush(session: Session) -> None:
     cause = getattr(sys.exception(), "orig", None)
     # `NOT_APPLIED` is the hint of the errors that a SQLite file would have given too.
     if isinstance(cause, driver.Error) and cause.hint != NOT_APPLIED:
-        lost: Any = session.get_nested_transaction() or session.get_transaction()
-        lost._transaction_is_active = lambda: not lost._transaction_is_closed()  # noqa: SLF001 - there is no public hook.
+        transaction: Any = session.get_nested_transaction() or session.get_transaction()
+        transaction._transaction_is_active = lambda: not transaction._transaction_is_closed()  # noqa: SLF001 - there is no public hook.
 
 
 class _StreamingCursor:
@@ -218,6 +218,7 @@ class _AdapterAsAiosqlite(AsyncAdapter):
 
 
 def _blocking(attribute: Any) -> Any:
+    """Wrap a coroutine function so that calling it waits for the result. Return others as is."""
     if not inspect.iscoroutinefunction(attribute):
         return attribute
     return lambda *args, **kwargs: await_only(attribute(*args, **kwargs))
@@ -256,12 +257,13 @@ def transactional(
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         # The receipt identifies the transaction across all attempts. `claim` records it, and
-        # returns True if an earlier attempt has committed, whose result is then returned.
+        # returns True if an earlier attempt has committed, whose result is then returned. `unit` is
+        # the connection or the session that the function receives.
         def attempt(attempts: Attempts, args: Any, kwargs: Any) -> Any:
             with source.begin() as unit:
                 connection = unit if isinstance(unit, Connection) else unit.connection()
-                if not claim(raw := _begin(connection), attempts.receipt):
-                    with unless_aborted(raw):
+                if not claim(driver_connection := _begin(connection), attempts.receipt):
+                    with unless_aborted(driver_connection):
                         attempts.result = function(unit, *args, **kwargs)
                     _check_active(unit)
             return attempts.result
@@ -269,9 +271,9 @@ def transactional(
         async def attempt_async(attempts: Attempts, args: Any, kwargs: Any) -> Any:
             async with source.begin() as unit:
                 connection = await unit.connection() if hasattr(unit, "sync_session") else unit
-                raw = await connection.run_sync(_begin)
-                if not await claim_async(raw, attempts.receipt):
-                    with unless_aborted(raw):
+                driver_connection = await connection.run_sync(_begin)
+                if not await claim_async(driver_connection, attempts.receipt):
+                    with unless_aborted(driver_connection):
                         attempts.result = await function(unit, *args, **kwargs)
                     _check_active(unit)
             return attempts.result
@@ -293,9 +295,9 @@ def transactional(
     return decorate
 
 
-def _check_active(unit: Any) -> None:
+def _check_active(session: Any) -> None:
     """Raise if a failed flush has rolled back the session, which would then commit nothing."""
-    if not getattr(unit, "is_active", True):
+    if not getattr(session, "is_active", True):
         raise PendingRollbackError(
             "The transaction was rolled back because a flush failed, and that error was caught."
             " To continue after an error, put the failing code in begin_nested()."

@@ -20,15 +20,18 @@ class Probe(NamedTuple):
 
 
 def probe_of(schema: str, table: str, column: str, declared: str, *, has_default: bool) -> Probe:
-    """Take quoted names and the column's type. `schema` is empty for the session's database.
+    """Build the probe of a column. The names must be quoted, and `declared` is the column's type.
 
-    A type that is neither ENUM nor SET needs `has_default`, which evaluates the default.
+    `schema` is empty for the session's database. With `has_default`, the default is evaluated
+    too, which is all that there is to read unless the type is ENUM or SET.
     """
     values = ["DEFAULT"] if has_default else []
     if declared.startswith("enum("):
-        values += map(str, range(1, len(re.findall(r"'(?:[^']|'')*'", declared)) + 1))
+        # Inserting the number n stores an ENUM's n-th member.
+        member_count = len(re.findall(r"'(?:[^']|'')*'", declared))
+        values += map(str, range(1, member_count + 1))
     elif declared.startswith("set("):
-        values.append("~0")  # The bits that are no members are ignored.
+        values.append("~0")  # This selects all members, and the other bits are ignored.
     prefix = f"{schema}." if schema else ""
     copy = f"{prefix}primacy_probe"
     return Probe(

@@ -80,7 +80,7 @@ def is_repeatable_pragma(sql: str) -> bool:
 
 
 def _action_of(sql: str) -> tuple[str, str | None]:
-    return _cached(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _prepare(sql)
+    return _prepare_cached(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _prepare(sql)
 
 
 def _prepare(sql: str) -> tuple[str, str | None]:
@@ -93,7 +93,7 @@ def _prepare(sql: str) -> tuple[str, str | None]:
     actions: list[tuple[str, str | None]] = []
     texts: list[str] = []
 
-    def note(_code: int, first: str | None, second: str | None, *_: str | None) -> int:
+    def record_action(_code: int, first: str | None, second: str | None, *_: str | None) -> int:
         actions.append((first or "", second))
         return apsw.SQLITE_IGNORE
 
@@ -103,7 +103,7 @@ def _prepare(sql: str) -> tuple[str, str | None]:
         return not actions
 
     with closing(apsw.Connection(":memory:")) as scratch:
-        scratch.authorizer = note
+        scratch.authorizer = record_action
         scratch.exec_trace = stop
         try:
             scratch.execute(sql)
@@ -116,4 +116,4 @@ def _prepare(sql: str) -> tuple[str, str | None]:
     return actions[0]
 
 
-_cached = lru_cache(maxsize=256)(_prepare)
+_prepare_cached = lru_cache(maxsize=256)(_prepare)

@@ -25,16 +25,17 @@ class FunctionCall(NamedTuple):
 def calls_in(sql: str) -> Iterator[FunctionCall]:
     """Each name that is followed by arguments. This includes keywords such as IN."""
     tokens = code_tokens(sql)
-    opened: list[int] = []
+    # For each unclosed parenthesis, its index among the tokens and the commas directly inside it.
+    open_parentheses: list[int] = []
     comma_counts: list[int] = []
     for index, token in enumerate(tokens):
         if token.text == "(":
-            opened.append(index)
+            open_parentheses.append(index)
             comma_counts.append(0)
-        elif token.text == "," and opened:
+        elif token.text == "," and open_parentheses:
             comma_counts[-1] += 1
-        elif token.text == ")" and opened:
-            start, comma_count = opened.pop(), comma_counts.pop()
+        elif token.text == ")" and open_parentheses:
+            start, comma_count = open_parentheses.pop(), comma_counts.pop()
             if start > 1 and _is_function_name(tokens, start - 1, end=index):
                 # SQLite counts `f(*)` as a call without arguments.
                 count = 0 if tokens[start + 1].text in (")", "*") else comma_count + 1

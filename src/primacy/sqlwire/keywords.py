@@ -46,10 +46,11 @@ def is_query(sql: str) -> bool:
     word = first_word(sql)
     if word != "WITH":
         return word in READS
-    return _is_query_with(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _leads_to_query(sql)
+    return _leads_to_query_cached(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _leads_to_query(sql)
 
 
 def _leads_to_query(sql: str) -> bool:
+    """Whether the first verb outside all parentheses, that of the main statement, only reads."""
     depth = 0
     for token in _TOKENS.finditer(sql):
         depth += (token["open"] is not None) - (token["close"] is not None)
@@ -58,7 +59,7 @@ def _leads_to_query(sql: str) -> bool:
     return False
 
 
-_is_query_with = lru_cache(maxsize=1_000)(_leads_to_query)
+_leads_to_query_cached = lru_cache(maxsize=1_000)(_leads_to_query)
 
 
 def is_blank(sql: str) -> bool:
@@ -73,8 +74,8 @@ def parameter_names(sql: str) -> list[str]:
 
 def blanks_end(sql: str) -> int:
     """Return the offset after any leading whitespace, comments and semicolons."""
-    found = _BLANKS.match(sql)
-    return found.end() if found is not None else 0
+    match = _BLANKS.match(sql)
+    return match.end() if match is not None else 0
 
 
 def folded(name: str) -> str:

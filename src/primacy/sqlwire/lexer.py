@@ -105,6 +105,7 @@ Dialect = str | Syntax
 
 
 def _enclosed(quote: str, *, has_escapes: bool = False) -> str:
+    """Return the pattern of a text in `quote`s, in which a doubled quote stands for itself."""
     if has_escapes:
         return rf"{quote}(?:[^{quote}\\]++|{quote}{quote}|\\.)*+{quote}"
     return rf"{quote}(?:[^{quote}]++|{quote}{quote})*+{quote}"
@@ -222,10 +223,10 @@ def _pattern(rules: Syntax, *, with_code: bool, is_executable: bool) -> re.Patte
     if not with_code:
         # The look-ahead lets most characters fail after one test.
         return re.compile(rf"""(?=[-/*#'"`\[$]|[eE]')(?:{pattern})""", re.DOTALL)
-    first = WORD_CHARACTER if rules.engine in ("mysql", "mariadb") else _NOT_DOLLAR
+    word_start = WORD_CHARACTER if rules.engine in ("mysql", "mariadb") else _NOT_DOLLAR
     return re.compile(
         rf"(?!{rules.space})(?:{pattern}|(?P<number>{NUMBER}(?!{WORD_CHARACTER}))"
-        rf"|(?P<word>{first}{WORD_CHARACTER}*+)|(?P<symbol>::|.))",
+        rf"|(?P<word>{word_start}{WORD_CHARACTER}*+)|(?P<symbol>::|.))",
         re.DOTALL,
     )
 
@@ -309,6 +310,7 @@ def statements(sql: str, dialect: Dialect) -> Iterator[tuple[int, str]]:
                 yield start, sql[start:end]
             nesting = _Nesting(rules.engine)
             continue
+        # The head is still empty at a statement's first token, which is where the statement starts.
         start, end = start if nesting.head else token.start, token.end
         nesting.follow(token)
     if nesting.has_code:

@@ -20,7 +20,7 @@ HEAD_BYTES = 9
 class LocalStatus(msgspec.Struct, frozen=True, array_like=True):
     cluster: str
     boot: bytes
-    """The monotonic clock means nothing in another boot."""
+    """The host's boot id. A time on the monotonic clock is valid only within the same boot."""
     generation: int
     """Changes at each start of the server, and before the file is rewound."""
     token: str
@@ -36,6 +36,7 @@ def encode_status(status: LocalStatus) -> bytes:
 def decode_status(raw: bytes) -> LocalStatus | None:
     """None if it is torn or of an unknown format."""
     try:
+        # The frame begins with the length of its payload, by which the padding is cut off.
         (payload,) = FrameDecoder().feed(raw[: HEAD_BYTES + int.from_bytes(raw[:4], "little")])
         return msgspec.msgpack.decode(payload, type=LocalStatus)
     except (Corrupt, ValueError, msgspec.DecodeError):

@@ -476,14 +476,14 @@ def excess_of(message: Run) -> str | None:
     is_within = len(message.statements) <= STATEMENTS_MAX and executions <= EXECUTIONS_MAX
     if is_within and longest <= SQL_BYTES_MAX and len(message.key) <= KEY_BYTES_MAX:
         return None
-    for what, count, most in (
+    for what, count, limit in (
         ("statements", len(message.statements), STATEMENTS_MAX),
         ("rows of parameters", executions, EXECUTIONS_MAX),
         ("characters in one statement", longest, SQL_BYTES_MAX),
         ("characters in its idempotency key", len(message.key), KEY_BYTES_MAX),
     ):
-        if count > most:
-            return f"a request has {count} {what}, the limit is {most}"
+        if count > limit:
+            return f"a request has {count} {what}, the limit is {limit}"
     return None
 
 

@@ -32,6 +32,9 @@ EXPIRE = (
     f"WHEN created_s < unixepoch() - {KEEP_S} THEN {NEWEST_KEPT} "
     f"WHEN created_s > unixepoch() + {KEEP_S} THEN {MISDATED_KEPT} END"
 )
-"""Deletes those of the four oldest receipts that are due, which outpaces one new receipt."""
+"""Deletes those of the four oldest receipts that have expired or are dated in the future.
+
+It runs before each claim, so old receipts go faster than new ones come.
+"""
 STORE = f"UPDATE {TABLE} SET fingerprint = ?, response = ? WHERE key = ?"
 LOAD = f"SELECT fingerprint, response FROM {TABLE} WHERE key = ?"

@@ -157,15 +157,15 @@ def _mac(key: bytes, text: bytes) -> bytes:
 
 def parse_verifier(text: str, *, iterations_max: int = ITERATIONS_MAX) -> Verifier | None:
     """Return None if `text` is malformed, or has more iterations than its clients would accept."""
-    found = re.fullmatch(rf"{_SCHEME}\$(\d{{1,10}}):([^$:]+)\$([^$:]+):([^$:]+)", text)
-    if found is None:
+    match = re.fullmatch(rf"{_SCHEME}\$(\d{{1,10}}):([^$:]+)\$([^$:]+):([^$:]+)", text)
+    if match is None:
         return None
     try:
         salt, stored, server = (
-            base64.b64decode(each, validate=True) for each in found.groups()[1:]
+            base64.b64decode(each, validate=True) for each in match.groups()[1:]
         )
     except binascii.Error:
         return None
-    iterations = int(found.group(1))
+    iterations = int(match.group(1))
     is_sound = 1 <= iterations <= iterations_max and len(stored) == len(server) == 32
     return Verifier(salt, iterations, stored, server) if is_sound else None

@@ -57,6 +57,7 @@ def tables_with_volatile_defaults(sql: str, dialect: Dialect) -> list[TableName]
         if "TABLE" not in words:
             continue
         start = words.index("TABLE")
+        # This is a list with the last word before TABLE, apart from its modifiers.
         verb = [word for word in words[:start] if word not in ("ONLINE", "IGNORE")][-1:]
         rest = statement[start + 1 :]
         if verb == ["ALTER"] and _adds_volatile_column(rest):
@@ -83,7 +84,7 @@ def _adds_volatile_column(code: Sequence[Token]) -> bool:
 
     A later clause of the same statement can give an added column its default.
     """
-    added, volatile = set(), set()
+    added_columns, volatile_columns = set(), set()
     for clause in split_at_commas(code):
         start = next((i for i, each in enumerate(clause) if each.keyword in _ACTIONS), None)
         if start is None:
@@ -94,10 +95,10 @@ def _adds_volatile_column(code: Sequence[Token]) -> bool:
         for column in split_at_commas(rest[1:-1]) if is_list else [rest]:
             name = leading_name(column).name.lower()
             if clause[start].keyword == "ADD":
-                added.add(name)
+                added_columns.add(name)
             if _has_volatile_default(column):
-                volatile.add(name)
-    return bool(added & volatile)
+                volatile_columns.add(name)
+    return bool(added_columns & volatile_columns)
 
 
 def split_at_commas(code: Sequence[Token]) -> Iterator[Sequence[Token]]:

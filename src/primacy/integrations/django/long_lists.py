@@ -18,21 +18,21 @@ _PART = re.compile(r"%%|%s|\bIN \((?:%s, ){99,}+%s\)")
 
 def packed(sql: str, parameters: Sequence[Any]) -> tuple[str, list[Any]]:
     """Pass each long list of integers and text as one JSON parameter."""
-    kept: list[Any] = []
+    new_parameters: list[Any] = []
     # The index of the first parameter that no match has used yet.
     start = 0
 
     def replace(match: re.Match[str]) -> str:
         nonlocal start
-        given = parameters[start : start + match[0].count("%s")]
-        start += len(given)
+        matched_parameters = parameters[start : start + match[0].count("%s")]
+        start += len(matched_parameters)
         if match[0].startswith("IN"):
-            values = [value_of(each, "in a list") for each in given]
+            values = [value_of(each, "in a list") for each in matched_parameters]
             if not any(isinstance(each, bytes | float) for each in values):
-                kept.append(json.dumps(values, ensure_ascii=False, separators=(",", ":")))
+                new_parameters.append(json.dumps(values, ensure_ascii=False, separators=(",", ":")))
                 # The plus sign removes the column's affinity, so values compare as in a list.
                 return "IN (SELECT +value FROM json_each(%s))"
-        kept.extend(given)
+        new_parameters.extend(matched_parameters)
         return match[0]
 
-    return _PART.sub(replace, sql), [*kept, *parameters[start:]]
+    return _PART.sub(replace, sql), [*new_parameters, *parameters[start:]]

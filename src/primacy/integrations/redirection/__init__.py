@@ -99,14 +99,14 @@ def redirect_from_environment() -> None:
     for each in json.loads(os.environ.get(VARIABLE, "[]")):  # noqa: TID251 - `primacy exec` sets it.
         Redirection(each["path"], each["url"], each["directory"]).has_placeholder = True
         if not _size_of(each["path"]):
-            atexit.register(_report_escape, each["path"])
+            atexit.register(_warn_if_written_locally, each["path"])
 
 
 def _size_of(path: str) -> int:
     return os.path.getsize(path) if os.path.isfile(path) else 0  # noqa: PTH113, PTH202 - as above.
 
 
-def _report_escape(path: str) -> None:
+def _warn_if_written_locally(path: str) -> None:
     """At exit, warn if a process without the redirection has created a database at the path.
 
     That is possible until the placeholder has been written.
@@ -195,7 +195,7 @@ def _file_of(database: Any, *, is_uri: bool) -> tuple[str, dict[str, str]]:
     if not _ACTIVE or not isinstance(database, str | bytes | os.PathLike):
         return "", {}
     name, parameters = os.fsdecode(database), {}
-    if name.startswith("file:") and (is_uri or _takes_every_uri()):
+    if name.startswith("file:") and (is_uri or _always_parses_uris()):
         from urllib.parse import parse_qsl, unquote, urlsplit
 
         uri = urlsplit(name)
@@ -207,7 +207,7 @@ def _file_of(database: Any, *, is_uri: bool) -> tuple[str, dict[str, str]]:
 
 
 @cache
-def _takes_every_uri() -> bool:
+def _always_parses_uris() -> bool:
     """Debian's SQLite, for example, reads `file:` names as URIs even without `uri=True`."""
     with closing(importlib.import_module("_sqlite3").Connection(":memory:")) as connection:
         return bool(connection.execute("SELECT sqlite_compileoption_used('USE_URI')").fetchone()[0])

@@ -91,10 +91,10 @@ def _dispatching(method: Any) -> Callable[..., Any]:
     @wraps(method)
     def call(instance: object, /, *arguments: Any, **options: Any) -> Any:
         driver_class = _driver_class(method.__objclass__.__name__)
-        chosen = (
+        implementation = (
             getattr(driver_class, method.__name__) if isinstance(instance, driver_class) else method
         )
-        return chosen(instance, *arguments, **options)
+        return implementation(instance, *arguments, **options)
 
     return call
 

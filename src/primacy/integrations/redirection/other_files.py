@@ -44,6 +44,7 @@ class OtherFiles:
     def check(self) -> None:
         """Warn if a watched file has changed. One that is now empty or gone does not count."""
         for path, stamp in list(self.watched.items()):
+            # The stamp of an empty or missing file is an empty list.
             if _stamp_of(path) not in (stamp, []) and not self._has_warned:
                 self._warn(path)
 

@@ -54,12 +54,16 @@ _POSTGRESQL = SessionQueries(
     " (SELECT current_user FROM pg_catalog.pg_policy LIMIT 1))",
     protects_reads="SELECT (current_setting('transaction_isolation')"
     " IN ('repeatable read', 'serializable'))::int",
+    # Only volatile functions and those that identify the transaction or the backend count. Random
+    # values and the clock are harmless, other built-ins need the primary, and the rest is unknown.
     reach="SELECT coalesce(max(CASE WHEN lanname IN ('internal', 'c') AND proname ~"
     " '^(random|clock_timestamp|gen_random_.*|gen_salt|uuid_generate_.*|system|bernoulli)$' THEN 0"
     " WHEN pronamespace = 'pg_catalog'::regnamespace THEN 1 ELSE 2 END), 0)"
     " FROM pg_catalog.pg_proc JOIN pg_catalog.pg_language l ON l.oid = prolang"
     " WHERE lower(proname) = '{name}' AND"
     " (provolatile = 'v' OR proname ~ '^(txid_current|pg_current_xact_id|pg_backend_pid)')",
+    # Follows inheritance and the definitions of views, and returns the names that lead to an
+    # unlogged table, a sequence or a system view.
     local_relations="WITH RECURSIVE used (name, oid) AS (SELECT relname, oid"
     " FROM pg_catalog.pg_class WHERE relname = ANY (string_to_array("
     "convert_from(decode('{names}', 'hex'), 'utf8'), chr(10))::name[])"
@@ -115,7 +119,7 @@ def custom_settings(driver: Any) -> str:
     settings = {
         name.lower(): value for name, value in (*_OPTION.findall(str(options)), *given.items())
     }
-    return repr(sorted(each for each in settings.items() if "." in each[0]))
+    return repr(sorted((name, value) for name, value in settings.items() if "." in name))
 
 
 class Catalog:
@@ -124,6 +128,7 @@ class Catalog:
     def __init__(self) -> None:
         self._known: dict[str, Reach] = {}
         self._is_shared: dict[str, bool] = {}
+        """For each name, False if it is a relation whose rows a replica lacks."""
 
     def suits_replica(self, effects: Effects, engine: str, primary: Query) -> bool:
         """Whether a statement only reads, and only what every node has."""
@@ -139,11 +144,11 @@ class Catalog:
         if len(self._is_shared) >= NAMES_MAX:
             self._is_shared = {}
         is_shared = self._is_shared
-        if new := [name for name in names if name not in is_shared]:
-            answer = unscoped(primary, query.format(names="\n".join(new).encode().hex()))
+        if unknown_names := [name for name in names if name not in is_shared]:
+            answer = unscoped(primary, query.format(names="\n".join(unknown_names).encode().hex()))
             if answer is None:
                 return False
-            is_shared.update({name: name not in answer.split("\n") for name in new})
+            is_shared.update({name: name not in answer.split("\n") for name in unknown_names})
         return all(is_shared[name] for name in names)
 
     def are_known_to_read(self, names: Collection[str]) -> bool:

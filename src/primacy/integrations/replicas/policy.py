@@ -34,7 +34,7 @@ class TokenSlot:
 
     def __init__(self, name: str, token: str = "") -> None:
         self._key = f"replicas:{name}"
-        self._own: dict[str, str] = {}
+        self._tokens_outside_request: dict[str, str] = {}
         if token:
             self.value = token
 
@@ -53,7 +53,7 @@ class TokenSlot:
 
     def _tokens(self) -> dict[str, str]:
         scope = current_scope.get()
-        return self._own if scope is None else scope.tokens()
+        return self._tokens_outside_request if scope is None else scope.tokens()
 
 
 class _Sample(NamedTuple):
@@ -87,11 +87,11 @@ class ReadPolicy:
             token.value = position
         if (bound := self._bound(positions, primary)) is None:
             return False
-        wanted = [each for each in (token.value, bound) if each]
+        required_positions = [each for each in (token.value, bound) if each]
         deadline_s = self._clock.now_s() + self._wait_s
         while (visible := unscoped(replica, positions.visible)) is not None:
             try:
-                if all(positions.covers(visible, each) for each in wanted):
+                if all(positions.covers(visible, each) for each in required_positions):
                     return True
             except (ValueError, Rejected):
                 token.mark_written()  # The next read replaces a malformed token with a safe one.

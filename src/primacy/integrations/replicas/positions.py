@@ -28,7 +28,7 @@ def _covers_lsn(have: str, wanted: str) -> bool:
     A standby takes on an epoch only after its WAL has been found to be part of that history.
     """
     pairs = zip(have.split(":"), wanted.split(":"), strict=True)
-    return all(int(one) >= int(other) for one, other in pairs)
+    return all(int(reached) >= int(required) for reached, required in pairs)
 
 
 def _covers_domains(have: str, wanted: str) -> bool:

@@ -58,10 +58,11 @@ class Effects(NamedTuple):
 
 
 def effects_of(sql: str, engine: str) -> Effects:
-    return (_remembered if len(sql) <= REMEMBERED_CHARS_MAX else _of_text)(sql, engine)
+    """Return what the statements in `sql` may do. The result is cached unless the text is long."""
+    return (_remembered if len(sql) <= REMEMBERED_CHARS_MAX else _analyze)(sql, engine)
 
 
-def _of_text(sql: str, engine: str) -> Effects:
+def _analyze(sql: str, engine: str) -> Effects:
     # `without_data` removes the strings and comments.
     text = _INSERT_TARGET.sub("", lexer.without_data(sql, engine))
     names = set(_NAME_OR_CALL.findall(text))
@@ -86,7 +87,7 @@ def _of_text(sql: str, engine: str) -> Effects:
     )
 
 
-_remembered = lru_cache(maxsize=500)(_of_text)
+_remembered = lru_cache(maxsize=500)(_analyze)
 
 
 def _as_stored(name: str) -> str:
