@@ -26,14 +26,14 @@ async def report_drains(world: World, setup: Setup, store: Store, clock: Clock) 
     A report consists of the request's revision, written under the node's name.
     """
     rng: random.Random = world.stream("drains")
-    reported = 0
+    reported_mod = 0
     while True:
         await clock.sleep(POLL_S)
         with suppress(PrimacyError):
             request, mod = await read(store, SWITCHOVER_KEY, SwitchoverRequest)
-            if request is None or mod == reported:
+            if request is None or mod == reported_mod:
                 continue
-            reported = mod
+            reported_mod = mod
             if rng.random() < LATE_SHARE:
                 await clock.sleep(rng.uniform(0, 3 * setup.policy.drain_s))
             nodes = [node for node in setup.data_nodes if rng.random() >= SILENT_SHARE]

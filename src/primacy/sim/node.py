@@ -32,7 +32,7 @@ from primacy.telemetry import Event
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
-    """The classes that a host is built from. A mutant replaces one of them."""
+    """The classes that a host is built from. A test may replace one by a faulty *mutant*."""
 
     store: StoreParts
     agent: type[Agent] = Agent
@@ -40,7 +40,7 @@ class Parts:
     disk: type[Disk] = Disk
     page: type[Page] = Page
     guard: type[SimGuard] = SimGuard
-    holding: type[PrimaryLease] = PrimaryLease
+    holding: type[PrimaryLease] = PrimaryLease  # Keeps the primary's lease for the agent.
     client: type[SimStore] = SimStore
     level: int = NEWEST_LEVEL
     """The cluster's feature level. Below 5, a run is as it was with release 0.3.0."""
@@ -239,14 +239,14 @@ class Node:
                 fields = " ".join(f"{key}={value}" for key, value in event.fields.items())
                 world.note(self.name, event.name, fields)
 
-        holding = self._parts.holding(
+        lease = self._parts.holding(
             node=self.name, store=store, engine=self.engine, clock=clock, events=emit
         )
         self._agent = agent = self._parts.agent(
             node=self.name,
             store=store,
             engine=self.engine,
-            lease=holding,
+            lease=lease,
             policy=self.policy,
             clock=clock,
             read_page=self.page.view,

@@ -3,7 +3,7 @@
 Each run makes some faults frequent and omits others (swarm testing), so that common faults do not
 hide rare combinations.
 
-`draw` starts with a random mixture (`_mixed`), and the seed's number can then specialize it:
+`draw` starts with a random mixture (`_mixed_setup`), and the seed's number can then specialize it:
 
 - A seed with `seed % X_EVERY == X_PLACE` concentrates on one subject. A *moment* is a single timed
   fault together with the policy that it needs.
@@ -156,27 +156,24 @@ FAULT_EVERY_TTLS = (1.0, 2.0, 3.0, 6.0)
 def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft") -> Setup:
     """Derive a setup. Engine features use separate streams, so the rest is the same for all."""
     if seed in DAMAGE_SEEDS and consensus == "raft":
-        return _of_damage(seed, engine)
+        return _damage_setup(seed, engine)
     has_stalls = seed in STALL_SEEDS and consensus == "raft"
     if has_stalls or seed in PARTIAL_SEEDS or (seed in FORK_SEEDS and engine == "mariadb"):
-        return replace(_of_partial_failures(seed, engine), consensus=consensus)
-    setup = _drawn(seed)
+        return replace(_partial_failure_setup(seed, engine), consensus=consensus)
+    setup = _base_setup(seed)
     if engine != "mariadb":
-        setup = _with_own_log(setup, engine)
+        setup = _with_engine_features(setup, engine)
     if seed % SPECIAL_EVERY == SERVER_PLACE:
-        setup = _of_one_moment(setup, SERVER_MOMENTS[engine])
+        setup = _with_single_fault(setup, SERVER_MOMENTS[engine])
     if seed % LATE_EVERY == 0:
-        setup = _of_late_knowledge(setup)
+        setup = _with_stale_state(setup)
     if seed % REQUESTS_EVERY == REQUESTS_PLACE:
-        setup = _of_one_moment(setup, REQUESTS, every=REQUESTS_EVERY)
-    if (
-        seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE
-        and consensus == "raft"
-        and seed not in REGION_SEEDS
-    ):
+        setup = _with_single_fault(setup, REQUESTS, every=REQUESTS_EVERY)
+    is_membership_seed = seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE and seed not in REGION_SEEDS
+    if is_membership_seed and consensus == "raft":
         faults = tuple(MEMBERSHIP_FAULTS.items())
         every_s = setup.policy.lease_ttl_s * 0.7
-        setup = replace(_of_the_store(setup), faults=faults, fault_every_s=every_s)
+        setup = replace(_with_store_faults(setup), faults=faults, fault_every_s=every_s)
     setup = _with_operations(setup, engine)
     if seed in SHUTDOWN_SEEDS:
         weights = dict(setup.faults) | {"switchover": sum(weight for _, weight in setup.faults) / 2}
@@ -188,12 +185,12 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
 
 
-def _of_damage(seed: int, engine: EngineName) -> Setup:
+def _damage_setup(seed: int, engine: EngineName) -> Setup:
     """Derive the setup of a seed that damages disks: three data nodes and the default policy.
 
     No messages are lost, because the other nodes must count as up.
     """
-    setup = _mixed(seed)
+    setup = _mixed_setup(seed)
     rng = random.Random(f"{seed}/damage")
     nodes = setup.nodes[:3]
     faults = ((name, weight * rng.choice(SWARM_FACTORS)) for name, weight in DAMAGE_FAULTS.items())
@@ -212,12 +209,12 @@ def _of_damage(seed: int, engine: EngineName) -> Setup:
     )
 
 
-def _of_partial_failures(seed: int, engine: EngineName) -> Setup:
+def _partial_failure_setup(seed: int, engine: EngineName) -> Setup:
     """Derive the setup of a seed with partial failures, stalls or forks, and the default lease.
 
     In odd seeds, the planner treats positions as bytes, as it does for PostgreSQL.
     """
-    setup = _of_damage(seed, engine)
+    setup = _damage_setup(seed, engine)
     policy = Policy(data_nodes=setup.nodes, position_unit="bytes" if seed % 2 else "transactions")
     timing = Timing.for_lease(policy.lease_ttl_s)
     has_forks = seed in FORK_SEEDS
@@ -244,8 +241,8 @@ def _with_upgrades(setup: Setup) -> Setup:
     They are rolling only if there is a spare replica and every node can be primary.
     """
     policy = setup.policy
-    is_spare = len(policy.ack_nodes) > policy.acks + 1 and not policy.never_promote
-    kind = "rolling-upgrade" if setup.seed in ROLLING_SEEDS and is_spare else "convert"
+    has_spare_replica = len(policy.ack_nodes) > policy.acks + 1 and not policy.never_promote
+    kind = "rolling-upgrade" if setup.seed in ROLLING_SEEDS and has_spare_replica else "convert"
     weight = sum(weight for _, weight in setup.faults) / 2
     return replace(setup, upgrades=True, faults=(*setup.faults, (kind, weight)))
 
@@ -254,15 +251,15 @@ def _with_restores(setup: Setup) -> Setup:
     """Make a third of the faults restores, and sometimes delay a node that is not needed."""
     rng = random.Random(f"{setup.seed}/restores")
     policy = setup.policy
-    is_spare = len(setup.data_nodes) > policy.acks + 1 > 1 and not policy.never_promote
-    if is_spare and rng.random() < 0.3:
-        late = frozenset([rng.choice(setup.data_nodes)])
-        preferred = policy.preferred - late
+    has_spare_replica = len(setup.data_nodes) > policy.acks + 1 > 1 and not policy.never_promote
+    if has_spare_replica and rng.random() < 0.3:
+        delayed = frozenset([rng.choice(setup.data_nodes)])
+        preferred = policy.preferred - delayed
         policy = replace(
             policy,
-            passive=late,
-            never_promote=late,
-            delayed=late,
+            passive=delayed,
+            never_promote=delayed,
+            delayed=delayed,
             preferred=preferred,
             upstreams={},
         )
@@ -291,7 +288,7 @@ def _with_sites(setup: Setup) -> Setup:
     return replace(setup, policy=policy)
 
 
-def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
+def _with_engine_features(setup: Setup, engine: EngineName) -> Setup:
     """Draw the features that the MariaDB model lacks: `applied`, more `acks` and cascades."""
     rng = random.Random(f"{setup.seed}/{engine}")
     ack_on: AckOn = "applied" if rng.random() < APPLIED_SHARE else "received"
@@ -309,30 +306,30 @@ def _cascade(seed: int, data_nodes: tuple[NodeId, ...]) -> Mapping[NodeId, NodeI
     if len(data_nodes) < CASCADE_NODES_MIN or rng.random() >= CASCADE_SHARE:
         return {}
     order = rng.sample(data_nodes, len(data_nodes))
-    below = order[2:3] if len(data_nodes) == CASCADE_NODES_MIN else order[3:]
-    return {node: rng.choice(order[1 : order.index(node)]) for node in below}
+    cascaded = order[2:3] if len(data_nodes) == CASCADE_NODES_MIN else order[3:]
+    return {node: rng.choice(order[1 : order.index(node)]) for node in cascaded}
 
 
-def _drawn(seed: int) -> Setup:
+def _base_setup(seed: int) -> Setup:
     """Return the random mixture, specialized to the store or to one of `MOMENTS` for some seeds."""
-    setup = _mixed(seed)
+    setup = _mixed_setup(seed)
     if seed % SPECIAL_EVERY == STORE_PLACE:
-        return _of_the_store(setup)
+        return _with_store_faults(setup)
     if seed % SPECIAL_EVERY == MOMENT_PLACE:
-        return _of_one_moment(setup, MOMENTS)
+        return _with_single_fault(setup, MOMENTS)
     return setup
 
 
-def _of_late_knowledge(setup: Setup) -> Setup:
+def _with_stale_state(setup: Setup) -> Setup:
     """Specialize a seed to one of `LATE_MOMENTS`, with slow changes of upstream."""
     follow_s = random.Random(f"{setup.seed}/follow").uniform(*FOLLOW_S)
-    setup = _of_one_moment(setup, LATE_MOMENTS, every=LATE_EVERY)
+    setup = _with_single_fault(setup, LATE_MOMENTS, every=LATE_EVERY)
     return replace(
         setup, follow_s=follow_s, are_requests_bound=True, store_patience_s=LATE_TIMEOUT_S
     )
 
 
-def _of_one_moment(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) -> Setup:
+def _with_single_fault(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) -> Setup:
     """Keep a single kind of fault, with its policy. Successive such seeds take them in turn."""
     name, policy = moments[setup.seed // every % len(moments)]
     return replace(
@@ -344,7 +341,7 @@ def _of_one_moment(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) 
     )
 
 
-def _of_the_store(setup: Setup) -> Setup:
+def _with_store_faults(setup: Setup) -> Setup:
     """Target only the store.
 
     Short logs make members restart from snapshots and send them, and small messages keep several in
@@ -365,7 +362,7 @@ def _of_the_store(setup: Setup) -> Setup:
     )
 
 
-def _mixed(seed: int) -> Setup:
+def _mixed_setup(seed: int) -> Setup:
     """Draw the general setup, in which all kinds of fault occur with random weights."""
     rng = random.Random(f"{seed}/setup")
     shape = rng.choices(["three", "witness", "five"], [6, 2, 2])[0]
@@ -393,7 +390,7 @@ def _mixed(seed: int) -> Setup:
             stall=rng.choice([0.0, 0.0, 0.0005]),
         ),
         clock_rates=tuple(1.0 + rng.uniform(-CLOCK_SKEW_MAX, CLOCK_SKEW_MAX) for _ in nodes),
-        faults=_focused(
+        faults=_focus_faults(
             seed,
             tuple((name, weight * rng.choice(SWARM_FACTORS)) for name, weight in FAULTS.items()),
         ),
@@ -404,7 +401,9 @@ def _mixed(seed: int) -> Setup:
     )
 
 
-def _focused(seed: int, faults: tuple[tuple[str, float], ...]) -> tuple[tuple[str, float], ...]:
+def _focus_faults(
+    seed: int, faults: tuple[tuple[str, float], ...]
+) -> tuple[tuple[str, float], ...]:
     """Give every sixth seed a single kind of fault, taking those of `FOCUSED` in turn.
 
     They wait for rare situations, which other faults would usually disturb.
@@ -422,10 +421,10 @@ def _policy(
     acks = rng.choices([1, 0, 2], [8, 1, 1 if len(data_nodes) > 3 else 0])[0]
     on_timeout: Literal["block", "degrade"] = rng.choice(["block", "degrade"])
     degrade_failover: Literal["refuse", "lossy"] = rng.choice(["refuse", "refuse", "lossy"])
-    never, preferred = _preferences(seed, data_nodes)
+    never_promote, preferred = _preferences(seed, data_nodes)
     return Policy(
         data_nodes=data_nodes,
-        never_promote=never,
+        never_promote=never_promote,
         preferred=preferred,
         return_to_preferred=bool(preferred),
         return_calm_s=5.0,
@@ -443,12 +442,12 @@ def _preferences(
 ) -> tuple[frozenset[NodeId], frozenset[NodeId]]:
     """Draw the never-promoted and the preferred nodes, usually none, from a separate stream."""
     rng = random.Random(f"{seed}/preferences")
-    never: set[NodeId] = set()
+    never_promote: set[NodeId] = set()
     if len(data_nodes) > 2 and rng.random() < 0.2:
-        never = {rng.choice(data_nodes)}
-    able = [node for node in data_nodes if node not in never]
-    preferred = {rng.choice(able)} if rng.random() < 0.3 else set()
-    return frozenset(never), frozenset(preferred)
+        never_promote = {rng.choice(data_nodes)}
+    promotable = [node for node in data_nodes if node not in never_promote]
+    preferred = {rng.choice(promotable)} if rng.random() < 0.3 else set()
+    return frozenset(never_promote), frozenset(preferred)
 
 
 def misfortunes(setup: Setup) -> tuple[str, ...]:
@@ -464,25 +463,25 @@ def misfortunes(setup: Setup) -> tuple[str, ...]:
 
 def narrowed(setup: Setup, choices: Choices) -> Setup:
     """Restrict a setup to the nodes in `choices`, and reset the rates in `choices.quiet`."""
-    foreign = [name for name in choices.nodes if name not in setup.nodes]
-    unknown = [name for name in choices.quiet if name not in misfortunes(setup)]
-    if foreign or unknown:
+    unknown_nodes = [name for name in choices.nodes if name not in setup.nodes]
+    unknown_rates = [name for name in choices.quiet if name not in misfortunes(setup)]
+    if unknown_nodes or unknown_rates:
         raise Rejected(
-            f"the choices name {', '.join(foreign + unknown)}, which the run of seed {setup.seed}"
-            f" does not have ({setup})",
+            f"the choices name {', '.join(unknown_nodes + unknown_rates)}, which the run of seed"
+            f" {setup.seed} does not have ({setup})",
             hint="The file is for another seed or another version of primacy.",
         )
-    kept = [place for place, node in enumerate(setup.nodes) if node in choices.nodes]
+    kept_indexes = [place for place, node in enumerate(setup.nodes) if node in choices.nodes]
     data_nodes = tuple(node for node in setup.data_nodes if node in choices.nodes)
     narrow = replace(
         setup,
-        nodes=tuple(setup.nodes[place] for place in kept),
+        nodes=tuple(setup.nodes[place] for place in kept_indexes),
         data_nodes=data_nodes,
         policy=_restricted(setup.policy, data_nodes),
-        clock_rates=tuple(setup.clock_rates[place] for place in kept),
+        clock_rates=tuple(setup.clock_rates[place] for place in kept_indexes),
     )
     for name in choices.quiet:
-        narrow = _without(narrow, name)
+        narrow = _reset_misfortune(narrow, name)
     return narrow
 
 
@@ -501,12 +500,12 @@ def _restricted(policy: Policy, data_nodes: tuple[NodeId, ...]) -> Policy:
     )
 
 
-def _without(setup: Setup, name: str) -> Setup:
+def _reset_misfortune(setup: Setup, name: str) -> Setup:
     """Reset one of the `misfortunes` to its default."""
     if name == CLOCK_RATES:
         return replace(setup, clock_rates=(1.0,) * len(setup.nodes))
     part, rate = name.split(".")
-    of_part = getattr(setup, part)
-    default = next(each.default for each in fields(of_part) if each.name == rate)
-    changed = replace(of_part, **{rate: default})
+    rates = getattr(setup, part)
+    default = next(each.default for each in fields(rates) if each.name == rate)
+    changed = replace(rates, **{rate: default})
     return replace(setup, **{part: changed})

@@ -112,8 +112,8 @@ class Writer:
         self._uids = uids
         self._every_s = every_s
         self._rng: random.Random = world.stream(f"load/{name}")
-        self._place = 0
-        self._waiting = 0
+        self._router_index = 0
+        self._pending_uid = 0
         """The id of the write that awaits its answer, or 0."""
 
     def start_s(self) -> float:
@@ -124,23 +124,23 @@ class Writer:
         self._world.at(at_s, self._client, self._send)
 
     def _send(self) -> None:
-        uid = self._waiting = self._uids.next()
-        router = self._routers[self._place]
+        uid = self._pending_uid = self._uids.next()
+        router = self._routers[self._router_index]
 
         def answered(is_ok: bool) -> None:  # noqa: FBT001 - a message
-            if self._waiting != uid:
+            if self._pending_uid != uid:
                 return
-            self._waiting = 0
+            self._pending_uid = 0
             if is_ok:
                 self.ok_count += 1
                 self.ok_at_s = self._world.now_s
             else:
-                self._place = (self._place + 1) % len(self._routers)
-            self._again()
+                self._router_index = (self._router_index + 1) % len(self._routers)
+            self._schedule_next()
 
         def give_up() -> None:
-            if self._waiting == uid:
-                self._place = (self._place + 1) % len(self._routers)
+            if self._pending_uid == uid:
+                self._router_index = (self._router_index + 1) % len(self._routers)
                 self._send()
 
         self._network.send(
@@ -148,7 +148,7 @@ class Writer:
         )
         self._world.after(GIVE_UP_S, self._client, give_up)
 
-    def _again(self) -> None:
+    def _schedule_next(self) -> None:
         delay_s = self._every_s * (0.5 + self._rng.random())
         self._world.after(delay_s, self._client, self._send)
 
@@ -174,7 +174,7 @@ class DirectWriter:
         self._uids = uids
         self._every_s = every_s
         self._rng: random.Random = world.stream(f"load/{name}")
-        self._waiting = 0
+        self._pending_uid = 0
         """The id of the write that awaits its answer, or 0."""
 
     def start_s(self) -> float:
@@ -187,18 +187,18 @@ class DirectWriter:
     def _send(self) -> None:
         delay_s = self._every_s * (0.5 + self._rng.random())
         self._world.after(delay_s, self._client, self._send)
-        if not self._engine.process.is_running or self._waiting:
+        if not self._engine.process.is_running or self._pending_uid:
             return
         uid = self._uids.next()
 
         def replied(record: Record | None) -> None:
-            self._waiting = 0
+            self._pending_uid = 0
             if record is not None:
                 self.ok_count += 1
                 self._engine.witnesses.on_acknowledged(record.uid)
 
         if self._engine.write(uid, replied):
-            self._waiting = uid
+            self._pending_uid = uid
 
 
 AGAIN_S = 0.2

@@ -37,12 +37,12 @@ class StoreHistory:
 
     def read(self, asked: Revision, key: str, result: RangeResult) -> None:
         """Check the response to a linearizable read. `asked` is what `begin` returned for it."""
-        self._follows(asked, result.revision)
+        self._check_revision(asked, result.revision)
         for item in result.items:
-            held = self._value_at(item.key, result.revision)
-            if held != item:
+            stored = self._value_at(item.key, result.revision)
+            if stored != item:
                 raise InvariantBroken(
-                    NAME, f"read {item} at revision {result.revision}, but the store held {held}"
+                    NAME, f"read {item} at revision {result.revision}, but the store held {stored}"
                 )
         if not result.items and self._value_at(key, result.revision) is not None:
             raise InvariantBroken(
@@ -51,9 +51,9 @@ class StoreHistory:
 
     def wrote(self, asked: Revision, revision: Revision) -> None:
         """Check the response to a transaction."""
-        self._follows(asked, revision)
+        self._check_revision(asked, revision)
 
-    def _follows(self, asked: Revision, revision: Revision) -> None:
+    def _check_revision(self, asked: Revision, revision: Revision) -> None:
         """Check that a revision exists and is no older than any seen before the request."""
         self.checked_count += 1
         if revision < asked:
@@ -69,5 +69,5 @@ class StoreHistory:
         revisions = self._revisions.get(key)
         if revisions is None:
             return None
-        place = bisect_right(revisions, revision)
-        return self._values[key][place - 1] if place else None
+        changes_count = bisect_right(revisions, revision)
+        return self._values[key][changes_count - 1] if changes_count else None

@@ -157,7 +157,11 @@ class Invariants:
         self.on_renewed(Lease(lease.lease, lease.ttl_s), self._appended[lease.renewal, term])
 
     def on_renewed(self, lease: Lease, asked_s: float) -> None:
-        """Record a confirmed renewal, which may have no entry, and compare it with any expiry."""
+        """Record a confirmed renewal of a lease, and check that no expiry came too soon after it.
+
+        `asked_s` is when the renewal reached the store. A renewal may have no entry in the store's
+        log, and may be confirmed after the lease has expired.
+        """
         renewed_s = max(asked_s, self._renewed_s.get(lease.lease, asked_s))
         self._renewed_s[lease.lease] = renewed_s
         lived_s = self._expired_s.get(lease.lease, math.inf) - renewed_s
@@ -171,9 +175,9 @@ class Invariants:
         self, node: NodeId, batch: WatchBatch
     ) -> None:
         """Check that all members apply the same revision, and check its records the first time."""
-        known = self._batches.get(batch.revision)
-        if known is not None:
-            if known != batch:
+        applied_before = self._batches.get(batch.revision)
+        if applied_before is not None:
+            if applied_before != batch:
                 self.fail(
                     "linearizable-store",
                     f"{node} applied different changes at revision {batch.revision}",
@@ -305,7 +309,7 @@ class Invariants:
         sites = self._policy.ack_sites
         for node in (member.node for member in record.members):
             if node in self._policy.passive or (
-                sites and sites[node] == sites[record.primary.node]
+                sites and sites[node] == sites[record.primary.node]  # In the primary's own site.
             ):
                 self.fail("placement-is-respected", f"{node} may not be a member of {record}")
         self.ledger.recorded(record)
@@ -318,8 +322,8 @@ class Invariants:
         is_winner = primary is not None and record.heirs[-1] == Member(
             primary.node, primary.incarnation
         )
-        same = before is not None and replace(before, heirs=record.heirs) == record
-        if not is_winner or not same:
+        is_otherwise_same = before is not None and replace(before, heirs=record.heirs) == record
+        if not is_winner or not is_otherwise_same:
             self.fail(
                 "one-primary-per-epoch",
                 f"{record} is not a valid successor of {before} while the primary is {primary}",

@@ -158,7 +158,8 @@ class Search(Generic[State, Request, Answer]):
         masks from before it.
         """
         # `done` and `used` are bit masks of the answered and the open operations that are placed.
-        # `seen` has the values of `used` with which each point has been reached.
+        # A point of the search is a pair of `done` and the model's state. `seen` has the values of
+        # `used` with which each point has been reached.
         seen: dict[tuple[int, State], list[int]] = {}
         count = len(self._answered)
         for state, used in starts:
@@ -171,15 +172,15 @@ class Search(Generic[State, Request, Answer]):
                 elif choices:
                     place, state = choices.pop()
                     is_open = place >= count
-                    now_done = done if is_open else done | 1 << place
-                    now_used = used | 1 << (place - count) if is_open else used
-                    ways = seen.setdefault((now_done, state), [])
+                    next_done = done if is_open else done | 1 << place
+                    next_used = used | 1 << (place - count) if is_open else used
+                    earlier_masks = seen.setdefault((next_done, state), [])
                     # This point was reached before with a subset of these open operations.
-                    if any(each & now_used == each for each in ways):
+                    if any(each & next_used == each for each in earlier_masks):
                         continue
-                    ways.append(now_used)
+                    earlier_masks.append(next_used)
                     trail.append((place, choices, done, used))
-                    done, used = now_done, now_used
+                    done, used = next_done, next_used
                     if not is_open:
                         self._lift(place)
                     choices = self._choices(state, used)
@@ -214,19 +215,19 @@ class Search(Generic[State, Request, Answer]):
         answered = self._answered
         kinds = self._kinds
         # Of each kind of operation that may come next, take the one that was answered first.
-        soonest: dict[int, int] = {}
+        first_of_kind: dict[int, int] = {}
         while not self._is_answer[entry]:
             place = self._place[entry]
             kind = kinds[place]
-            other = soonest.get(kind, place)
+            other = first_of_kind.get(kind, place)
             if answered[place].answered_s <= answered[other].answered_s:
-                soonest[kind] = place
+                first_of_kind[kind] = place
             entry = self._next[entry]
         # The earliest remaining response. Nothing that was called after it can come next.
         blocking = self._place[entry]
         last = answered[blocking]
         choices: list[tuple[int, State]] = []
-        for place in soonest.values():
+        for place in first_of_kind.values():
             operation = answered[place]
             for after in model.after(state, operation.request, operation.answer):  # type: ignore[arg-type]  # Answered.
                 if after == state and model.is_silent(operation.request, operation.answer):  # type: ignore[arg-type]  # Answered.
@@ -246,7 +247,7 @@ class Search(Generic[State, Request, Answer]):
         for number, operation in enumerate(self._opens):
             twin = self._twins[number]
             # Of equal open operations, only the first unused one is tried.
-            is_next = not used >> number & 1 and (twin is None or used >> twin & 1)
+            is_next = not (used >> number) & 1 and (twin is None or (used >> twin) & 1)
             if not is_next or operation.called_s > blocking.answered_s:
                 continue
             for after in model.after_open(state, operation.request):
@@ -286,12 +287,12 @@ class Search(Generic[State, Request, Answer]):
 
 def twins(requests: Sequence[Hashable]) -> list[int | None]:
     """Return, for each request, the index of the previous equal request or None."""
-    last: dict[Hashable, int] = {}
-    found: list[int | None] = []
+    last_index: dict[Hashable, int] = {}
+    previous_equals: list[int | None] = []
     for place, request in enumerate(requests):
-        found.append(last.get(request))
-        last[request] = place
-    return found
+        previous_equals.append(last_index.get(request))
+        last_index[request] = place
+    return previous_equals
 
 
 def kinds(values: Iterable[Hashable]) -> list[int]:
@@ -307,9 +308,9 @@ def check(
     steps_max: int = STEPS_MAX,
 ) -> Finding[Request, Answer]:
     """Check that one object's history is linearizable. Raises `Rejected` after `steps_max`."""
-    listed = sorted(operations, key=lambda each: each.called_s)
-    answered = [each for each in listed if not each.is_open]
-    opens = [each for each in listed if each.is_open and not model.is_read(each.request)]
+    by_call_time = sorted(operations, key=lambda each: each.called_s)
+    answered = [each for each in by_call_time if not each.is_open]
+    opens = [each for each in by_call_time if each.is_open and not model.is_read(each.request)]
     search = Search(model, answered, opens, steps_max=steps_max)
     order = search.first([(model.initial, 0)])
     return Finding(order is not None, order or search.longest, search.steps_count)
@@ -331,12 +332,12 @@ def components(
             root[key] = key = root[root[key]]
         return key
 
-    listed = [(each, list(keys_of(each.request))) for each in operations]
-    for _, keys in listed:
+    keyed_operations = [(each, list(keys_of(each.request))) for each in operations]
+    for _, keys in keyed_operations:
         for key in keys[1:]:
             root[root_of(key)] = root_of(keys[0])
     parts: dict[str, list[Operation[Request, Answer]]] = {}
-    for operation, keys in listed:
+    for operation, keys in keyed_operations:
         if keys:
             parts.setdefault(root_of(keys[0]), []).append(operation)
     return list(parts.values())

@@ -14,6 +14,8 @@ from primacy.sim.engines.engine_log import Files, Record
 
 
 class Restores:
+    """Tracks where the current history begins, and what became of the earlier ones' writes."""
+
     def __init__(self, fail: Callable[[str, str], None]) -> None:
         self.first_epoch = Epoch(0)
         self._fail = fail
@@ -49,6 +51,7 @@ class Restores:
 
     def check_current(self, files: Files, epoch: Epoch, what: str) -> None:
         """Check the data of a node that is elected in `epoch` or acknowledges in it."""
+        # The epoch belongs to the current history, but the node's data to an earlier one.
         if epoch >= self.first_epoch > files.history and not files.is_absent:
             self._fail(
                 "discarded-history-stays-out",

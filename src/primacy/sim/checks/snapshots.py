@@ -26,7 +26,7 @@ class SeenKv(Kv):
     """Called for each write that changed the store."""
     on_expired: Callable[[LeaseRecord], None] | None = None
     """Called for each lease that expired."""
-    _since: list[tuple[LogIndex, Term, bytes, Applied]]
+    _entries_since: list[tuple[LogIndex, Term, bytes, Applied]]
     """The entries applied since the last snapshot, each with its result."""
     _copy: Kv | None = None
     """The state restored from the last snapshot, or None if it is not to be compared."""
@@ -38,8 +38,8 @@ class SeenKv(Kv):
             if isinstance(command, Write):
                 self.on_written(command, index)
         if self._copy is not None:
-            self._since.append((index, term, data, applied))
-            if len(self._since) > COMPARED_MAX:
+            self._entries_since.append((index, term, data, applied))
+            if len(self._entries_since) > COMPARED_MAX:
                 self._copy = None
         return applied
 
@@ -53,13 +53,13 @@ class SeenKv(Kv):
 
     def _end(self, lease: LeaseId) -> WatchBatch | None:
         """Check that the end of a lease deletes exactly the keys that are bound to it."""
-        bound = {each.key for each in self._keys.frozen() if each.lease == lease}
+        bound_keys = {each.key for each in self._keys.frozen() if each.lease == lease}
         batch = super()._end(lease)
-        gone = set() if batch is None else {change.key for change in batch.changes}
-        if gone != bound:
+        deleted_keys = set() if batch is None else {change.key for change in batch.changes}
+        if deleted_keys != bound_keys:
             detail = (
-                f"the end of lease {lease} deleted {sorted(gone)}, but its keys were"
-                f" {sorted(bound)}"
+                f"the end of lease {lease} deleted {sorted(deleted_keys)}, but its keys were"
+                f" {sorted(bound_keys)}"
             )
             raise InvariantBroken("a-lease-ends-with-its-keys", detail)
         return batch
@@ -76,13 +76,13 @@ class SeenKv(Kv):
         if tuple(copy.freeze()) != pieces:
             raise _broken(f"{meta}: the restored state differs from the saved one")
         if self._copy is not None:
-            self._go_on(self._copy, meta, pieces)
+            self._check_replay(self._copy, meta, pieces)
         self._copy = copy
-        self._since = []
+        self._entries_since = []
 
-    def _go_on(self, copy: Kv, meta: SnapshotMeta, pieces: tuple[bytes, ...]) -> None:
+    def _check_replay(self, copy: Kv, meta: SnapshotMeta, pieces: tuple[bytes, ...]) -> None:
         """Replay the recorded entries on the previous snapshot, and compare all results."""
-        for index, term, data, applied in self._since:
+        for index, term, data, applied in self._entries_since:
             if (other := copy.apply(index, term, data)) != applied:
                 raise _broken(f"entry {index}: {applied}, and {other} after a restart")
         if tuple(copy.freeze()) != pieces:

@@ -120,14 +120,14 @@ class Histories:
             self._sometimes("window with operations at a time")
         if group.opens:
             self._sometimes("window after a lost answer")
-        ends = self._ends(group, group.window, group.opens)
+        ends = self._end_states(group, group.window, group.opens)
         if not ends:
-            raise InvariantBroken(NAME, self._story(group))
+            raise InvariantBroken(NAME, self._explain_failure(group))
         self.configs_max = max(self.configs_max, len(ends))
         group.configs = ends
         group.window = []
 
-    def _ends(
+    def _end_states(
         self, group: Group, window: Iterable[StoreOperation], opens: Iterable[StoreOperation]
     ) -> set[Config[StoreState]]:
         """Return the states in which the window can end, or none if it is not linearizable."""
@@ -136,37 +136,37 @@ class Histories:
 
     # ---- failure reports
 
-    def _smallest(self, group: Group) -> tuple[list[StoreOperation], list[StoreOperation]]:
+    def _minimize(self, group: Group) -> tuple[list[StoreOperation], list[StoreOperation]]:
         """Minimize a failing window, and return it and the writes whose outcome is irrelevant.
 
         Dropping a read or making a write open can only make the rest easier to linearize, so what
         remains is a real violation.
         """
         window = list(group.window)
-        spared = list[StoreOperation]()
+        irrelevant_writes = list[StoreOperation]()
         for operation in tuple(window):
             rest = [each for each in window if each is not operation]
             is_read = self._model.is_read(operation.request)
-            more = spared if is_read else [*spared, operation]
-            opens = [*group.opens, *(replace(each, answered_s=inf) for each in more)]
-            if not self._ends(group, rest, opens):
-                window, spared = rest, more
-        return window, spared
+            candidate_writes = irrelevant_writes if is_read else [*irrelevant_writes, operation]
+            opens = [*group.opens, *(replace(each, answered_s=inf) for each in candidate_writes)]
+            if not self._end_states(group, rest, opens):
+                window, irrelevant_writes = rest, candidate_writes
+        return window, irrelevant_writes
 
-    def _story(self, group: Group) -> str:
+    def _explain_failure(self, group: Group) -> str:
         """Explain a window that cannot be linearized, for the failure's message.
 
         It lists the possible states `before`, the `open` writes, the writes that may have happened
         `or not`, and the operations that are `wrong` together.
         """
-        smallest, spared = self._smallest(group)
+        smallest, irrelevant_writes = self._minimize(group)
         states = sorted({str(state) for state, _ in group.configs})
         # Show only the open writes that have not taken effect in every possible state.
-        used = [used for _, used in group.configs]
+        masks = [mask for _, mask in group.configs]
         opens = [
             each
             for place, each in enumerate(group.opens)
-            if not all(one >> place & 1 for one in used)
+            if not all(mask >> place & 1 for mask in masks)
         ]
         count = "1 operation" if len(smallest) == 1 else f"{len(smallest)} operations"
         lines = [
@@ -174,7 +174,7 @@ class Histories:
             *(f"before: {each}" for each in states[:STARTS_SHOWN]),
             *([f"before: {len(states)} states in all"] if len(states) > STARTS_SHOWN else []),
             *(f"open:   {described(each)}" for each in opens[-OPENS_SHOWN:]),
-            *(f"or not: {described(each)}" for each in spared[-OPENS_SHOWN:]),
+            *(f"or not: {described(each)}" for each in irrelevant_writes[-OPENS_SHOWN:]),
             *(f"wrong:  {described(each)}" for each in smallest),
         ]
         return "\n    ".join(lines)
@@ -198,8 +198,8 @@ def asked(request: StoreRequest) -> str:
     )
     then = ", ".join(_op(op) for op in request.then)
     otherwise = ", ".join(_op(op) for op in request.otherwise)
-    wish = f"if {compares}: {then}" if compares else then
-    return f"{wish}; else {otherwise}" if otherwise else wish
+    main_branch = f"if {compares}: {then}" if compares else then
+    return f"{main_branch}; else {otherwise}" if otherwise else main_branch
 
 
 def _op(op: Put | Delete | Range) -> str:
@@ -222,6 +222,6 @@ def answered(answer: StoreAnswer | None) -> str:
             for each in answer.items
         )
         return f"{items or 'nothing'} at revision {answer.revision}"
-    held = "done" if answer.is_success else "the comparison failed"
-    inner = [answered(each) for each in answer.results if isinstance(each, RangeResult)]
-    return f"{held} at revision {answer.revision}" + "".join(f", read {each}" for each in inner)
+    outcome = "done" if answer.is_success else "the comparison failed"
+    reads = [answered(each) for each in answer.results if isinstance(each, RangeResult)]
+    return f"{outcome} at revision {answer.revision}" + "".join(f", read {each}" for each in reads)

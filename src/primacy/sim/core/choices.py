@@ -126,17 +126,17 @@ class Luck:
         self._replayed = (
             None if replayed is None else {each.kind: set(each.numbers) for each in replayed}
         )
-        self._asked: dict[str, int] = {}
+        self._opportunities: dict[str, int] = {}
         self._happened: dict[str, list[int]] = {}
 
     def strikes(self, kind: str, rng: random.Random, rate: float) -> bool:
         """Return whether a mishap of this kind occurs now. `rate` is its probability."""
-        number = self._asked[kind] = self._asked.get(kind, 0) + 1
+        number = self._opportunities[kind] = self._opportunities.get(kind, 0) + 1
         is_drawn = rng.random() < rate
-        is_so = is_drawn if self._replayed is None else number in self._replayed.get(kind, ())
-        if is_so:
+        does_occur = is_drawn if self._replayed is None else number in self._replayed.get(kind, ())
+        if does_occur:
             self._happened.setdefault(kind, []).append(number)
-        return is_so
+        return does_occur
 
     @property
     def record(self) -> tuple[Mishaps, ...]:

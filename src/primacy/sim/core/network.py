@@ -134,9 +134,9 @@ class Network:
 
     def forget_flows(self, host: str, flows: tuple[str, ...] = STORE_FLOWS + LOG_FLOWS) -> None:
         """Drop a host's connections, so that new messages do not queue behind old ones."""
-        gone = [key for key in self._last_arrival_s if host in (key[0], key[1]) and key[2] in flows]
-        for key in gone:
-            del self._last_arrival_s[key]
+        for source, target, flow in list(self._last_arrival_s):
+            if host in (source, target) and flow in flows:
+                del self._last_arrival_s[source, target, flow]
 
     def _arrive(
         self,

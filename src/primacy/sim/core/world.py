@@ -86,7 +86,7 @@ class World:
         self.seed = seed
         self.luck = luck or Luck()
         """Decides whether a message is lost or an fsync stalls, and records that for a replay."""
-        self._streams_of = f"{seed}+{salt}" if salt else str(seed)
+        self._stream_prefix = f"{seed}+{salt}" if salt else str(seed)
         self.now_s = 0.0
         self.trace = trace
         self.events_count = 0
@@ -94,23 +94,23 @@ class World:
         self.after_step: Callable[[], None] | None = None
         self._heap: list[Due] = []
         self._number = 0
-        self._processes = 0
+        self._processes_count = 0
         self._streams: dict[str, random.Random] = {}
 
     # ---- randomness
 
     def stream(self, concern: str) -> random.Random:
         """Return a concern's own generator, so that a new kind of fault does not shift others."""
-        found = self._streams.get(concern)
-        if found is None:
-            found = self._streams[concern] = random.Random(f"{self._streams_of}/{concern}")
-        return found
+        rng = self._streams.get(concern)
+        if rng is None:
+            rng = self._streams[concern] = random.Random(f"{self._stream_prefix}/{concern}")
+        return rng
 
     # ---- processes
 
     def process(self, name: str, host: str, clock: NodeClock) -> Process:
-        self._processes += 1
-        return Process(name, host, clock, self._processes)
+        self._processes_count += 1
+        return Process(name, host, clock, self._processes_count)
 
     def start(self, process: Process) -> None:
         process.generation += 1

@@ -136,8 +136,8 @@ class ForkingModel(StoppingModel):
     def _is_served_by(self, node: NodeId) -> bool:
         """Whether `node` is running and still has the log that follows this node's."""
         source = self.fleet[node]
-        removed = source.files.removed_until if isinstance(source, ForkingModel) else 0
-        return source.process.is_running and removed <= len(self.files.log)
+        removed_until = source.files.removed_until if isinstance(source, ForkingModel) else 0
+        return source.process.is_running and removed_until <= len(self.files.log)
 
     def _limit_wait(self, waited_s: float) -> None:
         """Give up a rewind whose primary has supplied no log for `SOURCE_SILENT_S`."""

@@ -71,7 +71,7 @@ class SimGuard:
     # ---- the agent's side
 
     async def arm(self, epoch: Epoch, deadline_s: float) -> None:
-        await self._reach()
+        await self._round_trip()
         page = self.page
         if page.closed_epoch >= epoch:
             raise Conflict(f"epoch {epoch} is closed", hint="It cannot be reopened.")
@@ -86,20 +86,20 @@ class SimGuard:
         self._raise_deadline(deadline_s)
 
     async def extend(self, epoch: Epoch, deadline_s: float) -> None:
-        await self._reach()
+        await self._round_trip()
         if self.page.epoch != epoch or self.page.state == "closed":
             raise Conflict(f"the page is not of epoch {epoch}", hint="Read the page.")
         self._raise_deadline(deadline_s)
 
     async def open(self, epoch: Epoch) -> None:
-        await self._reach()
+        await self._round_trip()
         if self.page.epoch != epoch or self.page.state == "closed":
             raise Conflict(f"the page is not of epoch {epoch}", hint="Read the page.")
         self.page.state = "open"
 
     async def close(self, epoch: Epoch, *, keep_deadline: bool = False) -> None:
         if self.process.is_up:
-            await self._reach()
+            await self._round_trip()
         else:
             await self._clock.sleep(LOCAL_S)
         if self.page.epoch <= epoch:
@@ -156,7 +156,7 @@ class SimGuard:
         page.close()
         self.engine.crash()
 
-    async def _reach(self) -> None:
+    async def _round_trip(self) -> None:
         """Model a round trip to the guard. Raises `Unavailable` if it is paused or dead."""
         waited_s = 0.0
         await self._clock.sleep(LOCAL_S)

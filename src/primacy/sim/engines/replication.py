@@ -240,15 +240,16 @@ class Receiver:
 
     def observed(self) -> Replication:
         files = self._engine.files
-        broken = APPLIER_ERROR if files.is_applier_broken else None
+        applier_error = APPLIER_ERROR if files.is_applier_broken else None
         return Replication(
             upstream=self.upstream,
             is_receiving=self.is_connected,
-            is_applying=self.upstream is not None and self.error is None and broken is None,
+            is_applying=self.upstream is not None and self.error is None and applier_error is None,
             acknowledges=self.is_acknowledging and self.upstream is not None,
-            error=self.error or broken,
+            error=self.error or applier_error,
             mismatch="" if self.error else files.mismatch,
-            is_diverged=self.error is not None or (broken is not None and files.is_row_in_the_way),
+            is_diverged=self.error is not None
+            or (applier_error is not None and files.is_row_in_the_way),
         )
 
     def start(self, upstream: NodeId, epoch: Epoch, *, acknowledge: bool) -> None:
@@ -378,9 +379,11 @@ class Receiver:
             engine.node,
             self._connection,
         )
-        engine.world.after(CONNECT_EVERY_S, engine.process, self._watch, self._connection)
+        engine.world.after(
+            CONNECT_EVERY_S, engine.process, self._check_connection, self._connection
+        )
 
-    def _watch(self, connection: int) -> None:
+    def _check_connection(self, connection: int) -> None:
         """Reconnect if the source has not answered or has been silent for too long."""
         if connection != self._connection or self.error is not None:
             return
@@ -389,5 +392,5 @@ class Receiver:
             self._connect()
         else:
             self._engine.world.after(
-                SILENCE_MAX_S / 2, self._engine.process, self._watch, connection
+                SILENCE_MAX_S / 2, self._engine.process, self._check_connection, connection
             )

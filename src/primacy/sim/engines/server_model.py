@@ -217,9 +217,9 @@ class ModelServer:
         return self.files.position(len(self.files.log))
 
     def _sending(self) -> Sending:
-        head = self.commits[0].record.sequence if self.commits else 0
+        oldest_sequence = self.commits[0].record.sequence if self.commits else 0
         return Sending(
-            waits_at=head if head <= self.files.synced else 0,
+            waits_at=oldest_sequence if oldest_sequence <= self.files.synced else 0,
             acks=self.acks,
             ack_on=self.ack_on,
             receivers=self.sender.receivers(),
@@ -256,11 +256,11 @@ class ModelServer:
         commits, files = self.commits, self.files
         if not commits:
             return
-        reached = self.sender.acknowledged_by(self.acks) if self.acks else files.synced
+        acknowledged_end = self.sender.acknowledged_by(self.acks) if self.acks else files.synced
         while commits and commits[0].record.sequence <= files.synced:
             record = commits[0].record
             # Only writes and heartbeats wait for acknowledgements.
-            if record.sequence > reached and record.kind in (Kind.WRITE, Kind.BEAT):
+            if record.sequence > acknowledged_end and record.kind in (Kind.WRITE, Kind.BEAT):
                 break
             commit = commits.popleft()
             files.committed = record.sequence

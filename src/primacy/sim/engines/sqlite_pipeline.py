@@ -106,8 +106,8 @@ class Pipeline:
         engine = self._engine
         if sequence > engine.data.synced:
             return False
-        is_asked = self._waits and engine.acks > 0
-        return not is_asked or engine.sender.acknowledged_by(engine.acks) >= sequence
+        needs_acks = self._waits and engine.acks > 0
+        return not needs_acks or engine.sender.acknowledged_by(engine.acks) >= sequence
 
     def break_off(self) -> None:
         """Fail all pending writes with an unknown outcome. Their records stay in the log."""

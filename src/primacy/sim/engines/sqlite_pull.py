@@ -65,10 +65,10 @@ class PullSource(Sender):
         super().__init__(engine)
         self.serving = Epoch(0)
         """The epoch whose log this source serves, or 0 if it serves none."""
-        self._held: dict[NodeId, int] = {}
+        self._acked_by_node: dict[NodeId, int] = {}
         """The last sequence that each node acknowledged, which stays valid after its session."""
         self._acks: Acks[None] = Acks(Epoch(0))
-        """The real counter that releases commits, which are checked against `_held` and disks."""
+        """The production counter, which releases commits. The checks use `_acked_by_node`."""
 
     @property
     def _sessions(self) -> Mapping[NodeId, Session]:
@@ -78,7 +78,7 @@ class PullSource(Sender):
         """Drop all state, because the process has exited."""
         super().forget()
         self.serving = Epoch(0)
-        self._held.clear()
+        self._acked_by_node.clear()
         self._acks = Acks(Epoch(0))
 
     def serve(self, epoch: Epoch) -> None:
@@ -92,22 +92,22 @@ class PullSource(Sender):
         self.serving = Epoch(0)
         for node in list(self._logins):
             self.detach(node)
-        self._held.clear()
+        self._acked_by_node.clear()
 
     def detach(self, node: NodeId) -> None:
         """Disconnect a node and discard its acknowledgements."""
-        self._held.pop(node, None)
+        self._acked_by_node.pop(node, None)
         self._acks.forget(node)
-        self._part(node)
+        self._disconnect(node)
 
-    def _part(self, node: NodeId) -> None:
+    def _disconnect(self, node: NodeId) -> None:
         """Disconnect a node, but keep what it has acknowledged."""
         connection = self._logins.get(node)
         super().detach(node)
         if connection is not None:
-            self._end(node, connection)
+            self._send_ended(node, connection)
 
-    def _end(self, node: NodeId, connection: int) -> None:
+    def _send_ended(self, node: NodeId, connection: int) -> None:
         self._deliver(self._engine.fleet[node], self._receiver(node).on_ended, connection)
 
     def _receiver(self, node: NodeId) -> "PullReceiver":
@@ -130,7 +130,7 @@ class PullSource(Sender):
         end = greeting.end.sequence if greeting.end is not None else 0
         if not self._may_have(node, greeting.epoch):
             del self._logins[node]
-            self._end(node, connection)
+            self._send_ended(node, connection)
         elif end < files.first:
             self._deliver(engine.fleet[node], receiver.on_purged, connection)
         elif not self.compares(greeting.end):
@@ -171,14 +171,14 @@ class PullSource(Sender):
         if not report.acknowledges:
             session.is_acknowledging = False
             if self._acks.withdraw(member, received=report.received):
-                self._held.pop(node, None)
+                self._acked_by_node.pop(node, None)
             return
         engine.witnesses.on_counted(engine, node, session.incarnation)
         if not session.is_acknowledging:
             session.is_acknowledging = True
             engine.witnesses.on_attached(node)
         is_applied = engine.ack_on == "applied"
-        self._held[node] = report.applied if is_applied else report.received
+        self._acked_by_node[node] = report.applied if is_applied else report.received
         received, applied = report.received, report.applied
         self._acks.report(member, session.epoch, received=received, applied=applied)
         engine.release()
@@ -189,13 +189,13 @@ class PullSource(Sender):
         return self._acks.held(Requirement(acks=count, ack_on=self._engine.ack_on))
 
     def holders(self, sequence: int) -> list[NodeId]:
-        return [node for node, held in self._held.items() if held >= sequence]
+        return [node for node, acked in self._acked_by_node.items() if acked >= sequence]
 
     def _send_keepalive(self) -> None:
         """Also disconnect the receivers that have been silent for too long."""
-        late_s = self._engine.world.now_s - SILENCE_S
-        for node in [each.node for each in self._sessions.values() if each.heard_at_s < late_s]:
-            self._part(node)
+        cutoff_s = self._engine.world.now_s - SILENCE_S
+        for node in [each.node for each in self._sessions.values() if each.heard_at_s < cutoff_s]:
+            self._disconnect(node)
         super()._send_keepalive()
 
 
@@ -209,22 +209,22 @@ class PullReceiver(Receiver):
     def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)
         self.confirmed = Epoch(0)
-        self._is_parted = False
+        self._has_diverged = False
 
     def observed(self) -> Replication:
         """Describe the replica for the agent.
 
         One that waits for disk space counts as acknowledging, since it resumes by itself.
         """
-        is_well = self.error is None and self.trouble is None and not self._engine.disk.is_full
+        is_healthy = self.error is None and self.trouble is None and not self._engine.disk.is_full
         return Replication(
             upstream=self.upstream,
             is_receiving=self.is_connected,
-            is_applying=self.upstream is not None and is_well,
+            is_applying=self.upstream is not None and is_healthy,
             acknowledges=self.is_acknowledging and self.upstream is not None and not self.error,
             error=self.error or self.trouble,
             mismatch=self._engine.files.mismatch,
-            is_diverged=self._is_parted,
+            is_diverged=self._has_diverged,
         )
 
     @property
@@ -249,7 +249,7 @@ class PullReceiver(Receiver):
     def forget(self) -> None:
         super().forget()
         self.confirmed = Epoch(0)
-        self._is_parted = False
+        self._has_diverged = False
 
     # ---- a session
 
@@ -279,7 +279,7 @@ class PullReceiver(Receiver):
         """Schedule a retry after the source ended or refused the session."""
         if connection == self._connection and self.error is None:
             self.is_connected = False
-            self._engine.world.after(AGAIN_S, self._engine.process, self._again, connection)
+            self._engine.world.after(AGAIN_S, self._engine.process, self._reconnect, connection)
 
     def on_parted(self, connection: int, source_end: Record | None) -> None:
         """Handle the answer that the source lacks this log's last record.
@@ -296,7 +296,7 @@ class PullReceiver(Receiver):
             self._engine.world.trace.sometimes("ahead of its source")
             return
         self.on_diverged(connection)
-        self._is_parted = True
+        self._has_diverged = True
 
     def on_purged(self, connection: int) -> None:
         if connection == self._connection:
@@ -330,17 +330,17 @@ class PullReceiver(Receiver):
         acknowledges = self.is_acknowledging and not is_full
         return Report(files.synced, min(files.applied, files.synced), acknowledges)
 
-    def _send_upstream(self, what: str, message: Greeting | Report) -> None:
-        """Send a message to the source's method that is named `what`."""
+    def _send_upstream(self, method_name: str, message: Greeting | Report) -> None:
+        """Send a message to the source's method that is named `method_name`."""
         engine = self._engine
         if self.upstream is None:
             return
         source = engine.fleet[self.upstream]
-        action = getattr(source.sender, what)
+        action = getattr(source.sender, method_name)
         engine.network.stream(
             engine.node, source.process, "acks", action, engine.node, self._connection, message
         )
 
-    def _again(self, connection: int) -> None:
+    def _reconnect(self, connection: int) -> None:
         if connection == self._connection and not self.is_connected:
             self._connect()

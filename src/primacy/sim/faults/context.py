@@ -92,27 +92,27 @@ class FaultContext:
         self, moment: Trigger, action: Callable[[NodeId], None], *, within_s: float
     ) -> None:
         """Run `action` within `within_s` of the next trigger. With 0, no time passes between."""
-        lot = self.rng
+        fault_rng = self.rng
 
-        def has_come(node: NodeId) -> None:
+        def on_trigger(node: NodeId) -> None:
             self.world.trace.sometimes(f"struck when {moment.value}")
-            delay_s = within_s * lot.random() ** 2
-            self.world.after(delay_s, None, self.within, lot, action, node)
+            delay_s = within_s * fault_rng.random() ** 2
+            self.world.after(delay_s, None, self.within, fault_rng, action, node)
 
-        self._moments.at_next(moment, has_come)
+        self._moments.at_next(moment, on_trigger)
 
     def at_once(self, moment: Trigger, action: Callable[[NodeId], None]) -> None:
         """Run `action` inside the step that fires the trigger, to affect what that step sends.
 
         `action` must not kill a process.
         """
-        lot = self.rng
+        fault_rng = self.rng
 
-        def has_come(node: NodeId) -> None:
+        def on_trigger(node: NodeId) -> None:
             self.world.trace.sometimes(f"struck when {moment.value}")
-            self.within(lot, action, node)
+            self.within(fault_rng, action, node)
 
-        self._moments.at_next(moment, has_come)
+        self._moments.at_next(moment, on_trigger)
 
     def when_settled(self, action: Callable[[NodeId], None]) -> Callable[[NodeId], None]:
         """Wrap `action` to run on the primary once it accepts writes with a full sync set.
@@ -240,10 +240,10 @@ class FaultContext:
 
         A *flow* is one kind of traffic on a link, such as "log" or "raft".
         """
-        cut = [(source, target, flow) for source, target in links for flow in flows]
-        self.network.flow_cuts.update(cut)
+        blocked_flows = [(source, target, flow) for source, target in links for flow in flows]
+        self.network.flow_cuts.update(blocked_flows)
         undo = self.network.flow_cuts.difference_update
-        self.later(low_s, high_s or 4 * self.ttl_s, undo, cut)
+        self.later(low_s, high_s or 4 * self.ttl_s, undo, blocked_flows)
 
     def both_ways(self, name: NodeId) -> list[tuple[str, str]]:
         """Return all links from and to a node, as (source, target)."""

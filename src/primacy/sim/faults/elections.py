@@ -39,14 +39,14 @@ class ElectionFaults:
         possibly with an empty disk.
         """
         leader = self._context.leader() or name
-        slow = self._context.rng.choice(self._context.names)
-        disk = self._context.nodes[slow].member.disk
+        slow_node = self._context.rng.choice(self._context.names)
+        disk = self._context.nodes[slow_node].member.disk
         disk.slowness = 50.0
         self._context.later(0.5, 2 * self._context.ttl_s, setattr, disk, "slowness", 1.0)
-        self._context.at_next(Trigger.VOTED, self._stumble, within_s=0.0)
+        self._context.at_next(Trigger.VOTED, self._crash_voter, within_s=0.0)
         self._context.crash_agent(leader)
 
-    def _stumble(self, name: NodeId) -> None:
+    def _crash_voter(self, name: NodeId) -> None:
         """Crash a member that has just voted, sometimes wipe its disk, and restart it at once."""
         node = self._context.nodes[name]
         if not node.agent_process.is_running:
@@ -64,8 +64,8 @@ class ElectionFaults:
         """Partition a member until the leader crashes, so it may campaign with a stale log."""
         context = self._context
         leader = context.leader() or name
-        stale = context.other_than(leader)
-        links = context.both_ways(stale)
+        stale_node = context.other_than(leader)
+        links = context.both_ways(stale_node)
         cut = [(one, other, flow) for one, other in links for flow in STORE_FLOWS]
         context.network.flow_cuts.update(cut)
         after_s = context.ttl_s * context.rng.uniform(0.3, 1.0)
@@ -83,13 +83,13 @@ class ElectionFaults:
         links = context.both_ways(leader)
         cut: Cut = [(one, other, flow) for one, other in links for flow in PEER_FLOWS]
         context.network.flow_cuts.update(cut)
-        context.at_next(Trigger.LED, partial(self._succeed_briefly, leader, cut), within_s=0.0)
+        context.at_next(Trigger.LED, partial(self._crash_successor, leader, cut), within_s=0.0)
         context.after(2 * context.ttl_s, context.network.flow_cuts.difference_update, cut)
 
-    def _succeed_briefly(self, before: NodeId, cut: Cut, name: NodeId) -> None:
-        """Crash the new leader `name` after a moment, and reconnect the one from `before`."""
+    def _crash_successor(self, old_leader: NodeId, cut: Cut, name: NodeId) -> None:
+        """Crash the new leader `name` after a moment, and reconnect `old_leader`."""
         context = self._context
-        if name == before:
+        if name == old_leader:
             return
         after_s = context.rng.uniform(0.005, 0.1)
         context.after(after_s, context.crash_agent, name, 2 * context.ttl_s, context.ttl_s)
@@ -103,15 +103,15 @@ class ElectionFaults:
         links = [(name, each) for each in context.names if each != name]
         if context.rng.random() < 0.5:
             links += [(each, name) for each in context.names if each != name]
-        late = [(one, other, "raft") for one, other in links]
+        delayed_flows = [(one, other, "raft") for one, other in links]
         lag_s = context.ttl_s * context.rng.uniform(0.2, 1.5)
-        context.network.lags_s.update(dict.fromkeys(late, lag_s))
+        context.network.lags_s.update(dict.fromkeys(delayed_flows, lag_s))
         context.after(
-            context.ttl_s * context.rng.uniform(0.02, 0.5), self._connect_anew, name, late
+            context.ttl_s * context.rng.uniform(0.02, 0.5), self._connect_anew, name, delayed_flows
         )
 
-    def _connect_anew(self, name: NodeId, late: Cut) -> None:
+    def _connect_anew(self, name: NodeId, delayed_flows: Cut) -> None:
         """End the delay, so that new messages overtake those that are still on their way."""
-        for link in late:
+        for link in delayed_flows:
             self._context.network.lags_s.pop(link, None)
         self._context.network.forget_flows(name, ("raft",))

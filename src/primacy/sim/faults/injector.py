@@ -131,19 +131,19 @@ class FaultInjector:
         self.upgrades = UpgradeFaults(context)
         self.damaged_disks = DamageFaults(context)
         self.partial = PartialFaults(context)
-        flights = DelayedRequests(context, outages)
-        ambushes = FaultSequences(
-            context, outages=outages, cuts=cuts, damage=self._damage, flights=flights
+        delays = DelayedRequests(context, outages)
+        sequences = FaultSequences(
+            context, outages=outages, cuts=cuts, damage=self._damage, flights=delays
         )
         # By name, the function that injects each fault at a given node.
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             **outages.kinds,
             **cuts.kinds,
             **self._damage.kinds,
-            **flights.kinds,
+            **delays.kinds,
             **ElectionFaults(context, self._damage).kinds,
-            **DataLossFaults(context, cuts=cuts, damage=self._damage, flights=flights).kinds,
-            **ambushes.kinds,
+            **DataLossFaults(context, cuts=cuts, damage=self._damage, flights=delays).kinds,
+            **sequences.kinds,
             **self._requests.kinds,
             **self._membership.kinds,
             **self.restores.kinds,
@@ -159,7 +159,7 @@ class FaultInjector:
         if self._is_over:
             return
         world = self._context.world
-        striking = self._chooser.next_strike(world.now_s, self._every_s, self._fault_of)
+        striking = self._chooser.next_strike(world.now_s, self._every_s, self._draw_fault)
         if striking is not None:
             world.at(striking.at_s, None, self._strike, striking)
 
@@ -172,8 +172,8 @@ class FaultInjector:
                     hint="Correct the choices file.",
                 )
 
-    def _fault_of(self, lot: random.Random) -> str:
-        return lot.choices(self._names, self._weights)[0]
+    def _draw_fault(self, rng: random.Random) -> str:
+        return rng.choices(self._names, self._weights)[0]
 
     def heal(self) -> None:
         """Stop injecting faults, and repair all hosts, links and disks."""
@@ -196,13 +196,13 @@ class FaultInjector:
         context, name = self._context, striking.fault
         node = striking.node
         if node is None:
-            node = striking.node = self._target(striking.lot)
+            node = striking.node = self._draw_node(striking.lot)
         context.world.note(node, "FAULT", name)
         context.world.trace.sometimes(f"fault {name}")
         context.within(striking.rng, self.kinds[name], node)
         self.start()
 
-    def _target(self, rng: random.Random) -> NodeId:
+    def _draw_node(self, rng: random.Random) -> NodeId:
         """Choose the primary 40% of the time, the store's leader 20%, and otherwise any node."""
         draw = rng.random()
         primary = self._context.primary()

@@ -33,11 +33,11 @@ class OperatorRequests:
         """The keys of the requests that may be in the store."""
         # A change of the policy is listed twice, so that it is drawn twice as often.
         self._requests: list[Callable[[NodeId], None]] = [
-            self._copy,
+            self._reinit,
             self._restart_database,
             self._pause,
-            self._other_policy,
-            self._other_policy,
+            self._change_policy,
+            self._change_policy,
         ]
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {"operator": self._next_request}
 
@@ -53,7 +53,7 @@ class OperatorRequests:
         if context.rng.random() < 0.3:
             context.later(0.0, context.ttl_s, context.crash_host, context.primary() or name)
 
-    def _ask(self, key: str, value: bytes, *, for_s: float) -> None:
+    def _write_request(self, key: str, value: bytes, *, for_s: float) -> None:
         """Write a request to the store, and delete it after `for_s`."""
         self._keys.add(key)
         self._context.write(Put(key, value))
@@ -64,27 +64,27 @@ class OperatorRequests:
             self._keys.discard(key)
             self._context.write(Delete(key))
 
-    def _copy(self, name: NodeId) -> None:
+    def _reinit(self, name: NodeId) -> None:
         """Ask for a `reinit`. A task's field `of` names the data or the start that it replaces."""
         incarnation = self._context.nodes[name].engine.files.incarnation
         if incarnation is not None:
             task = NodeTask(request_id=f"o{self._count}", node=name, kind="reinit", of=incarnation)
-            self._ask_of(name, task)
+            self._request_task(name, task)
 
     def _restart_database(self, name: NodeId) -> None:
         start = str(self._context.nodes[name].engine.starts)
         task = NodeTask(request_id=f"o{self._count}", node=name, kind="restart-database", of=start)
-        self._ask_of(name, task)
+        self._request_task(name, task)
 
-    def _ask_of(self, name: NodeId, task: NodeTask) -> None:
+    def _request_task(self, name: NodeId, task: NodeTask) -> None:
         for_s = DURATION_TTLS * self._context.ttl_s
-        self._ask(node_key(TASKS_PREFIX, name), encoded(task), for_s=for_s)
+        self._write_request(node_key(TASKS_PREFIX, name), encoded(task), for_s=for_s)
 
     def _pause(self, name: NodeId) -> None:
         del name
-        self._ask(PAUSE_KEY, encoded(Pause()), for_s=2 * self._context.ttl_s)
+        self._write_request(PAUSE_KEY, encoded(Pause()), for_s=2 * self._context.ttl_s)
 
-    def _other_policy(self, name: NodeId) -> None:
+    def _change_policy(self, name: NodeId) -> None:
         """Set a random durability policy, which never allows a loss after degradation."""
         del name
         rng = self._context.rng
@@ -96,4 +96,4 @@ class OperatorRequests:
             degrade_failover="refuse",
         )
         for_s = self._context.ttl_s * rng.uniform(1.0, DURATION_TTLS)
-        self._ask(POLICY_KEY, encoded(policy), for_s=for_s)
+        self._write_request(POLICY_KEY, encoded(policy), for_s=for_s)

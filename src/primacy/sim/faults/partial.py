@@ -42,14 +42,14 @@ STAGGER_S = 0.3
 def expect_writes(context: FaultContext, within_s: float, what: str) -> None:
     """Check `writes-resume` at the end of `within_s`. `what` names the failure."""
 
-    def check(before: int) -> None:
-        if context.ledger.commits_count == before:
+    def check(commits_before: int) -> None:
+        if context.ledger.commits_count == commits_before:
             raise InvariantBroken("writes-resume", f"{what} still stops all writes")
 
-    def count() -> None:
+    def begin_counting() -> None:
         context.after(LAST_WRITE_S, check, context.ledger.commits_count)
 
-    context.after(within_s - LAST_WRITE_S, count)
+    context.after(within_s - LAST_WRITE_S, begin_counting)
 
 
 class PartialFaults:
@@ -57,7 +57,7 @@ class PartialFaults:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
-        self._quiet_until_s = QUIET_S
+        self._quiet_until_s = QUIET_S  # No fault begins before this time.
         self.has_crash_loop = False
         failures = {
             "black-hole": self._black_hole,

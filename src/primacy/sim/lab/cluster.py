@@ -124,9 +124,9 @@ class Cluster:
 
     def agreed_leader(self) -> Node | None:
         """The leader, if all running nodes outside `isolated` follow the same one of them."""
-        views = {n.name: n.leader for n in self.running() if n.name not in self.isolated}
-        leader, *others = set(views.values()) or {None}
-        return None if others or leader not in views else self.nodes[leader]
+        leader_by_node = {n.name: n.leader for n in self.running() if n.name not in self.isolated}
+        leader, *other_leaders = set(leader_by_node.values()) or {None}
+        return None if other_leaders or leader not in leader_by_node else self.nodes[leader]
 
     def count_since(self, first: int) -> Counter[str]:
         """The election messages sent from packet number `first` on, by kind."""

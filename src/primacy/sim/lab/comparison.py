@@ -72,7 +72,7 @@ class _Trial:
             self._favour(others[0 if scenario == "crash-lowest" else -1], others)
         # Let the cluster settle, so that only the second election is counted.
         cluster.run(1.1)
-        first = len(cluster.sent)
+        first_packet = len(cluster.sent)
         began_s = cluster.now_s
         self._max_leaders = self._max_claimants = 0
         if scenario == "partition":
@@ -81,7 +81,7 @@ class _Trial:
         else:
             leader.status = "paused" if scenario == "pause" else "down"
         self._await_leader()
-        counts: Counter[str] = cluster.count_since(first)
+        counts: Counter[str] = cluster.count_since(first_packet)
         took_s = cluster.now_s - began_s
         cluster.isolated = set()
         if scenario == "pause":

@@ -41,11 +41,11 @@ class MemberFiles:
             if write.snapshot != self.snapshot:
                 self._keep(write.snapshot, received[write.snapshot])
         if write.entries:
-            first = write.entries[0].index
-            base = self.entries[0].index if self.entries else LogIndex(self.snapshot.index + 1)
-            if first > base + len(self.entries):
-                raise InvariantBroken("log-is-dense", f"entry {first} does not fit the log")
-            del self.entries[max(0, first - base) :]
+            first_index = write.entries[0].index
+            log_start = self.entries[0].index if self.entries else LogIndex(self.snapshot.index + 1)
+            if first_index > log_start + len(self.entries):
+                raise InvariantBroken("log-is-dense", f"entry {first_index} does not fit the log")
+            del self.entries[max(0, first_index - log_start) :]
             self.entries.extend(write.entries)
 
     def take_snapshot(self, meta: SnapshotMeta, pieces: tuple[bytes, ...]) -> None:
@@ -98,8 +98,9 @@ class MemberFiles:
             raise Corrupt(f"entry {min(self.rotten)} of the log is damaged", hint=hint)
         if not self.is_snapshot_rotten:
             return
-        reaches_to = self.entries[0].index if self.entries else self.snapshot.index + 1
-        if self.older[0].index + 1 < reaches_to:
+        log_start = self.entries[0].index if self.entries else self.snapshot.index + 1
+        # The older snapshot can take its place only if the log continues it without a gap.
+        if self.older[0].index + 1 < log_start:
             raise Corrupt(
                 f"snapshot {self.snapshot.index} is damaged, and no other matches the log",
                 hint=hint,

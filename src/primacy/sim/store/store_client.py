@@ -89,18 +89,18 @@ class SimStore:
         self._world = world
         self._network = network
         self._members = members
-        self._order = sorted(members)
+        self._member_names = sorted(members)
         self._process = process
         self._history = history
         self._on_asked = on_asked
         self._on_watched = on_watched
         self._timeout_s = timeout_s
         self._clock = SimClock(world, process)
-        self._target = node if node in members else self._order[0]
+        self._target = node if node in members else self._member_names[0]
         self._session: SessionId | None = None
         self._opening: asyncio.Future[SessionId] | None = None
         self._sequence = 0
-        self._open: set[int] = set()
+        self._open_sequences: set[int] = set()
         """The sequence numbers of the writes that are still in progress."""
 
     # ---- the `Store` interface
@@ -109,21 +109,21 @@ class SimStore:
         self, key: str, *, is_prefix: bool = False, is_serializable: bool = False
     ) -> RangeResult:
         body = Read(Range(key, is_prefix=is_prefix), is_serializable)
-        asked = self._history.begin()
-        answer = await self._persist(body, is_write=False)
+        oldest_allowed = self._history.begin()
+        answer = await self._retry_until_answered(body, is_write=False)
         if not isinstance(answer, RangeResult):
             raise self._error(answer)
         if not is_serializable:
-            self._history.read(asked, key, answer)
+            self._history.read(oldest_allowed, key, answer)
         return answer
 
     async def txn(self, txn: Txn) -> TxnResult:
         self._on_asked(self._node, txn)
-        asked = self._history.begin()
+        oldest_allowed = self._history.begin()
         answer = await self._write(Commit(txn))
         if not isinstance(answer, Committed):
             raise self._error(answer)
-        self._history.wrote(asked, answer.result.revision)
+        self._history.wrote(oldest_allowed, answer.result.revision)
         return answer.result
 
     async def grant(self, ttl_s: float) -> Lease:
@@ -138,12 +138,12 @@ class SimStore:
         if isinstance(answer, Renewed):
             return answer.lease
         if isinstance(answer, Failure) and answer.refusal is Refusal.NOT_LEADER:
-            self._turn(answer)
+            self._switch_member(answer)
             answer = await self._attempt(RenewLease(lease))
             if isinstance(answer, Renewed):
                 return answer.lease
         if answer is None or (isinstance(answer, Failure) and answer.refusal is Refusal.NOT_LEADER):
-            self._turn(answer)
+            self._switch_member(answer)
         raise self._error(answer)
 
     async def revoke(self, lease: LeaseId) -> None:
@@ -168,8 +168,8 @@ class SimStore:
             raise Unavailable("no member can be watched", hint="Retry shortly.")
         if from_revision <= host.member.kv.revision:
             for batch in host.member.kv.history.since(from_revision):
-                self._hand_over(host, queue, batch)
-        watcher = partial(self._hand_over, host, queue)
+                self._deliver(host, queue, batch)
+        watcher = partial(self._deliver, host, queue)
         host.watchers.append(watcher)
         try:
             batches = self._batches(
@@ -180,12 +180,12 @@ class SimStore:
                 from_revision=from_revision,
                 generation=host.process.generation,
             )
-            yield self._looked_at(batches, key, int(from_revision) - 1)
+            yield self._checked_for_gaps(batches, key, int(from_revision) - 1)
         finally:
             if watcher in host.watchers:
                 host.watchers.remove(watcher)
 
-    async def _looked_at(
+    async def _checked_for_gaps(
         self, batches: AsyncIterator[WatchBatch], key: str, after: int
     ) -> AsyncIterator[WatchBatch]:
         """Pass the batches on, and have each checked for a gap since the one before."""
@@ -196,20 +196,20 @@ class SimStore:
 
     def _watched_member(self) -> MemberHost:
         """Prefer this node's member, then a reachable one. If none is fit, return any."""
-        own = self._members.get(self._node)
-        if own is not None and own.can_be_watched:
-            return own
-        others = [self._members[name] for name in self._order if name != self._node]
-        able = [each for each in others if each.can_be_watched and self._is_linked(each)]
-        return able[0] if able else own or others[0]
+        local = self._members.get(self._node)
+        if local is not None and local.can_be_watched:
+            return local
+        others = [self._members[name] for name in self._member_names if name != self._node]
+        usable = [each for each in others if each.can_be_watched and self._is_linked(each)]
+        return usable[0] if usable else local or others[0]
 
     def _is_linked(self, host: MemberHost) -> bool:
-        network, own = self._network, self._node
-        return not network.is_cut(own, host.node, "watch") and not network.is_cut(
-            host.node, own, "watch"
+        network, node = self._network, self._node
+        return not network.is_cut(node, host.node, "watch") and not network.is_cut(
+            host.node, node, "watch"
         )
 
-    def _hand_over(
+    def _deliver(
         self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", batch: WatchBatch | None
     ) -> None:
         """Deliver a batch to a watch. None means that a snapshot has replaced the history."""
@@ -218,7 +218,7 @@ class SimStore:
         else:
             self._network.stream(host.node, self._process, "watch", queue.put_nowait, batch)
 
-    async def _next(
+    async def _next_batch(
         self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", generation: int
     ) -> WatchBatch | None:
         """Wait for the next batch.
@@ -233,9 +233,9 @@ class SimStore:
                 async with asyncio.timeout(WATCH_LOOK_S):
                     return await queue.get()
             except TimeoutError:
-                is_own = host.node == self._node
+                is_local = host.node == self._node
                 is_fit = host.can_be_watched and host.process.generation == generation
-                if not is_fit or not (is_own or self._is_linked(host)):
+                if not is_fit or not (is_local or self._is_linked(host)):
                     raise Unavailable(f"{host.node} is silent", hint="Watch another.") from None
 
     async def _batches(
@@ -251,7 +251,7 @@ class SimStore:
         """Yield the matching changes in order, and raise if a revision is missing."""
         next_revision = int(from_revision)
         while True:
-            batch = await self._next(host, queue, generation)
+            batch = await self._next_batch(host, queue, generation)
             if batch is None:
                 raise Compacted(asked=next_revision, oldest=next_revision)
             if batch.revision < next_revision:
@@ -259,9 +259,9 @@ class SimStore:
             if batch.revision > next_revision:
                 raise Unavailable(f"{host.node} was cut off meanwhile", hint="List again.")
             next_revision = batch.revision + 1
-            seen = matches(batch, key, is_prefix=is_prefix)
-            if seen is not None:
-                yield seen
+            matching = matches(batch, key, is_prefix=is_prefix)
+            if matching is not None:
+                yield matching
 
     # ---- writing exactly once
 
@@ -270,13 +270,13 @@ class SimStore:
         session = await self._session_id()
         self._sequence += 1
         sequence = self._sequence
-        self._open.add(sequence)
+        self._open_sequences.add(sequence)
         try:
             # The lowest open sequence tells the store which replies it may forget.
-            command = Write(session, sequence, min(self._open), body)
-            answer = await self._persist(command, is_write=True)
+            command = Write(session, sequence, min(self._open_sequences), body)
+            answer = await self._retry_until_answered(command, is_write=True)
         finally:
-            self._open.discard(sequence)
+            self._open_sequences.discard(sequence)
         if isinstance(answer, Failure) and answer.refusal is Refusal.SESSION_UNKNOWN:
             self._session = None
         return answer
@@ -284,47 +284,46 @@ class SimStore:
     async def _session_id(self) -> SessionId:
         if self._session is not None:
             return self._session
-        answer = await self._persist(OpenSession(), is_write=False)
+        answer = await self._retry_until_answered(OpenSession(), is_write=False)
         if not isinstance(answer, SessionOpened):
             raise self._error(answer)
         if self._session is None:
             self._session = answer.session
         return self._session
 
-    async def _persist(self, body: RequestBody, *, is_write: bool) -> Answer | None:
+    async def _retry_until_answered(self, body: RequestBody, *, is_write: bool) -> Answer | None:
         """Retry until there is a final answer. Return None for a write of unknown outcome."""
         began_s = self._clock.now_s()
-        # `is_sent` becomes true once an attempt may have taken effect.
-        is_sent = False
+        may_have_applied = False
         while self._clock.now_s() - began_s < self._timeout_s:
             answer = await self._attempt(body)
             match answer:
                 case None:
-                    is_sent = True
-                    self._turn(None)
+                    may_have_applied = True
+                    self._switch_member(None)
                 case Failure(refusal=Refusal.NOT_LEADER):
-                    is_known = answer.leader is not None and answer.leader != self._target
-                    self._turn(answer)
-                    if not is_known:
+                    names_other_leader = answer.leader is not None and answer.leader != self._target
+                    self._switch_member(answer)
+                    if not names_other_leader:
                         await self._clock.sleep(PAUSE_S)
                 case Failure(refusal=Refusal.UNKNOWN):
-                    is_sent = True
+                    may_have_applied = True
                     await self._clock.sleep(PAUSE_S)
                 case Failure(refusal=Refusal.UNAVAILABLE):
                     await self._clock.sleep(PAUSE_S)
                 case _:
                     return answer
-        if is_write and is_sent:
+        if is_write and may_have_applied:
             return None
         return Failure(Refusal.UNAVAILABLE, "no leader answered in time", "Retry shortly.")
 
-    def _turn(self, answer: Answer | None) -> None:
+    def _switch_member(self, answer: Answer | None) -> None:
         """Switch to the leader that the answer names, or else to the next member."""
         if isinstance(answer, Failure) and answer.leader is not None:
             self._target = answer.leader
             return
-        place = self._order.index(self._target)
-        self._target = self._order[(place + 1) % len(self._order)]
+        place = self._member_names.index(self._target)
+        self._target = self._member_names[(place + 1) % len(self._member_names)]
 
     async def _attempt(self, body: RequestBody) -> Answer | None:
         """Send one request to the current member. Return None on a timeout."""
