@@ -286,21 +286,21 @@ class Capabilities:
 
         `uncounted` names the replicas that never acknowledge, which `replica_count` leaves out.
         """
-        others = ""
+        uncounted_note = ""
         if uncounted:
-            others = (
+            uncounted_note = (
                 f", not counting {', '.join(uncounted)} (a replica cannot acknowledge if it has a"
                 " purpose, does not vote or is in the disaster-recovery site)"
             )
         if self.acks_max is not None and (isinstance(acks, str) or acks > self.acks_max):
             allowed = " or ".join(str(each) for each in range(self.acks_max + 1))
-            more = f"; for any number: {self.alternative}" if self.alternative else ""
-            return f"{self.name} supports {allowed}{more}"
+            suggestion = f"; for any number: {self.alternative}" if self.alternative else ""
+            return f"{self.name} supports {allowed}{suggestion}"
         if replica_count == 0 and acks != 0:
-            return f"one data node has no replica that could acknowledge{others}"
+            return f"one data node has no replica that could acknowledge{uncounted_note}"
         if isinstance(acks, int) and acks > replica_count:
             replicas = "replica" if replica_count == 1 else "replicas"
-            return f"{replica_count + 1} data nodes have {replica_count} {replicas}{others}"
+            return f"{replica_count + 1} data nodes have {replica_count} {replicas}{uncounted_note}"
         return ""
 
 

@@ -79,9 +79,9 @@ class Settings:
 def library_hint(periods: Sequence[Settings], key: str) -> str:
     """Say how to provide a library that a replay lacks."""
     names = ", ".join(sorted({name for each in periods for name in each.libraries}))
-    loaded = f"The server had loaded {names}. " if names else ""
+    preamble = f"The server had loaded {names}. " if names else ""
     return (
-        f"{loaded}A restore loads no library because an archive names it. Install it, and give"
+        f"{preamble}A restore loads no library because an archive names it. Install it, and give"
         f" --config with a file that names it in {key}."
     )
 

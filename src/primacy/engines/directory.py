@@ -92,7 +92,7 @@ class DataDirectory(Generic[M]):
         """Return whether the space available to the server is nearly used up, with hysteresis."""
         needed_bytes = full_bytes + (FREE_AGAIN_BYTES if self._is_full else 0)
         places = (self._layout.root, self._layout.data)
-        self._is_full = any(_lacks(each, needed_bytes) for each in places)
+        self._is_full = any(_lacks_space(each, needed_bytes) for each in places)
         return self._is_full
 
     def mark(self) -> M | None:
@@ -186,7 +186,7 @@ def _read_mark(layout: Layout, marks: type[M]) -> M | None:
         return None
 
 
-def _lacks(place: Path, needed_bytes: int) -> bool:
+def _lacks_space(place: Path, needed_bytes: int) -> bool:
     """Return whether too little space is free. A disk that cannot be queried counts as full."""
     try:
         return free_bytes(place) < needed_bytes

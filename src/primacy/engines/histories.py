@@ -17,7 +17,7 @@ def parting(branches: Collection[Branch], held: Collection[Branch], end: int) ->
     log. The log diverges at the first later epoch that begins at a sequence which it has used.
     """
     last_shared_epoch = max((each.epoch for each in branches if each in held), default=0)
-    beyond = [
+    later_branches = [
         each for each in branches if each.epoch > last_shared_epoch and each.first_sequence <= end
     ]
-    return min(beyond, key=lambda each: (each.first_sequence, each.epoch), default=None)
+    return min(later_branches, key=lambda each: (each.first_sequence, each.epoch), default=None)

@@ -77,14 +77,14 @@ class Installations(msgspec.Struct, frozen=True, kw_only=True):
 def read_installations(state_dir: Path) -> Installations:
     path = state_dir / FILE_NAME
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Installations)
+        installations = msgspec.json.decode(path.read_bytes(), type=Installations)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return Installations()
     except (msgspec.DecodeError, UnicodeError) as error:
         hint = "Remove it, and name the programs of the data's version in the configuration."
         raise Corrupt(f"{path} cannot be read: {error}", hint=hint) from error
-    check_version(path, found.format, FORMAT)
-    return found
+    check_version(path, installations.format, FORMAT)
+    return installations
 
 
 def write_installations(state_dir: Path, installations: Installations) -> None:
@@ -98,12 +98,12 @@ def real_directory(program: str) -> str:
 
 def program_version(program: str | Path, owner: Owner = None) -> str:
     """Return the version that a server program prints, or an empty string. Blocks once per file."""
-    if (found := shutil.which(program, path=SEARCH_PATH)) is None:
+    if (path := shutil.which(program, path=SEARCH_PATH)) is None:
         return ""
     try:
-        info = Path(found).stat()
+        info = Path(path).stat()
         identity = (info.st_ino, info.st_mtime_ns, info.st_size)
-        return _printed_version(str(Path(found).absolute()), owner, identity)
+        return _printed_version(str(Path(path).absolute()), owner, identity)
     except (OSError, subprocess.SubprocessError):
         return ""
 
@@ -119,8 +119,9 @@ def _printed_version(program: str, owner: Owner, _identity: tuple[int, ...]) -> 
 
 def short_version(text: str) -> str:
     """Return 15.4 for `15.4 (Debian)`, 10.11.9 for `10.11.9-MariaDB`, and 19.0 for `19beta1`."""
-    found = re.match(r"\d+(\.\d+)*", text)
-    return "" if found is None else found[0] + ("" if found[1] else ".0")
+    match = re.match(r"\d+(\.\d+)*", text)
+    # The group is missing if the version has only one part.
+    return "" if match is None else match[0] + ("" if match[1] else ".0")
 
 
 def check_path(bin_dir: str) -> None:

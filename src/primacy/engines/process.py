@@ -29,9 +29,10 @@ SEARCH_PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
 
 READY_POLL_S = 0.01
 READY_POLL_MAX_S = 0.25
-# A start gets a finding after the first time, and counts as stuck if it is idle for the second.
 START_SHOWN_AFTER_S = 10.0
+"""A start that takes longer than this gets a finding."""
 START_STUCK_AFTER_S = 60.0
+"""A starting server counts as stuck once it has been idle for this long."""
 START_WORK_WITHIN_S = 5.0
 """A server that only retries or refuses connections takes longer to do noticeable work."""
 
@@ -76,7 +77,7 @@ class ServerProcess:
         # Reads the server's last output. It is set only while an exit would be unexpected.
         self._last_output: Callable[[], str] | None = None
         self._exit_error = ""
-        self._stuck_output = ""
+        self._stuck_output = ""  # The server's last output at the time when its start got stuck.
         self.deleted_at_shutdown = ""
         """A file that the server deletes when it begins to shut down.
 
@@ -324,7 +325,7 @@ def file_stamp(path: str) -> str:
 
 def program_path(name: str) -> str:
     """Locate a program. Raises `Rejected` if it is not installed."""
-    found = shutil.which(name, path=SEARCH_PATH) if "/" not in name else name
-    if found is None or not Path(found).exists():
+    path = shutil.which(name, path=SEARCH_PATH) if "/" not in name else name
+    if path is None or not Path(path).exists():
         raise Rejected(f"{name} is not installed", hint="Install the package that has it.")
-    return found
+    return path

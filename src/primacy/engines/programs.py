@@ -148,7 +148,7 @@ async def running(
     owner: Owner = None,
 ) -> AsyncIterator["Program"]:
     """Run a program, and kill it if it is still running when the context exits."""
-    problem: PrimacyError | OSError | None = None
+    body_error: PrimacyError | OSError | None = None
     async with AsyncExitStack() as stack:
         with ExitStack() as child_ends:
             stdin, child_stdin = socket.socketpair()
@@ -173,11 +173,11 @@ async def running(
             try:
                 yield program
             except (PrimacyError, OSError) as error:
-                problem = error  # Raised below: a task group would wrap it in a group.
+                body_error = error  # Raised below: a task group would wrap it in a group.
             finally:
                 program.kill()
-    if problem is not None:
-        raise problem
+    if body_error is not None:
+        raise body_error
 
 
 async def _output_stream(

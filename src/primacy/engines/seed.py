@@ -108,7 +108,7 @@ def _copy_entries(
         if entry.name == "lost+found" or not (entry.is_dir() or entry.is_file()):
             continue
         copy = target / entry.name
-        with _checked(folder, entry) as inner:
+        with _pinned_entry(folder, entry) as inner:
             if inner.path.is_dir():
                 copy.mkdir(mode=0o700)
                 _copy_entries(inner, copy, owner, report)
@@ -126,12 +126,12 @@ def _copy_entries(
 
 
 @contextmanager
-def _checked(folder: _Entry, entry: Path) -> Iterator[_Entry]:
+def _pinned_entry(folder: _Entry, entry: Path) -> Iterator[_Entry]:
     """Pin an entry of `folder`, after following it if it is a link."""
     shown, linkers = folder.shown / entry.name, folder.linkers
-    with _pinned(entry, os.O_NOFOLLOW) as itself, _pinned(entry) as path:
-        if os.geteuid() == 0 and not path.samefile(itself):
-            linkers |= {folder.path.stat().st_uid, itself.stat().st_uid} - {0}
+    with _pinned(entry, os.O_NOFOLLOW) as unfollowed, _pinned(entry) as path:
+        if os.geteuid() == 0 and not path.samefile(unfollowed):
+            linkers |= {folder.path.stat().st_uid, unfollowed.stat().st_uid} - {0}
         # A user's link may lead only to that user's files, or root would copy others' for them.
         if others := linkers - {path.stat().st_uid}:
             raise Rejected(

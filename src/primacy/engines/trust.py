@@ -45,11 +45,11 @@ _TRACED = re.compile(r"(?:trying file=|=> |^\t)(/.*?)(?: \(0x[0-9a-f]+\))?$", re
 def check_trusted(programs: Iterable[Path], state_dir: Path, owner: Owner = None) -> None:
     """Raise `Rejected` unless the programs may be run. `owner` is the server's user. Blocks."""
     inspection = _Inspection(state_dir.resolve())
-    files = {inspection.program(each): each for each in programs}
-    libraries = {path for file in files for path in _linked(file, owner)}
+    given_by_real_path = {inspection.program(each): each for each in programs}
+    libraries = {path for file in given_by_real_path for path in _linker_paths(file, owner)}
     # A prefix is the directory above `bin`, both by a program's real path and by the given one.
-    for prefix in {each.parent.parent for pair in files.items() for each in pair}:
-        libraries.update(_loadable(prefix))
+    for prefix in {each.parent.parent for pair in given_by_real_path.items() for each in pair}:
+        libraries.update(_plugin_paths(prefix))
     for path in sorted(libraries):
         inspection.library(path)
 
@@ -59,7 +59,7 @@ def check_loadable(file: Path, state_dir: Path, administrator: int) -> None:
     _Inspection(state_dir.resolve(), administrator).library(file.absolute())
 
 
-def _linked(program: Path, owner: Owner) -> list[Path]:
+def _linker_paths(program: Path, owner: Owner) -> list[Path]:
     """Return every path at which the dynamic linker looks for the program's libraries."""
     try:
         done = run_briefly([str(program), "--version"], owner=owner, environment=_TRACE)
@@ -69,7 +69,7 @@ def _linked(program: Path, owner: Owner) -> list[Path]:
     return [Path(each) for each in _TRACED.findall(done.stdout + done.stderr)]
 
 
-def _loadable(prefix: Path) -> Iterator[Path]:
+def _plugin_paths(prefix: Path) -> Iterator[Path]:
     """Yield the plugin folders of an installation, and the libraries in them."""
     for folder in (prefix / name for name in LIBRARY_FOLDERS):
         if folder.is_dir():
@@ -96,7 +96,7 @@ class _Inspection:
         if not stat.S_ISREG(info.st_mode) or not os.access(file, os.X_OK):
             raise Rejected(f"{program} is not a program", hint="Install the new version there.")
         for each in (folder, file.parent):
-            self._check_holder(each, program)
+            self._check_containing_folder(each, program)
         return file
 
     def library(self, path: Path) -> None:
@@ -109,14 +109,14 @@ class _Inspection:
         except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
             # The first part of the path that is missing or cannot be reached.
             real = Path(error.filename)
-        self._check_holder(real if real.is_dir() else real.parent, path)
+        self._check_containing_folder(real if real.is_dir() else real.parent, path)
 
-    def _check_holder(self, folder: Path, of: Path) -> None:
-        """Refuse `folder` as the place of file `of` if it is sticky or in the state directory."""
+    def _check_containing_folder(self, folder: Path, file: Path) -> None:
+        """Refuse `folder` as the place of `file` if it is sticky or in the state directory."""
         if folder.stat().st_mode & stat.S_ISVTX:
             raise _untrusted(folder, "every user can create files in it")
         if folder.is_relative_to(self._state_dir):
-            what = f"{of} is in the node's state directory"
+            what = f"{file} is in the node's state directory"
             raise Rejected(what, hint="Install the programs elsewhere.")
 
     def _resolve(self, path: Path, links_left: int = LINKS_MAX) -> Path:
@@ -146,12 +146,12 @@ class _Inspection:
         if not info.st_mode & stat.S_IWGRP:  # With an ACL, this bit limits all named entries.
             return ""
         # Without an ACL, the write bit belongs to the owning group.
-        for tag, rights, who in _acl(path) or [(_ACL_OWNING_GROUP, _ACL_WRITE, 0)]:
-            group = info.st_gid if tag == _ACL_OWNING_GROUP else who
+        for tag, rights, entry_id in _acl(path) or [(_ACL_OWNING_GROUP, _ACL_WRITE, 0)]:
+            group = info.st_gid if tag == _ACL_OWNING_GROUP else entry_id
             if not rights & _ACL_WRITE:
                 continue
-            if tag == _ACL_USER and who not in self._administrators:
-                return f"through its ACL, user {who}"
+            if tag == _ACL_USER and entry_id not in self._administrators:
+                return f"through its ACL, user {entry_id}"
             if tag in (_ACL_OWNING_GROUP, _ACL_GROUP) and group not in self._own_groups:
                 return f"the members of group {group}"
         return ""
@@ -159,12 +159,12 @@ class _Inspection:
     def _has_no_other_member(self, gid: int) -> bool:
         """Whether only administrators belong to the group."""
         try:
-            listed = set(grp.getgrgid(gid).gr_mem)
+            members = set(grp.getgrgid(gid).gr_mem)
         except KeyError:
-            listed = set()
+            members = set()
         users = pwd.getpwall()
-        listed |= {each.pw_name for each in users if each.pw_gid == gid}
-        return listed <= {each.pw_name for each in users if each.pw_uid in self._administrators}
+        members |= {each.pw_name for each in users if each.pw_gid == gid}
+        return members <= {each.pw_name for each in users if each.pw_uid in self._administrators}
 
 
 def _acl(path: Path) -> list[tuple[int, int, int]]:

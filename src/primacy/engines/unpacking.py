@@ -90,7 +90,7 @@ class BaseReader:
 
     def read(self, count: int) -> bytes:
         data = b""
-        while len(data) < count and (piece := self._next(count - len(data))):
+        while len(data) < count and (piece := self._read_piece(count - len(data))):
             data += piece
         return data
 
@@ -105,7 +105,7 @@ class BaseReader:
             self.journal.changed(path)
             offset += skipped
             while offset < end:
-                if not (piece := self._next(end - offset)):
+                if not (piece := self._read_piece(end - offset)):
                     raise malformed("it ends in the middle of a file")
                 start = offset
                 while piece:
@@ -117,13 +117,13 @@ class BaseReader:
         finally:
             os.close(fd)
 
-    def _next(self, count: int) -> memoryview:
+    def _read_piece(self, count: int) -> memoryview:
         """Return up to `count` bytes from the current position, or none at the stream's end."""
-        done = self._start.done
+        resume_part = self._start.done
         # Jump over the parts that an earlier attempt has written.
-        if self._piece_end < done.offset <= self._position:
-            self._pieces = self._read_from(done)
-            self._piece_end = done.offset
+        if self._piece_end < resume_part.offset <= self._position:
+            self._pieces = self._read_from(resume_part)
+            self._piece_end = resume_part.offset
         while self._piece_end <= self._position:
             if (piece := next(self._pieces, None)) is None:
                 return memoryview(b"")
@@ -131,9 +131,9 @@ class BaseReader:
             self._piece_end = self._piece_end + len(piece)
         self._entry_part = self._entry_part or self._part
         start = len(self._piece) - (self._piece_end - self._position)
-        found = self._piece[start : start + count]
-        self._position += len(found)
-        return found
+        data = self._piece[start : start + count]
+        self._position += len(data)
+        return data
 
     def _read_from(self, first: PartStart) -> Iterator[bytes]:
         """Yield the pieces from part `first` on, and report a mark at the start of each new one."""

@@ -46,13 +46,14 @@ def activity(pid: int) -> Activity:
     io_bytes = cpu_ticks = 0
     pending = [pid]
     while pending:
-        pending += children(each := pending.pop())
+        pending += children(process := pending.pop())
         with suppress(OSError):
             # The command name is in parentheses and may contain spaces, so count from its end.
-            fields = Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()
-            # The time in user and in kernel mode, and below, the bytes read and written.
+            fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+            # These two fields are the time in user and in kernel mode.
             cpu_ticks += int(fields[11]) + int(fields[12])
-            counters = Path(f"/proc/{each}/io").read_bytes().split()
+            # The file begins with `rchar: N` and `wchar: N`, the bytes read and written.
+            counters = Path(f"/proc/{process}/io").read_bytes().split()
             io_bytes += int(counters[1]) + int(counters[3])
     return Activity(io_bytes, cpu_ticks)
 
@@ -60,17 +61,17 @@ def activity(pid: int) -> Activity:
 def is_overloaded(pid: int) -> bool:
     """Whether far more threads of a process tree want a processor than there are processors."""
     # How many more runnable threads are tolerated. The search ends when it is exceeded.
-    room = RUNNABLE_PER_CPU * len(os.sched_getaffinity(0))
+    spare_threads = RUNNABLE_PER_CPU * len(os.sched_getaffinity(0))
     pending = [pid]
-    while pending and room >= 0:
-        pending += children(each := pending.pop())
+    while pending and spare_threads >= 0:
+        pending += children(process := pending.pop())
         with suppress(OSError):
-            for thread in Path(f"/proc/{each}/task").iterdir():
+            for thread in Path(f"/proc/{process}/task").iterdir():
                 with suppress(OSError):
-                    room -= 1 if _is_runnable(thread) else 0
-                if room < 0:
+                    spare_threads -= 1 if _is_runnable(thread) else 0
+                if spare_threads < 0:
                     break
-    return room < 0
+    return spare_threads < 0
 
 
 def is_loop_overloaded(pid: int) -> bool:
@@ -99,20 +100,21 @@ class ProgressWatch:
         """Work that takes longer than `within_s` to become noticeable does not count."""
         self._within_s = within_s
         self._pid = pid
-        # The times of the start, the last progress, the last measurement and `_counted`.
-        self.began_s = self._advanced_s = self._measured_s = self._counted_s = now_s
-        # The totals at the last progress, and those from which further work is counted.
-        self.done = self._counted = Activity()
+        # When the watch began, progress was last seen, the totals were last measured, and the
+        # baseline was taken.
+        self.began_s = self._advanced_s = self._measured_s = self._baseline_s = now_s
+        # `done` has the totals at the last progress. Further work is counted from `_baseline`.
+        self.done = self._baseline = Activity()
 
     def idle_s(self, now_s: float) -> float:
         """Return the time since the last progress. It measures at most four times a second."""
         if now_s - self._measured_s >= 0.25:
             self._measured_s = now_s
-            if (current := activity(self._pid)).has_advanced(self._counted):
-                self.done = self._counted = current
-                self._advanced_s = self._counted_s = now_s
+            if (current := activity(self._pid)).has_advanced(self._baseline):
+                self.done = self._baseline = current
+                self._advanced_s = self._baseline_s = now_s
             # Too little was done in `within_s`. Start counting anew, so that it cannot add up.
-            elif now_s - self._counted_s >= self._within_s:
-                self._counted = current
-                self._counted_s = now_s
+            elif now_s - self._baseline_s >= self._within_s:
+                self._baseline = current
+                self._baseline_s = now_s
         return now_s - self._advanced_s

@@ -21,8 +21,8 @@ def group_folders(root: Path, controller: str, sibling: str = "") -> Iterator[Pa
     for line in lines:
         # A line is `0::/path` in version 2, and for example `4:cpu,cpuacct:/path` in version 1.
         _, controllers, name = line.split(":", 2)
-        own = Path(name.lstrip("/"))
-        for group in (own.parent / sibling if sibling else own, *own.parents):
+        own_group = Path(name.lstrip("/"))
+        for group in (own_group.parent / sibling if sibling else own_group, *own_group.parents):
             if not controllers:
                 yield mount / group
             elif controller in controllers.split(","):

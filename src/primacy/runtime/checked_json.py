@@ -13,7 +13,7 @@ import msgspec
 
 T = TypeVar("T")
 
-_CHECKED = re.compile(rb'(.*),"checksum":"(.*)"}', re.DOTALL)
+_CHECKED = re.compile(rb'(?P<text>.*),"checksum":"(?P<checksum>.*)"}', re.DOTALL)
 
 
 def encode(record: msgspec.Struct) -> bytes:
@@ -23,8 +23,8 @@ def encode(record: msgspec.Struct) -> bytes:
 
 def decode(content: bytes, kind: type[T]) -> T:
     """Raises `msgspec.DecodeError` if the content is damaged."""
-    checked = _CHECKED.fullmatch(content)
-    if checked is not None and checked[2] != _checksum(checked[1]):
+    match = _CHECKED.fullmatch(content)
+    if match is not None and match["checksum"] != _checksum(match["text"]):
         raise msgspec.DecodeError("its checksum is wrong")
     try:
         return msgspec.json.decode(content, type=kind)

@@ -32,8 +32,8 @@ def is_full(error: OSError) -> bool:
 
 def free_bytes(directory: Path) -> int:
     """Return the space available to an unprivileged user on the disk of `directory`."""
-    found = os.statvfs(directory)
-    return found.f_bavail * found.f_frsize
+    statistics = os.statvfs(directory)
+    return statistics.f_bavail * statistics.f_frsize
 
 
 def make_open_folder(path: Path) -> None:
@@ -59,8 +59,8 @@ def replace_file(
     A crash leaves either the old or the new content, and possibly a `.new` file. `mode` ignores the
     umask, unless it is None. `owner` is a (uid, gid) pair and requires root.
     """
-    beside = path.with_name(path.name + ".new")
-    fd = new_file(beside, mode=0o666 if mode is None else PRIVATE)
+    temporary = path.with_name(path.name + ".new")
+    fd = new_file(temporary, mode=0o666 if mode is None else PRIVATE)
     with os.fdopen(fd, "wb") as file:
         for piece in pieces:
             file.write(piece)
@@ -70,7 +70,7 @@ def replace_file(
         if owner is not None:
             os.fchown(fd, *owner)
         os.fsync(fd)
-    beside.rename(path)
+    temporary.rename(path)
     sync_directory(path.parent)
 
 

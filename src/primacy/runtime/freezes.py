@@ -61,7 +61,7 @@ class FreezeWatch:
         """When the latest freeze was noticed, in boot time."""
         self.trusted_until_s = math.inf
         """Before this time, no freeze can have ended unnoticed."""
-        self._checked = threading.Condition()
+        self._check_done = threading.Condition()
         started = threading.Event()
         threading.Thread(target=self._run, args=(started,), name="freezes", daemon=True).start()
         started.wait(VERDICT_WITHIN_S)
@@ -69,10 +69,11 @@ class FreezeWatch:
     def catch_up(self) -> None:
         """Block until a freeze that has just ended has been dealt with."""
         now_s = _now_s()
-        with self._checked:
-            self._checked.wait_for(lambda: now_s < self.trusted_until_s, VERDICT_WITHIN_S)
+        with self._check_done:
+            self._check_done.wait_for(lambda: now_s < self.trusted_until_s, VERDICT_WITHIN_S)
 
     def was_frozen_since(self, boottime_s: float) -> bool:
+        """Whether a freeze has ended more than `QUEUED_S` after this time. It may block briefly."""
         self.catch_up()
         return boottime_s < self.resumed_s - QUEUED_S
 
@@ -104,9 +105,9 @@ class FreezeWatch:
                     each.mark_waiting()
 
     def _trust_until(self, until_s: float) -> None:
-        with self._checked:
+        with self._check_done:
             self.trusted_until_s = until_s
-            self._checked.notify_all()
+            self._check_done.notify_all()
 
 
 class _Sleeper:

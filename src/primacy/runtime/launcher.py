@@ -42,7 +42,7 @@ class Launcher:
             signal.signal(ignored, signal.SIG_IGN)
         self._listener = _listen(path)
         note_release(path)
-        for name in self._remembered():
+        for name in self._load_children():
             child = watch(name.pid, started=name.started)
             if child is not None:
                 self._children[name.pid] = child
@@ -53,11 +53,11 @@ class Launcher:
         poll = select.poll()
         poll.register(self._wakeup, select.POLLIN)
         poll.register(self._listener.fileno(), select.POLLIN)
-        known: set[int] = set()
-        while not (self._is_ending and not self._children):
+        polled_fds: set[int] = set()
+        while not self._is_ending or self._children:
             for child in self._children.values():
-                if child.fileno() not in known:
-                    known.add(child.fileno())
+                if child.fileno() not in polled_fds:
+                    polled_fds.add(child.fileno())
                     poll.register(child.fileno(), select.POLLIN)
             for fd, _ in poll.poll():
                 if fd == self._wakeup:
@@ -65,8 +65,8 @@ class Launcher:
                 elif fd == self._listener.fileno():
                     self._serve()
             for child in [each for each in self._children.values() if each.has_exited()]:
-                if child.fileno() in known:  # It may have exited before it was registered.
-                    known.remove(child.fileno())
+                if child.fileno() in polled_fds:  # It may have exited before it was registered.
+                    polled_fds.remove(child.fileno())
                     poll.unregister(child.fileno())
                 self._reap(child)
             if self._is_ending:
@@ -84,12 +84,12 @@ class Launcher:
                 _log(f"refused a request of uid {peer_uid(connection)}")
                 return
             try:
-                wanted, files = received(connection)
+                request, files = received(connection)
             except OSError as error:
                 _log(f"cannot read a request: {error}")
                 return
             try:
-                answer = self._launched(wanted)
+                answer = self._launch(request)
             finally:
                 for fd in files:
                     os.close(fd)
@@ -98,22 +98,22 @@ class Launcher:
             except OSError as error:
                 _log(f"cannot send an answer: {error}")
 
-    def _launched(self, wanted: Launch | None) -> dict[str, int | str]:
+    def _launch(self, request: Launch | None) -> dict[str, int | str]:
         """Start the process. Return the answer to the client: its `pid`, or a `reason`."""
-        if wanted is None or not wanted.argv:
+        if request is None or not request.argv:
             return {"reason": "not a request of this version"}
         if self._is_ending:
             return {"reason": "the launcher is ending"}
         try:
-            pid = spawn(wanted)
+            pid = spawn(request)
         except (PrimacyError, ValueError) as error:
             return {"reason": str(error)}
         child = watch(pid)
         if child is None:
             return {"reason": "it exited at once"}
         self._children[pid] = child
-        self._remember()
-        _log(f"started {pid}: {' '.join(wanted.argv)}")
+        self._save_children()
+        _log(f"started {pid}: {' '.join(request.argv)}")
         return {"pid": pid}
 
     # ---- children
@@ -126,7 +126,7 @@ class Launcher:
             _log(f"{child.name.pid} has exited; an earlier launcher had started it")
         del self._children[child.name.pid]
         child.close()
-        self._remember()
+        self._save_children()
 
     def _end_children(self) -> None:
         for child in self._children.values():
@@ -137,22 +137,22 @@ class Launcher:
 
     # ---- state for the next launcher
 
-    def _remember(self) -> None:
+    def _save_children(self) -> None:
         """Save the list of children. Errors such as a full disk are only logged."""
         names = [list(child.name) for child in self._children.values()]
-        beside = self._path.parent / f"{LAUNCHED_NAME}.new"
+        temporary = self._path.parent / f"{LAUNCHED_NAME}.new"
         try:
-            beside.write_text(json.dumps({"boot": boot_id().hex(), "launched": names}) + "\n")
-            beside.replace(self._path.parent / LAUNCHED_NAME)
+            temporary.write_text(json.dumps({"boot": boot_id().hex(), "launched": names}) + "\n")
+            temporary.replace(self._path.parent / LAUNCHED_NAME)
         except OSError as error:
             _log(f"{LAUNCHED_NAME} cannot be written: {error}")
 
-    def _remembered(self) -> list[ProcessName]:
+    def _load_children(self) -> list[ProcessName]:
         try:
-            known = json.loads((self._path.parent / LAUNCHED_NAME).read_text())
-            if known["boot"] != boot_id().hex():
+            saved = json.loads((self._path.parent / LAUNCHED_NAME).read_text())
+            if saved["boot"] != boot_id().hex():
                 return []
-            return [ProcessName(int(pid), int(started)) for pid, started in known["launched"]]
+            return [ProcessName(int(pid), int(started)) for pid, started in saved["launched"]]
         except FileNotFoundError:
             return []
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -168,13 +168,13 @@ def _listen(path: Path) -> socket.socket:
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    before = os.umask(0o177)
+    old_umask = os.umask(0o177)
     folder = os.open(path.parent, os.O_PATH | os.O_CLOEXEC)
     try:
         listener.bind(f"/proc/self/fd/{folder}/{path.name}")
     finally:
         os.close(folder)
-        os.umask(before)
+        os.umask(old_umask)
     listener.listen(16)
     return listener
 

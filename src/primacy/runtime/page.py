@@ -97,9 +97,8 @@ def boottime_ns() -> int:
 
 def decode(raw: bytes) -> Page | None:
     """Decode a page. Return None if it is torn or invalid."""
-    if len(raw) != PAGE_BYTES or _CHECKSUM.unpack_from(raw, _FIELDS.size)[0] != zlib.crc32(
-        raw[: _FIELDS.size]
-    ):
+    body, checksum = raw[: _FIELDS.size], raw[_FIELDS.size :]
+    if len(raw) != PAGE_BYTES or checksum != _CHECKSUM.pack(zlib.crc32(body)):
         return None
     magic, boot, pid, state, started, epoch, deadline_ns, sequence = _FIELDS.unpack_from(raw)
     if magic != MAGIC or state not in (1, 2, 3):
@@ -153,14 +152,14 @@ class PageReader:
         """
         raw = self._map[:PAGE_BYTES]
         if raw != self._raw:
-            self._remember(raw)
+            self._cache_page(raw)
         return epoch == self._open_epoch and self._now_ns() < self._deadline_ns
 
     def left_ns(self, epoch: int) -> int:
         """Return the time until the current deadline of `epoch`, or 0 if it is not permitted."""
         return max(0, self._deadline_ns - self._now_ns()) if self.permits(epoch) else 0
 
-    def _remember(self, raw: bytes) -> None:
+    def _cache_page(self, raw: bytes) -> None:
         """Decode and cache what `permits` needs. `_open_epoch` is -1 if no epoch is open."""
         page = decode(raw)
         if page is None:
@@ -181,7 +180,7 @@ class PageWriter:
     def __init__(self, path: Path, *, guard: ProcessName) -> None:
         """Lock and close the page. Raises `Conflict` if another process holds it."""
         self._fd, self._map = _open_locked(path)
-        self.page = replace(_last(self._map), boot=boot_id(), guard=guard)
+        self.page = replace(_previous_page(self._map), boot=boot_id(), guard=guard)
         self._write(state=PageState.CLOSED, deadline_ns=0)
 
     def __enter__(self) -> Self:
@@ -216,13 +215,13 @@ class PageWriter:
 
     def extend(self, epoch: int, deadline_ns: int) -> None:
         """Raise the deadline. A lower one changes nothing."""
-        self._require(epoch)
+        self._require_armed(epoch)
         if deadline_ns > self.page.deadline_ns:
             self._write(deadline_ns=deadline_ns)
 
     def open(self, epoch: int, *, now_ns: int) -> None:
         """Open an armed epoch before its deadline. Does nothing if it is already open."""
-        self._require(epoch)
+        self._require_armed(epoch)
         if now_ns >= self.page.deadline_ns:
             raise _refused(f"the deadline of epoch {epoch} has passed", "Stop the database.")
         if self.page.state is PageState.ARMED:
@@ -250,7 +249,7 @@ class PageWriter:
     def _state(self) -> str:
         return self.page.state.name.lower()
 
-    def _require(self, epoch: int) -> None:
+    def _require_armed(self, epoch: int) -> None:
         """Raise `Conflict` unless `epoch` is armed or open."""
         if epoch <= self.page.highest_closed:
             raise _refused(f"epoch {epoch} was closed, and closed is final", "Demote.")
@@ -284,7 +283,7 @@ def close_page(path: Path) -> Page:
     """
     fd, mapped = _open_locked(path)
     try:
-        last = _last(mapped)
+        last = _previous_page(mapped)
         page = replace(
             last,
             state=PageState.CLOSED,
@@ -345,7 +344,7 @@ def _open_locked(path: Path) -> tuple[int, mmap.mmap]:
         raise
 
 
-def _last(mapped: mmap.mmap) -> Page:
+def _previous_page(mapped: mmap.mmap) -> Page:
     """Read the previous writer's page.
 
     If it is torn, only its epoch is reliable (see docs/contributors/formats/page.md).

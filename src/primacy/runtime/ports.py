@@ -38,35 +38,35 @@ class PortBlocks:
         self._rng = rng
         self._claimant = claimant
         self._claims = Path(tempfile.gettempdir(), f"primacy-ports-{os.geteuid()}")
-        self._held: list[socket.socket] = []
-        self._left: list[int] = []
+        self._reservations: list[socket.socket] = []
+        self._unused_ports: list[int] = []
 
     def take(self, count: int) -> list[int]:
         """Return `count` distinct free ports. Raises `Unavailable` if all blocks are reserved."""
-        taken: list[int] = []
-        while len(taken) < count:
-            if not self._left:
-                self._left = self._another_block()
-            port = self._left.pop(0)
+        ports: list[int] = []
+        while len(ports) < count:
+            if not self._unused_ports:
+                self._unused_ports = self._reserve_block()
+            port = self._unused_ports.pop(0)
             if is_free(port):
-                taken.append(port)
-        return taken
+                ports.append(port)
+        return ports
 
     def take_range(self, count: int) -> int:
         """Return the first of `count` consecutive ports, at most `BLOCK_PORTS` of them."""
         # A partly used block may belong to a background cluster with a node that is down.
-        while len(self._left) < count or not all(map(is_free, self._left)):
-            self._left = self._another_block()
-        first = self._left[0]
-        self._left = self._left[count:]
+        while len(self._unused_ports) < count or not all(map(is_free, self._unused_ports)):
+            self._unused_ports = self._reserve_block()
+        first = self._unused_ports[0]
+        self._unused_ports = self._unused_ports[count:]
         return first
 
     def close(self) -> None:
         """Release all blocks."""
-        for each in self._held:
+        for each in self._reservations:
             each.close()
-        self._held.clear()
-        self._left.clear()
+        self._reservations.clear()
+        self._unused_ports.clear()
 
     def __enter__(self) -> "PortBlocks":
         return self
@@ -79,18 +79,18 @@ class PortBlocks:
     ) -> None:
         self.close()
 
-    def _another_block(self) -> list[int]:
+    def _reserve_block(self) -> list[int]:
         last = int(EPHEMERAL_RANGE.read_text().split()[0]) - BLOCK_PORTS
         starts = list(range(FIRST_PORT, last + 1, BLOCK_PORTS))
         self._rng.shuffle(starts)
         for start in sorted(starts, key=self._claimed_at_ns):
-            holder = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             try:
-                holder.bind(f"\0primacy-ports-{start}")
+                reservation.bind(f"\0primacy-ports-{start}")
             except OSError:
-                holder.close()  # The block is already reserved.
+                reservation.close()  # The block is already reserved.
                 continue
-            self._held.append(holder)
+            self._reservations.append(reservation)
             self._claim(start)
             return list(range(start, start + BLOCK_PORTS))
         raise Unavailable(
@@ -107,7 +107,7 @@ class PortBlocks:
             return 0
 
     def _claim(self, start: int) -> None:
-        """A cluster works without its claim, so a folder that cannot be used is no error."""
+        """Link the block to its claimant. Errors are ignored: a cluster works without that."""
         if self._claimant is None:
             return
         with suppress(OSError):

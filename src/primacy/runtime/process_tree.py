@@ -20,8 +20,8 @@ STOP_ROUNDS_MAX = 8
 
 def descendants() -> list[ProcessName]:
     """Return the running descendants of this process, which should be a subreaper."""
-    this = own_name()
-    return [name for name in family(this, with_session=False) if name != this]
+    this_process = own_name()
+    return [name for name in family(this_process, with_session=False) if name != this_process]
 
 
 def signal_each(names: Iterable[ProcessName], number: int) -> list[ProcessName]:
@@ -46,11 +46,11 @@ def kill_together(find: Callable[[], Iterable[ProcessName]]) -> list[ProcessName
     stopped: dict[ProcessName, None] = {}
     try:
         for _ in range(STOP_ROUNDS_MAX):
-            found = sorted({*find()} - {*stopped}, key=lambda name: (name.started, name.pid))
-            if not found:
+            newcomers = sorted({*find()} - {*stopped}, key=lambda name: (name.started, name.pid))
+            if not newcomers:
                 break
-            stopped |= dict.fromkeys(found)
-            signal_each(found, signal.SIGSTOP)
+            stopped |= dict.fromkeys(newcomers)
+            signal_each(newcomers, signal.SIGSTOP)
     finally:
         signal_each(reversed(stopped), signal.SIGKILL)
     return [*stopped]

@@ -71,8 +71,8 @@ def family(leader: ProcessName, *, with_session: bool = True) -> list[ProcessNam
     milliseconds, so keep this off the event loop.
     """
     entries = [entry for entry in map(_entry, _pids()) if entry is not None]
-    here = {entry.name.pid: entry.name for entry in entries}
-    is_reused = leader.pid in here and here[leader.pid] != leader
+    name_by_pid = {entry.name.pid: entry.name for entry in entries}
+    is_reused = leader.pid in name_by_pid and name_by_pid[leader.pid] != leader
     if is_reused:
         return []
     members = {leader.pid}
@@ -81,9 +81,9 @@ def family(leader: ProcessName, *, with_session: bool = True) -> list[ProcessNam
         for entry in entries
         if with_session and entry.session == leader.pid and entry.name.started >= leader.started
     )
-    found = 0
-    while found != len(members):  # Repeat until a round adds no descendant.
-        found = len(members)
+    previous_count = 0
+    while previous_count != len(members):  # Repeat until a round adds no descendant.
+        previous_count = len(members)
         members.update(entry.name.pid for entry in entries if entry.parent in members)
     return [entry.name for entry in entries if entry.name.pid in members and not entry.is_zombie]
 
@@ -189,11 +189,11 @@ def watch(pid: int, *, started: int | None = None) -> Watched | None:
         if error.errno in (errno.ESRCH, errno.ENOENT, errno.EINVAL):
             return None
         raise
-    begun = process_start_time(pid)
-    watched = Watched(ProcessName(pid, 0 if begun is None else begun), pidfd)
+    start_time = process_start_time(pid)
+    watched = Watched(ProcessName(pid, 0 if start_time is None else start_time), pidfd)
     # The start time is read after opening the pidfd. If it matches, the process already had this
     # pid when the pidfd was opened.
-    if begun is None or (started is not None and begun != started):
+    if start_time is None or (started is not None and start_time != started):
         watched.close()
         return None
     return watched
@@ -229,11 +229,11 @@ def _entry(pid: int) -> _Entry | None:
         text = read_proc_file(pid, "stat")
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last with `hidepid`.
         return None
-    rest = text[text.rindex(b")") + 2 :].split()
+    fields = text[text.rindex(b")") + 2 :].split()
     return _Entry(
-        name=ProcessName(pid, int(rest[_STARTED])),
-        parent=int(rest[_PARENT]),
-        session=int(rest[_SESSION]),
-        is_zombie=rest[_STATE] in (b"Z", b"X"),
-        is_stopped=rest[_STATE] == b"T",
+        name=ProcessName(pid, int(fields[_STARTED])),
+        parent=int(fields[_PARENT]),
+        session=int(fields[_SESSION]),
+        is_zombie=fields[_STATE] in (b"Z", b"X"),
+        is_stopped=fields[_STATE] == b"T",
     )

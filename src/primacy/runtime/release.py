@@ -20,10 +20,10 @@ NOTE_SUFFIX = ".release"
 def installed_release() -> str:
     """Return the release that a new process would run, or "" for one that does not tell."""
     try:
-        stated = re.search(r'^RELEASE = "(.+)"', Path(__file__).read_text(), re.MULTILINE)
+        match = re.search(r'^RELEASE = "(.+)"', Path(__file__).read_text(), re.MULTILINE)
     except OSError:
         return ""
-    return stated[1] if stated else ""
+    return match[1] if match else ""
 
 
 def note_release(beside: Path, release: str = RELEASE) -> None:

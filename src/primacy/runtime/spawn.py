@@ -129,16 +129,16 @@ def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional only.
     try:
         raw = json.loads(message)
-        wanted = int(bool(raw["has_stdout"])) + int(bool(raw["has_stderr"]))
-        if len(files) != wanted:
+        expected_count = int(bool(raw["has_stdout"])) + int(bool(raw["has_stderr"]))
+        if len(files) != expected_count:
             return None, files
-        handed = iter(files)
+        descriptors = iter(files)
         return (
             Launch(
                 argv=[str(word) for word in raw["argv"]],
                 environment={str(k): str(v) for k, v in raw["environment"].items()},
-                stdout=next(handed) if raw["has_stdout"] else None,
-                stderr=next(handed) if raw["has_stderr"] else None,
+                stdout=next(descriptors) if raw["has_stdout"] else None,
+                stderr=next(descriptors) if raw["has_stderr"] else None,
             ),
             files,
         )

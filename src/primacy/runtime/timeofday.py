@@ -29,9 +29,9 @@ class TimeOfDay:
     def __init__(self, wall_s: Callable[[], float], monotonic_s: Callable[[], float]) -> None:
         self._wall_s = wall_s
         self._monotonic_s = monotonic_s
-        self._since_s = monotonic_s()  # When the wall clock last stepped.
+        self._stepped_at_s = monotonic_s()
         # The wall clock minus the monotonic one: its trusted value, and its latest.
-        self._trusted_s = self._offset_s = wall_s() - self._since_s
+        self._trusted_offset_s = self._offset_s = wall_s() - self._stepped_at_s
 
     def earliest_s(self) -> float:
         """The time for deciding that something has expired, and for stamping a write."""
@@ -46,19 +46,19 @@ class TimeOfDay:
         now_s = self._monotonic_s()
         wall_s = self._wall_s()
         if abs(wall_s - now_s - self._offset_s) > STEP_S:
-            self._since_s = now_s
+            self._stepped_at_s = now_s
         self._offset_s = wall_s - now_s
-        is_near = abs(self._offset_s - self._trusted_s) <= STEP_S
-        if is_near or now_s - self._since_s >= TRUSTED_AFTER_S:
-            self._trusted_s = self._offset_s
+        is_near = abs(self._offset_s - self._trusted_offset_s) <= STEP_S
+        if is_near or now_s - self._stepped_at_s >= TRUSTED_AFTER_S:
+            self._trusted_offset_s = self._offset_s
             return wall_s, wall_s
-        return wall_s, now_s + self._trusted_s
+        return wall_s, now_s + self._trusted_offset_s
 
 
 def with_gap(gaps: Gaps, low: int, high: int) -> Gaps:
-    """Add a gap that is newer than the others."""
+    """Add a gap that is newer than the others, and keep only the newest and the widest."""
     gaps = (*gaps, (low, high))
-    widest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:GAPS_KEPT]
+    widest = sorted(gaps, key=lambda gap: gap[1] - gap[0], reverse=True)[:GAPS_KEPT]
     return tuple(gap for gap in gaps if gap in widest or gap in gaps[-GAPS_KEPT:])
 
 

@@ -102,8 +102,8 @@ class Connection:
             if not chunk:
                 self.close()
                 return
-            *whole, self._buffer = (self._buffer + chunk).split(b"\n")
-            for line in whole:
+            *complete_lines, self._buffer = (self._buffer + chunk).split(b"\n")
+            for line in complete_lines:
                 if not self.is_open:
                     return
                 yield line
@@ -170,14 +170,14 @@ class Guard:
                 poll.register(fd, select.POLLIN)
             watched_fds = current_fds
             poll.poll()
-            self._install_signal_handlers()
+            self._drain_wakeup_pipe()
             self._read_inbox()
             self._judge()
             if _has_exited(self._database.pidfd):
                 return self._reap()
 
-    def _install_signal_handlers(self) -> None:
-        """Drain the wakeup pipe. The signal handlers have already run."""
+    def _drain_wakeup_pipe(self) -> None:
+        """Discard the bytes by which signals have ended the poll. Their handlers have run."""
         try:
             os.read(self._wakeup, 64)
         except BlockingIOError:
@@ -381,10 +381,10 @@ class Guard:
             "boot": boot_id().hex(),
             "page_path": str(self._spec.page_path),
         }
-        beside = self._spec.status_path.with_suffix(".new")
+        temporary = self._spec.status_path.with_suffix(".new")
         try:
-            beside.write_text(json.dumps(status) + "\n", encoding="utf-8")
-            beside.replace(self._spec.status_path)
+            temporary.write_text(json.dumps(status) + "\n", encoding="utf-8")
+            temporary.replace(self._spec.status_path)
         except OSError as error:
             sys.stderr.write(f"guard: {self._spec.status_path} was not written: {error}\n")
 

@@ -122,7 +122,7 @@ class Forked:
         While they are open, its children cannot tell that something else has killed it.
         """
         process = Path(f"/proc/{self.name.pid}")
-        held = []
+        descriptors = []
         with _as_owner_of(process):
             for link in (process / "fd").iterdir():
                 with suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
@@ -131,8 +131,8 @@ class Forked:
                     flags = int((process / "fdinfo" / link.name).read_bytes().split()[3], 8)
                     is_polled = flags & (os.O_ACCMODE | os.O_NONBLOCK) == os.O_NONBLOCK
                     if is_polled and link.readlink().name.startswith("pipe:"):
-                        held.append(os.open(link, os.O_WRONLY | os.O_NONBLOCK))
-        return held
+                        descriptors.append(os.open(link, os.O_WRONLY | os.O_NONBLOCK))
+        return descriptors
 
 
 @contextmanager
@@ -297,13 +297,13 @@ def _check_death_signal_survives(program: str, uid: int) -> None:
     It would lose the parent-death signal, and could outlive its guard and its deadline.
     """
     try:
-        found = Path(program).stat()
+        details = Path(program).stat()
         # On a file system mounted with nosuid, the program gains nothing.
         is_ignored = os.statvfs(program).f_flag & os.ST_NOSUID
     except OSError:
         return  # The exec will fail in the same way and report the error.
-    is_setuid = found.st_mode & stat.S_ISUID and found.st_uid != uid
-    is_setgid = found.st_mode & stat.S_ISGID
+    is_setuid = details.st_mode & stat.S_ISUID and details.st_uid != uid
+    is_setgid = details.st_mode & stat.S_ISGID
     gains = "a set-user-ID or set-group-ID bit" if is_setuid or is_setgid else ""
     if uid != 0 and _has_capabilities(program):
         gains = "file capabilities"

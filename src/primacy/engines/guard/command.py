@@ -115,7 +115,7 @@ class CommandGuard:
                 self._witness.observe()
             if self._pid in self._exit_codes and not self._follow_leftovers():
                 break
-            self._receive(min(POLL_S, self._judge()))
+            self._receive(min(POLL_S, self._send_due_signals()))
         self._report(exit_code=None if self._is_interrupted else self._exit_codes[self._pid])
 
     def _start(self) -> bool:
@@ -124,30 +124,30 @@ class CommandGuard:
         A command that joins the job is forked before the guard leaves, so that it stays behind.
         """
         joins_job = self._order["joins_job"]
-        outer = Witness(leads_group=False) if IS_LINUX and not joins_job else None
+        job_witness = Witness(leads_group=False) if IS_LINUX and not joins_job else None
         if not joins_job:
             os.setsid()
         if IS_LINUX:
             become_subreaper()
-            self._witness = Witness(leads_group=not joins_job, outer=outer)
+            self._witness = Witness(leads_group=not joins_job, outer=job_witness)
         group = 0 if self._witness is None else self._witness.group
         # The child waits on this pipe. A byte lets it run the command, and closing makes it exit.
-        gate, opener = os.pipe()
+        gate_reader, gate_writer = os.pipe()
         guard_pid = os.getpid()
         self._pid = os.fork()
         if self._pid == 0:
-            os.close(opener)
-            _become_command(self._order, gate, guard_pid, group)
+            os.close(gate_writer)
+            _become_command(self._order, gate_reader, guard_pid, group)
         if joins_job:
             os.setsid()
         elif IS_LINUX:
             self._kill_switch = _kill_group_at_exit(group)
         self._receive(0)
         if self._is_orphaned or _now_s() >= self._order["term_at_s"]:
-            os.close(opener)
+            os.close(gate_writer)
             os.waitpid(self._pid, 0)
             return False
-        os.write(opener, b"!")
+        os.write(gate_writer, b"!")
         self._report(started=self._pid)
         return True
 
@@ -188,7 +188,7 @@ class CommandGuard:
             for line in lines:
                 self._order |= json.loads(line)
 
-    def _judge(self) -> float:
+    def _send_due_signals(self) -> float:
         """Send the signals that are due, and return the time until the next one.
 
         SIGTERM is due when the lease is about to end, primacy has died, or the leftovers' time is
@@ -200,10 +200,10 @@ class CommandGuard:
             interrupt_at_s = 0 if self._is_orphaned else self._order["term_at_s"]
             if now_s < (term_at_s := min(interrupt_at_s, self._leftovers_end_s)):
                 return float(term_at_s - now_s)
-            self._is_interrupted = now_s < self._leftovers_end_s and self._has_work()
+            self._is_interrupted = now_s < self._leftovers_end_s and self._has_running_process()
             self._grace_ends_s = now_s + self._order["grace_s"]
             if self._pid in self._exit_codes:
-                self._report(stopped=self._names())
+                self._report(stopped=self._process_names())
         left_s = float(min(self._grace_ends_s, self._order["kill_at_s"]) - now_s)
         if left_s <= 0:
             self._kill()
@@ -212,7 +212,7 @@ class CommandGuard:
             self._terminate(within_s=left_s)
         return max(0.0, left_s - (_now_s() - now_s))
 
-    def _has_work(self) -> bool:
+    def _has_running_process(self) -> bool:
         """Whether any process of the command may still be running."""
         is_over = self._pid in self._exit_codes
         return not is_over or self._witness is None or bool(self._witness.others())
@@ -233,7 +233,7 @@ class CommandGuard:
         if not IS_LINUX:
             self._signal_group(signal.SIGKILL)
             return
-        names = [] if self._has_killed else self._names()
+        names = [] if self._has_killed else self._process_names()
         # Signal 0 only tests for permission, and so finds the processes that could not be killed.
         refused = signal_each(kill_together(descendants), 0)
         if names:
@@ -243,12 +243,12 @@ class CommandGuard:
             self._has_warned = True
             self._report(unreachable=[name.pid for name in refused])
 
-    def _names(self) -> list[str]:
+    def _process_names(self) -> list[str]:
         """The running processes by program and id. Their arguments could contain secrets."""
         processes = [] if self._witness is None else self._witness.others()
         names = [_described(each) for each in processes[:NAMED_PROCESSES_MAX]]
-        unnamed = len(processes) - len(names)
-        return [*names, f"and {unnamed} more"] if unnamed else names
+        unnamed_count = len(processes) - len(names)
+        return [*names, f"and {unnamed_count} more"] if unnamed_count else names
 
     def _has_group(self) -> bool:
         """Whether the command's process group still exists, on systems without subreapers."""

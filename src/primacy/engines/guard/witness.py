@@ -64,8 +64,8 @@ class Witness:
     def observe(self) -> None:
         """Note when each signal is first seen. Call this several times a second."""
         self._observe_group()
-        while sent := signal.sigtimedwait(STOP_SIGNALS, 0):
-            self._guard_signalled_s[sent.si_signo] = time.monotonic()  # noqa: TID251 - the guard has no Clock.
+        while received := signal.sigtimedwait(STOP_SIGNALS, 0):
+            self._guard_signalled_s[received.si_signo] = time.monotonic()  # noqa: TID251 - the guard has no Clock.
 
     def _observe_group(self) -> None:
         if self._outer is not None:
@@ -85,7 +85,7 @@ class Witness:
     def pass_on_group_signals(self) -> None:
         """Send the command's group what primacy's has got, as it would get it on a terminal."""
         self.observe()
-        for number in self._outer.recent_signals - self.recent_signals if self._outer else ():
+        for number in (self._outer.recent_signals - self.recent_signals) if self._outer else ():
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.group, number)
 

@@ -22,8 +22,8 @@ class LossWindow:
         """Add a sample, and return the peers with heavy losses since any sample in the window."""
         lossy = frozenset(
             peer
-            for peer, now in counters.items()
-            if any(_is_heavy(earlier.get(peer, now), now) for earlier in self._history)
+            for peer, current in counters.items()
+            if any(_is_heavy(earlier.get(peer, current), current) for earlier in self._history)
         )
         self._history.append(counters)
         return lossy

@@ -52,8 +52,8 @@ class SnapshotStore:
 
     def metas(self) -> list[SnapshotMeta]:
         """List the snapshots, newest first, from their file names alone."""
-        found = [_meta_of(path) for path in self._directory.glob("snapshot-*.snap")]
-        return sorted(found, key=lambda meta: (meta.index, meta.term), reverse=True)
+        metas = [_meta_of(path) for path in self._directory.glob("snapshot-*.snap")]
+        return sorted(metas, key=lambda meta: (meta.index, meta.term), reverse=True)
 
     def path(self, meta: SnapshotMeta) -> Path:
         return self._directory / f"snapshot-{meta.index:020d}-{meta.term:020d}.snap"
@@ -74,11 +74,11 @@ class SnapshotStore:
         writing afterwards, since the closed descriptor could be reused for another file.
         """
         path = self.path(meta)
-        beside = path.with_name(path.name + ".new")
+        temporary = path.with_name(path.name + ".new")
         header = _HEADER.pack(_MAGIC, _VERSION, meta.index, meta.term)
         checksum = zlib.crc32(header)
         buffer = bytearray(header + checksum.to_bytes(4, "little"))
-        fd = await asyncio.to_thread(_create, beside)
+        fd = await asyncio.to_thread(_create, temporary)
         with os.fdopen(fd, "wb", buffering=0) as file:
             slice_began_s = clock.now_s()
             for piece in pieces:
@@ -94,22 +94,22 @@ class SnapshotStore:
             await to_its_end(write_all, fd, bytes(buffer))
             await to_its_end(os.fsync, fd)
             file.close()
-        await to_its_end(self._publish, beside, path)
+        await to_its_end(self._publish, temporary, path)
 
     def begin_receiving(self, meta: SnapshotMeta, sender: str) -> "SnapshotFile":
         """Open a temporary file for a peer's snapshot, with blocking I/O."""
         path = self.path(meta)
         return SnapshotFile(self, meta, path.with_name(f"{path.name}.{sender}.new"))
 
-    def _publish(self, beside: Path, path: Path) -> None:
+    def _publish(self, temporary: Path, path: Path) -> None:
         """Give a complete file its final name, and remove all but the newest `KEEP_COUNT`."""
-        beside.rename(path)
+        temporary.rename(path)
         sync_directory(self._directory)
         for meta in self.metas()[KEEP_COUNT:]:
             self.path(meta).unlink()
 
     def adopt(self, beside: Path, meta: SnapshotMeta) -> None:
-        """Verify, sync and rename a received file, with blocking I/O."""
+        """Verify and sync the received temporary file `beside`, and give it its name. Blocks."""
         for _ in _read_pieces(beside, meta):
             pass
         fd = os.open(beside, os.O_RDONLY | os.O_CLOEXEC)
@@ -127,7 +127,7 @@ class SnapshotFile:
         self.meta = meta
         self.offset = 0
         self._store = store
-        self._beside = beside
+        self._temporary = beside
         self._fd = _create(beside)
 
     def write(self, offset: int, data: bytes) -> None:
@@ -148,12 +148,12 @@ class SnapshotFile:
     def finish(self) -> None:
         """Verify the file and make it durable. Raises `Corrupt` if it is damaged."""
         self._close()
-        self._store.adopt(self._beside, self.meta)
+        self._store.adopt(self._temporary, self.meta)
 
     def abandon(self) -> None:
         """Remove the partial file. Does nothing after a successful `finish`."""
         self._close()
-        self._beside.unlink(missing_ok=True)
+        self._temporary.unlink(missing_ok=True)
 
     def _close(self) -> None:
         if self._fd >= 0:
@@ -197,12 +197,12 @@ def _read_pieces(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
             head = file.read(_PIECE.size)
             if len(head) < _PIECE.size:
                 raise _corrupt(path, offset, "the file ends too early")
-            length, stored = _PIECE.unpack(head)
+            length, stored_checksum = _PIECE.unpack(head)
             if length > PIECE_BYTES_MAX:
                 raise _corrupt(path, offset, "a piece is too large")
             piece = file.read(length)
             checksum = zlib.crc32(piece, zlib.crc32(head[:4], checksum))
-            if len(piece) < length or stored != checksum:
+            if len(piece) < length or stored_checksum != checksum:
                 raise _corrupt(path, offset, "a piece is damaged")
             if length == 0:
                 break

@@ -58,7 +58,7 @@ class SnapshotSender:
         self._snapshots = snapshots
         self._send = send
         self._sink = sink
-        self._numbers = itertools.count(int.from_bytes(os.urandom(4), "little"))
+        self._transfer_ids = itertools.count(int.from_bytes(os.urandom(4), "little"))
         self._waiting: dict[NodeId, tuple[int, asyncio.Future[Receipt]]] = {}
         """For each peer, the transfer under way and the future of its next receipt."""
 
@@ -83,7 +83,7 @@ class SnapshotSender:
         return SnapshotSent(to, meta, is_delivered=is_delivered)
 
     async def _send_file(self, to: NodeId, term: Term, meta: SnapshotMeta, path: Path) -> bool:
-        transfer = next(self._numbers)
+        transfer = next(self._transfer_ids)
         with await asyncio.to_thread(path.open, "rb") as file:
             size = os.fstat(file.fileno()).st_size
             offset = 0
@@ -129,7 +129,7 @@ class SnapshotReceiver:
             return None
         self._busy.add(sender)
         try:
-            is_whole = await asyncio.to_thread(self._take, sender, piece)
+            is_whole = await asyncio.to_thread(self._write_piece, sender, piece)
             membership = await asyncio.to_thread(self._membership, piece) if is_whole else None
         except (PrimacyError, OSError) as error:
             self._sink(Event("snapshot-not-received", {"sender": sender, "why": str(error)}))
@@ -149,7 +149,7 @@ class SnapshotReceiver:
             return None
         return self._membership_of(next(self._snapshots.load(_meta(piece)), b""))
 
-    def _take(self, sender: NodeId, piece: Piece) -> bool:
+    def _write_piece(self, sender: NodeId, piece: Piece) -> bool:
         """Write a piece, in a thread. Return whether the file is now complete and durable."""
         transfer, file = self._files.get(sender, (None, None))
         if piece.offset == 0:
