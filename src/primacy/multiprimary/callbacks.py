@@ -53,7 +53,7 @@ class Callbacks:
 
     def check(self, name: str) -> None:
         """Raises `MergeStopped` if the callback cannot be loaded."""
-        self._guarded(name, "cannot be loaded", lambda: self._load(name))
+        self._run_limited(name, "cannot be loaded", lambda: self._load(name))
 
     def answer(self, question: Question) -> Value:
         """Raises `MergeStopped` if the callback fails, hangs or returns an unusable value."""
@@ -65,7 +65,7 @@ class Callbacks:
             self._load(name)
             return _storable(self._loaded[name](conflict))
 
-        return self._guarded(name, f"failed on {question.table}.{question.column}", call)
+        return self._run_limited(name, f"failed on {question.table}.{question.column}", call)
 
     def _load(self, name: str) -> None:
         if name in self._loaded:
@@ -73,12 +73,12 @@ class Callbacks:
         source, _, function = self._sources[name].rpartition(":")
         path = self._directory / f"{source.removesuffix('.py')}.py"
         is_file = source.endswith(".py") or path.exists()
-        names = runpy.run_path(str(path)) if is_file else vars(importlib.import_module(source))
-        if not callable(names.get(function)):
+        namespace = runpy.run_path(str(path)) if is_file else vars(importlib.import_module(source))
+        if not callable(namespace.get(function)):
             raise LookupError(f"{source} has no function {function}")
-        self._loaded[name] = names[function]
+        self._loaded[name] = namespace[function]
 
-    def _guarded(self, name: str, failure: str, work: Callable[[], Value]) -> Value:
+    def _run_limited(self, name: str, failure: str, work: Callable[[], Value]) -> Value:
         """Run `work` in a thread with a time limit, and turn any failure into `MergeStopped`.
 
         `failure` is the message's verb phrase, such as "cannot be loaded".

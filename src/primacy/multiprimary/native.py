@@ -69,18 +69,18 @@ class NativeLink:
         self._server = own
         self._source = peer
         self._clock = clock
-        self._own = own.sql
-        self._peer = peer.server.sql
-        self._goal = clock.wall_s(), catalog.positions(self._peer)
-        self._counted = 0
+        self._own_sql = own.sql
+        self._peer_sql = peer.server.sql
+        self._goal = clock.wall_s(), catalog.positions(self._peer_sql)
+        self._last_applied_count = 0
         """The channel's count of applied transactions when it was last read."""
-        self._is_emptied = cache(partial(channels.is_emptied, self._own))
+        self._is_emptied = cache(partial(channels.is_emptied, self._own_sql))
         self._check_at_s = self._follow_at_s = clock.now_s()
 
     def run(self) -> None:
         """Run rounds until `run.stop` is set or an error occurs, then remove the channel."""
-        run, own = self._run, self._own
-        check_servers(own, self._peer, run.peer)
+        run, own = self._run, self._own_sql
+        check_servers(own, self._peer_sql, run.peer)
         try:
             while not run.stop.is_set():
                 with channels.exclusive(own):
@@ -97,16 +97,16 @@ class NativeLink:
 
     def _step(self) -> None:
         """Keep a standby idle, stop at a conflict, or else create or watch the channel."""
-        run, own = self._run, self._own
+        run, own = self._run, self._own_sql
         if run.is_standby:
             channels.remove(own, run.peer)
-            if self._check():
+            if self._check_for_conflicts():
                 # Nothing is left to check for this link, so forget how far its checks had come.
                 detection.end(own, run.peer)
             run.state = "standby"
             run.error = None
             return
-        self._check()
+        self._check_for_conflicts()
         if run.state == "stopped":
             self._follow_repair()
         if what := conflicts.describe_open(own):
@@ -114,12 +114,12 @@ class NativeLink:
             hint = f"`primacy conflicts list` shows both versions. {RESOLVE_HINT}"
             run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
         elif (channel := channels.channels(own).get(run.peer)) is None:
-            self._counted = 0
+            self._last_applied_count = 0
             self._source.start()
         else:
-            self._watch(channel)
+            self._act_on_channel(channel)
 
-    def _check(self) -> bool:
+    def _check_for_conflicts(self) -> bool:
         """Look for conflicts if it is time to. Return whether everything has been checked."""
         is_due = self._clock.now_s() >= self._check_at_s
         if is_due and detection.check(self._server, self._source.server, self._run.peer):
@@ -130,11 +130,11 @@ class NativeLink:
     def _follow_repair(self) -> None:
         """If the other site has resolved a conflict meanwhile, catch up with its resolution."""
         is_due = self._clock.now_s() >= self._follow_at_s
-        if is_due and resolution.has_new_repair(self._own, self._peer):
+        if is_due and resolution.has_new_repair(self._own_sql, self._peer_sql):
             resolution.catch_up(self._server, self._source)
             self._follow_at_s = self._clock.now_s() + FOLLOW_EVERY_S
 
-    def _watch(self, channel: Row) -> None:
+    def _act_on_channel(self, channel: Row) -> None:
         """Act on the channel's state.
 
         A table that an interrupted transaction has left is dropped. Any other lasting error of the
@@ -145,38 +145,36 @@ class NativeLink:
         # The status of the channel's receiver, the I/O thread, and of its applier, the SQL thread.
         upstream = upstream_of(channel)
         is_in_the_way = upstream.is_sql_stopped and upstream.sql_error_code == ER.TABLE_EXISTS_ERROR
-        if is_in_the_way and recovery.drop_unfinished_table(self._own, run.peer):
-            channels.remove(self._own, run.peer)
-        elif upstream.is_sql_stopped and upstream.sql_error_code not in (
-            0,
-            DEADLOCK,
-            LOCK_WAIT_TIMEOUT,
-        ):
+        has_lasting_error = upstream.sql_error_code not in (0, DEADLOCK, LOCK_WAIT_TIMEOUT)
+        if is_in_the_way and recovery.drop_unfinished_table(self._own_sql, run.peer):
+            channels.remove(self._own_sql, run.peer)
+        elif upstream.is_sql_stopped and has_lasting_error:
             self._hold_at_conflict(channel, upstream.sql_error)
         elif upstream.io_error_code:
-            raise self._refusal(upstream.io_error_code, upstream.io_error)
+            raise self._receiver_error(upstream.io_error_code, upstream.io_error)
         elif upstream.is_io_stopped or upstream.is_sql_stopped:
-            channels.remove(self._own, run.peer)
+            channels.remove(self._own_sql, run.peer)
         elif upstream.io_running == "Yes":
             run.state = "running"
             run.error = None
             # MariaDB counts applied transactions, or event groups, in one column for each kind.
             count = sum(int(str(each)) for key, each in channel.items() if key.endswith("_Groups"))
-            run.applied, self._counted = run.applied + max(0, count - self._counted), count
+            run.applied += max(0, count - self._last_applied_count)
+            self._last_applied_count = count
 
     def _hold_at_conflict(self, channel: Row, error: str) -> None:
         """Report the failed transaction, and keep the channel for `primacy link resolve`."""
         run = self._run
-        gtid = channels.failed_transaction(self._own, channel)
+        gtid = channels.failed_transaction(self._own_sql, channel)
         if gtid is None:
-            channels.remove(self._own, run.peer)
+            channels.remove(self._own_sql, run.peer)
             return
-        channels.stop_receiving(self._own, run.peer)
+        channels.stop_receiving(self._own_sql, run.peer)
         # The text goes to the store, whose readers need not be SQL users. Values and a failed
         # statement, which may hold a password, are therefore cut off.
         error = re.sub(r"(?s)Duplicate entry '.*' for key", "Duplicate entry for key", error)
         cause = re.split(r"; handler error|\. Default database", error)[0]
-        origin = catalog.origin_name(self._own, gtid.domain)
+        origin = catalog.origin_name(self._own_sql, gtid.domain)
         what = f"transaction {gtid} of site {origin} conflicts: {cause[:600]}"
         hint = RESOLVE_HINT
         if channel["Last_SQL_Errno"] in AFTER_INTERRUPTION and self._is_emptied(gtid):
@@ -187,7 +185,7 @@ class NativeLink:
             )
         run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
 
-    def _refusal(self, code: int, error: str) -> Exception:
+    def _receiver_error(self, code: int, error: str) -> Exception:
         """Return the exception for an error of the receiver: paused, expired or unreachable."""
         peer = self._run.peer
         if code in ACCESS_DENIED:
@@ -208,12 +206,12 @@ class NativeLink:
         The *goal* is the peer's positions at some earlier time. Once this site has reached them, it
         is complete up to that time, and the peer's present positions become the next goal.
         """
-        latest = self._clock.wall_s(), catalog.positions(self._peer)
-        applied, (since_s, wanted) = catalog.positions(self._own), self._goal
+        latest = self._clock.wall_s(), catalog.positions(self._peer_sql)
+        applied, (goal_s, goal_positions) = catalog.positions(self._own_sql), self._goal
         self._run.is_caught_up = all(
-            applied.get(domain, 0) >= last for domain, last in wanted.items()
+            applied.get(domain, 0) >= last for domain, last in goal_positions.items()
         )
         if self._run.is_caught_up or self._run.complete_until_s is None:
-            self._run.complete_until_s = since_s
+            self._run.complete_until_s = goal_s
         if self._run.is_caught_up:
             self._goal = latest

@@ -27,8 +27,8 @@ def scan(reader: Reader, within: Range, units: int = 0) -> Iterator[tuple[Range,
         is_last = end is None or end in (within.after, within.until)
         part = within if is_last else Range(within.table, within.after, end)
         digest = reader.digest(part)
-        fitting = units * RANGE_BYTES // max(digest.size_bytes, 1)
-        units = max(1, min(fitting, units * GROWTH_MAX, UNITS_MAX))
+        fitting_units = units * RANGE_BYTES // max(digest.size_bytes, 1)
+        units = max(1, min(fitting_units, units * GROWTH_MAX, UNITS_MAX))
         yield part, digest, units
         if is_last:
             return
@@ -39,8 +39,8 @@ def empty_tables(reader: Reader, parts: Iterable[Range]) -> dict[Range, Digest]:
     """Return the digests of those whole tables that the reader can quickly tell to be empty."""
     if not isinstance(reader, FindsEmptyTables):
         return {}
-    found = reader.empty_tables([part.table for part in parts if part == Range(part.table)])
-    return {Range(table): digest for table, digest in found.items()}
+    digests = reader.empty_tables([part.table for part in parts if part == Range(part.table)])
+    return {Range(table): digest for table, digest in digests.items()}
 
 
 def split(reader: Reader, within: Range, row_count: int) -> list[Range]:

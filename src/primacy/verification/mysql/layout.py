@@ -56,9 +56,9 @@ class Layout:
         """Return the FROM and WHERE clauses. They contain literals, so bind no values to them."""
         conditions = ["TRUE"]
         if within.after is not None:
-            conditions.append(self._compared(within.after, ">", ">"))
+            conditions.append(self._key_condition(within.after, ">", ">"))
         if within.until is not None:
-            conditions.append(self._compared(within.until, "<", "<="))
+            conditions.append(self._key_condition(within.until, "<", "<="))
         hint = " FORCE INDEX (PRIMARY)" if self.key and self.index == "PRIMARY" else ""
         return f"FROM {self.table}{hint} WHERE {' AND '.join(conditions)}"
 
@@ -69,14 +69,7 @@ class Layout:
     @property
     def key_values(self) -> str:
         """The SQL that selects the key's columns as integers, text and bytes."""
-        return ", ".join(
-            f"{name} + 0"
-            if kind in INTEGERS
-            else name
-            if kind in _BINARY
-            else f"CAST({name} AS CHAR)"
-            for name, kind in self.key
-        )
+        return ", ".join(_key_value(name, kind) for name, kind in self.key)
 
     @property
     def row_hash(self) -> str:
@@ -96,7 +89,7 @@ class Layout:
         varying = [f"IFNULL(LENGTH({name}), 0)" for name, kind in self.columns if kind not in fixed]
         return " + ".join([str(16 + 6 * (len(self.columns) - len(varying))), *varying])
 
-    def _compared(self, key: Key, before_last: str, last: str) -> str:
+    def _key_condition(self, key: Key, before_last: str, last: str) -> str:
         """Compare the key's columns with `key`, as in `a > 1 OR a = 1 AND b > 2`.
 
         MariaDB would use no index for `(a, b) > (1, 2)`. `last` is the operator for the last
@@ -154,6 +147,12 @@ def _layout_of(session: Session, table: TableName) -> Layout:
         columns=tuple((quoted(name), kind) for name, kind in kinds.items()),
         declarations=str(described),
     )
+
+
+def _key_value(name: str, kind: str) -> str:
+    if kind in INTEGERS:
+        return f"{name} + 0"
+    return name if kind in _BINARY else f"CAST({name} AS CHAR)"
 
 
 def _field(name: str, kind: str) -> str:

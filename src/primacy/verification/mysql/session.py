@@ -78,7 +78,7 @@ class Session:
     def columns_of(self, source: str) -> list[str]:
         """Return the names of a system view's columns, in upper case."""
         if source not in self._columns:
-            self._columns[source] = self._run(f"SELECT * FROM {source} WHERE FALSE", ())[0]
+            self._columns[source], _ = self._run(f"SELECT * FROM {source} WHERE FALSE", ())
         return self._columns[source]
 
     def base_tables(self, schema: str, names: Sequence[str]) -> list[str]:
@@ -102,11 +102,11 @@ class Session:
         holder.rows("START TRANSACTION READ ONLY")
         try:
             with holder._connected() as connection:  # noqa: SLF001 - of this class.
-                exist = all(
+                do_all_exist = all(
                     lock_names(connection, *full_names[start : start + TABLES_AT_ONCE])
                     for start in range(0, len(names), TABLES_AT_ONCE)
                 )
-            if not exist or len(holder.base_tables(schema, names)) < len(names):
+            if not do_all_exist or len(holder.base_tables(schema, names)) < len(names):
                 raise TableGone(f"among some of {schema}")
             yield holder
         finally:
@@ -139,6 +139,7 @@ class Session:
             prober.rows("SET SESSION sql_log_bin = 0, autocommit = 0")
             prober.rows("START TRANSACTION")
             with prober.holding(table):
+                # Run the three statements in turn. Only the last has rows.
                 return [prober.rows(each) for each in (probe.create, probe.fill, probe.read)][-1]
         return []
 
@@ -154,6 +155,7 @@ class Session:
     def _run(
         self, statement: str, values: tuple[object, ...]
     ) -> tuple[list[str], list[tuple[Any, ...]]]:
+        """Run one statement, and return the names of its columns in upper case, and its rows."""
         with self._connected() as connection, connection.cursor(pymysql.cursors.Cursor) as cursor:
             cursor.execute(statement, values or None)
             names = [column[0].upper() for column in cursor.description or ()]

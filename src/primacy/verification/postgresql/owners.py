@@ -40,23 +40,24 @@ class Owners:
     def __init__(self, access: readers.Access, session: Session) -> None:
         self._access = access
         self._session = session
-        self._outside = Session(access)
+        self._outside_snapshot = Session(access)
+        # At most one connection, under its database and its reader's name.
         self._connections: dict[tuple[str, str], BlockingConnection] = {}
 
     @property
-    def _present(self) -> Session:
+    def _current_session(self) -> Session:
         """A session outside any snapshot, which shows who owns a table now.
 
         The planner uses the newest indexes of a table, whichever owner a snapshot shows.
         """
-        return self._outside if self._session.has_snapshot else self._session
+        return self._outside_snapshot if self._session.has_snapshot else self._session
 
     def select(self, query: table_query.TableQuery, owner: Owner) -> list[tuple[str, ...]]:
         """Run a query on its table's owner's connection, and return the rows as text."""
         database = query.table.database
 
         def has_same_owner() -> bool:
-            rows = self._present.rows(
+            rows = self._current_session.rows(
                 _PRESENT_OWNER, query.oid, database=database, is_frequent=True
             )
             return rows == [owner]
@@ -72,7 +73,7 @@ class Owners:
 
     def provide_roles(self, database: str) -> None:
         """Try to create the readers that a database needs, and to drop those without an owner."""
-        session = self._present
+        session = self._current_session
         missing = session.rows(readers.MISSING, database=database)
         unusable = [name for (name,) in session.rows(readers.UNUSABLE)]
         if self._access.on_primary is None or not (missing or unusable):
@@ -86,7 +87,7 @@ class Owners:
 
     def close(self) -> None:
         self._disconnect()
-        self._outside.close()
+        self._outside_snapshot.close()
 
     def _connect(self, table: TableName, owner: Owner) -> BlockingConnection:
         if owner.reader:
@@ -99,7 +100,7 @@ class Owners:
             raise Withheld(what, hint="Let the owner connect to the database.") from error
 
     def _require_reader(self, database: str, owner: Owner) -> None:
-        session = self._present
+        session = self._current_session
         if not session.rows(readers.IN_ORDER, owner.reader, database=database):
             self.provide_roles(database)
             if not session.rows(readers.IN_ORDER, owner.reader):

@@ -28,10 +28,10 @@ The connection limit is -2 while a database is being dropped.
 """
 _ONLY_ON_REQUEST = 1 << 30
 """A threshold that is never reached, so that psycopg prepares only the `is_frequent` statements."""
-# Corrupted data or a corrupted index. The next are a missing file, an I/O error and an internal
-# error.
 _DAMAGE = ("XX001", "XX002")
+"""The SQLSTATEs of corrupted data and of a corrupted index."""
 _UNREADABLE = ("58P01", "58030", "XX000")
+"""The SQLSTATEs of a missing file, an I/O error and an internal error."""
 _DATA_FILE_READERS = ("md.c", "slru.c")
 """The server's sources that read tables and commit logs. A missing library has the same codes."""
 
@@ -61,6 +61,7 @@ class Session:
                     pass
                 return cursor.fetchall() if cursor.description else []
         except (psycopg.Error, OSError, UnicodeError) as error:
+            # Without a connection, it is the login that has failed.
             if database and self._connection is None and (database,) not in self.rows(_DATABASES):
                 raise TableGone(f"in the dropped database {database}") from error
             raise translated(error) from error
