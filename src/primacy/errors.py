@@ -15,7 +15,7 @@ MAY_STILL_APPLY = (
 """The hint of an `OutcomeUnknown` whose request may still be on its way."""
 
 
-def _parts(error: Exception) -> tuple[object, ...]:
+def _reduce_without_init(error: Exception) -> tuple[object, ...]:
     """Implement `__reduce__` without calling `__init__`.
 
     By default, `pickle` and `copy` rebuild an exception from its message alone. That fails for
@@ -31,7 +31,7 @@ def _without_init(kind: type[Exception], *args: object) -> Exception:
 class PrimacyError(Exception):
     """The base class. Every error says what happened and what to do about it."""
 
-    __reduce__ = _parts
+    __reduce__ = _reduce_without_init
 
     def __init__(self, what: str, *, hint: str) -> None:
         super().__init__(f"{what.removesuffix('.')}. {hint}")
@@ -104,7 +104,7 @@ class Corrupt(Rejected):
 class InvariantBroken(Exception):
     """An internal invariant was violated. This is a bug in primacy, not a network or disk fault."""
 
-    __reduce__ = _parts
+    __reduce__ = _reduce_without_init
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(f"{name}: {detail}")

@@ -37,7 +37,7 @@ from primacy.sharding.transactions import resolver
 PAUSE = "A pause"
 PAUSE_OR_BACK_OFF = "A pause or back-off"
 _DEFAULT = Policy(data_nodes=())
-_T = "Two leases, and at least 5 s"
+_TWO_LEASES = "Two leases, and at least 5 s"
 """The delay that several of the rules for stepping down share."""
 _PLAN = "cluster.planner.plan"
 _STEP_DOWN = "cluster.planner.plan_step_down"
@@ -111,7 +111,7 @@ SECTIONS = (
                 ReasonCode.DISK_STALLED,
                 "Neither a test write nor a heartbeat completes. Other nodes can take over.",
                 f"{_STEP_DOWN}:write_failure",
-                delay=_T,
+                delay=_TWO_LEASES,
                 suspended_by=PAUSE_OR_BACK_OFF,
                 is_sent=True,
             ),
@@ -120,7 +120,7 @@ SECTIONS = (
                 "Every heartbeat fails with a disk error, or for lack of file descriptors. Other"
                 " nodes can take over.",
                 f"{_STEP_DOWN}:write_failure",
-                delay=_T,
+                delay=_TWO_LEASES,
                 suspended_by=PAUSE_OR_BACK_OFF,
                 is_sent=True,
             ),
@@ -129,7 +129,7 @@ SECTIONS = (
                 "Commits wait, and the connected replicas receive none of the log. Other nodes"
                 " can take over.",
                 f"{_STEP_DOWN}:_unreachable",
-                delay=_T,
+                delay=_TWO_LEASES,
                 suspended_by=PAUSE_OR_BACK_OFF,
                 is_sent=True,
             ),
@@ -137,7 +137,7 @@ SECTIONS = (
                 ReasonCode.REPLICAS_CANNOT_CONNECT,
                 "Commits wait, and no healthy replica can connect. Other nodes can take over.",
                 f"{_STEP_DOWN}:_unreachable",
-                delay=_T,
+                delay=_TWO_LEASES,
                 suspended_by=PAUSE_OR_BACK_OFF,
                 is_sent=True,
             ),

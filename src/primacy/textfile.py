@@ -38,7 +38,7 @@ def path_named(name: str) -> Path:
 
 def encoding_of(head: bytes) -> tuple[bytes, str]:
     """The byte order mark with which a file begins, if any, and the file's encoding."""
-    return next((one for one in _MARKS if head.startswith(one[0])), (b"", "UTF-8"))
+    return next(((mark, name) for mark, name in _MARKS if head.startswith(mark)), (b"", "UTF-8"))
 
 
 def decode_text(raw: bytes, name: str, *, keep_newlines: bool = False) -> str:

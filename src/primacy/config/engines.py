@@ -285,11 +285,11 @@ def port_keys(engine: str, *, has_database: bool) -> tuple[str, ...]:
     ones.
     """
     keys = ENGINE_KEYS.get(engine)
-    own = keys.ports if keys is not None else ("clone_port", "database_port")
-    return (*MEMBER_PORTS, *(own if has_database else ()), *ROUTER_PORTS)
+    engine_ports = keys.ports if keys is not None else ("clone_port", "database_port")
+    return (*MEMBER_PORTS, *(engine_ports if has_database else ()), *ROUTER_PORTS)
 
 
 def other_engines_ports(engine: str) -> frozenset[str]:
     """The port keys that only other engines have."""
-    own = ENGINE_KEYS[engine].ports if engine in ENGINE_KEYS else ()
-    return frozenset(key for keys in ENGINE_KEYS.values() for key in keys.ports) - {*own}
+    engine_ports = ENGINE_KEYS[engine].ports if engine in ENGINE_KEYS else ()
+    return frozenset(key for keys in ENGINE_KEYS.values() for key in keys.ports) - {*engine_ports}

@@ -57,8 +57,8 @@ def path_of(given: Path | None, *, or_local: bool = True) -> Path:
 
 def _file_in(directory: Path) -> Path:
     """Return the directory's own configuration file, or else that of its default cluster."""
-    own, first = directory / CONFIG_NAME, directory / FIRST_MEMBER / CONFIG_NAME
-    return next(filter(os.path.exists, (own, Path(os.path.realpath(first)))), own)
+    own_file, default_file = directory / CONFIG_NAME, directory / FIRST_MEMBER / CONFIG_NAME
+    return next(filter(os.path.exists, (own_file, Path(os.path.realpath(default_file)))), own_file)
 
 
 def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
@@ -85,13 +85,13 @@ def parse_toml(text: str) -> dict[str, Any]:
 def syntax_problem(text: str, error: Exception) -> Problem:
     """Describe a TOML error. Curly quotes and no-break spaces are named, being hard to see."""
     rule = f"not TOML: {error}"
-    if place := re.search(r"at line (\d+), column (\d+)\)$", rule):
-        line = text.split("\n")[int(place[1]) - 1]
-        found = line[int(place[2]) - 1 :][:1]
+    if place := re.search(r"at line (?P<line>\d+), column (?P<column>\d+)\)$", rule):
+        line = text.split("\n")[int(place["line"]) - 1]
+        char = line[int(place["column"]) - 1 :][:1]
         if line.lstrip().startswith(("```", "~~~")):
             rule += ". Remove this line, which is the fence of a Markdown code block"
-        elif not found.isascii():
-            rule += f". Replace the character U+{ord(found):04X} {unicodedata.name(found, '')}"
+        elif not char.isascii():
+            rule += f". Replace the character U+{ord(char):04X} {unicodedata.name(char, '')}"
     return Problem("file", "", rule)
 
 
@@ -121,26 +121,26 @@ def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list
     bad_hosts = {each.key for each in problems}
     if "directory" in tree:
         problems.append(Problem("directory", repr(tree["directory"]), "unknown key"))
-    rest: dict[str, object] = {**tree, "directory": directory}
+    valid_part: dict[str, object] = {**tree, "directory": directory}
     for is_retry in (False, True):
         try:
-            config = Config.model_validate(rest)
+            config = Config.model_validate(valid_part)
         except ValidationError as error:
             for each in error.errors():
-                found = _problem(each["loc"], each["type"], each["msg"], each["input"])
+                problem = _problem(each["loc"], each["type"], each["msg"], each["input"])
                 if is_retry and each["type"] == "too_short":
                     continue  # Only because the invalid nodes were left out.
-                if all(found.key != known.key for known in problems):
-                    problems.append(found)
-            rest = _without_invalid_keys(rest, [each["loc"] for each in error.errors()])
+                if all(problem.key != known.key for known in problems):
+                    problems.append(problem)
+            valid_part = _without_invalid_keys(valid_part, [each["loc"] for each in error.errors()])
         else:
             invalid = {each.key for each in problems}
-            others = [each for each in cross_problems(config) if each.key not in invalid]
+            cross = [each for each in cross_problems(config) if each.key not in invalid]
             if bad_hosts:  # Whether a malformed host is loopback cannot be known.
-                others = [each for each in others if each.key != "cluster.insecure"]
+                cross = [each for each in cross if each.key != "cluster.insecure"]
             if any(key.endswith("_port") for key in invalid):  # Their defaults may collide.
-                others = [each for each in others if not each.key.endswith("_port")]
-            return config, problems + others
+                cross = [each for each in cross if not each.key.endswith("_port")]
+            return config, problems + cross
     return None, problems
 
 
@@ -195,8 +195,8 @@ def _suggestion(place: list[str]) -> str:
     known = sorted(section.model_fields if section else sections)
     if place[-1] in ("rpo_s", "rto_s", "objectives"):
         return "; rpo_s and rto_s belong in [durability]"
-    close = difflib.get_close_matches(place[-1], known, n=1)
-    return f"; did you mean {close[0]}?" if close else f"; known here: {', '.join(known)}"
+    similar = difflib.get_close_matches(place[-1], known, n=1)
+    return f"; did you mean {similar[0]}?" if similar else f"; known here: {', '.join(known)}"
 
 
 def _shown(value: object) -> str:
@@ -208,29 +208,29 @@ def _without_invalid_keys(
     tree: Mapping[str, object], places: list[tuple[int | str, ...]]
 ) -> dict[str, object]:
     """Return the tree without its invalid keys, so that the rest can be validated."""
-    left = _without(tree, places)
-    cluster = left.get("cluster")
-    nodes = left.get("nodes")
-    known = cluster if isinstance(cluster, dict) else {}
+    remainder = _without(tree, places)
+    cluster = remainder.get("cluster")
+    nodes = remainder.get("nodes")
+    cluster_keys = cluster if isinstance(cluster, dict) else {}
     # These two keys are required, so placeholders stand in for missing or invalid ones.
-    left["cluster"] = {"name": "unnamed", "engine": "mariadb", **known}
+    remainder["cluster"] = {"name": "unnamed", "engine": "mariadb", **cluster_keys}
     if isinstance(nodes, dict):
-        left["nodes"] = {
+        remainder["nodes"] = {
             name: node for name, node in nodes.items() if isinstance(node, dict) and "host" in node
         }
-    return left
+    return remainder
 
 
 def _without(tree: Mapping[str, object], places: list[tuple[int | str, ...]]) -> dict[str, object]:
     """Return a copy of the tree without the keys at these paths."""
-    left: dict[str, object] = {}
+    remainder: dict[str, object] = {}
     for key, value in tree.items():
-        inner = [place[1:] for place in places if place[0] == key]
-        if not inner:
-            left[key] = value
-        elif all(inner) and isinstance(value, dict):
-            left[key] = _without(value, inner)
-    return left
+        paths_below = [place[1:] for place in places if place[0] == key]
+        if not paths_below:
+            remainder[key] = value
+        elif all(paths_below) and isinstance(value, dict):
+            remainder[key] = _without(value, paths_below)
+    return remainder
 
 
 def environment() -> dict[str, str]:

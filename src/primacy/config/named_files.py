@@ -49,13 +49,13 @@ def is_reserved(config: Config, name: str, *, as_key_of: str = "") -> bool:
         return os.path.relpath(config.directory / path, config.directory)
 
     name = relative(name)
-    others = [config.node_tls(node) for node in config.members if not as_key_of]
-    keys = [config.tls.admin_file, *(each.key_file or each.cert_file for each in others)]
-    keys += [each.database.cert_file for each in others]
+    node_files = [config.node_tls(node) for node in config.members if not as_key_of]
+    keys = [config.tls.admin_file, *(each.key_file or each.cert_file for each in node_files)]
+    keys += [each.database.cert_file for each in node_files]
     if name in map(relative, [LOGINS_NAME, *keys]):
         return True
-    is_own = bool(as_key_of) and str(Path(name).with_suffix("")) == f"tls/node-{as_key_of}"
-    return not (is_own or name.startswith("../")) and _RESERVED.fullmatch(name) is not None
+    is_nodes_own = bool(as_key_of) and str(Path(name).with_suffix("")) == f"tls/node-{as_key_of}"
+    return not (is_nodes_own or name.startswith("../")) and _RESERVED.fullmatch(name) is not None
 
 
 def named_files(config: Config) -> list[NamedFile]:

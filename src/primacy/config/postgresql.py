@@ -31,18 +31,18 @@ def _invalid(reason: str) -> PydanticCustomError:
 
 def _check_rule(text: str) -> str:
     rule = text.replace("\t", " ").strip()
-    found = _RULE.fullmatch(rule)
-    if found is None or not rule.isprintable() or rule.endswith("\\"):
+    match = _RULE.fullmatch(rule)
+    if match is None or not rule.isprintable() or rule.endswith("\\"):
         raise _invalid("must be one line: host DATABASE USER ADDRESS[/BITS] METHOD [NAME=VALUE...]")
-    if found["method"] in ("trust", "ident"):
+    if match["method"] in ("trust", "ident"):
         raise _invalid(
-            f"{found['method']} is not allowed, because every client of the router has the router's"
+            f"{match['method']} is not allowed, because every client of the router has the router's"
             " address. Use scram-sha-256"
         )
-    if found["method"] not in _METHODS:
+    if match["method"] not in _METHODS:
         raise _invalid(f"the method must be one of {', '.join(_METHODS)}")
     # Unless it is a host name or a keyword, the address must be a network with a prefix length.
-    if re.search(r"[:/]|^[\d.]+$", address := found["address"]):
+    if re.search(r"[:/]|^[\d.]+$", address := match["address"]):
         try:
             ipaddress.ip_network(address if re.search(r"/\d+$", address) else "", strict=False)
         except ValueError:
@@ -106,14 +106,14 @@ class Postgresql(Section):
     def session_mode_problems(self) -> Iterator[Problem]:
         """Find the login methods that depend on the client's own connection to the server."""
         for rule in self.hba:
-            found = _RULE.fullmatch(rule)
-            if found is None or found["method"] == "reject":
+            match = _RULE.fullmatch(rule)
+            if match is None or match["method"] == "reject":
                 continue
-            is_bound = found["method"] in ("cert", "gss") or rule.startswith("hostgssenc")
-            if is_bound or re.search(r" clientcert=", rule[found.end("method") :]):
+            is_bound = match["method"] in ("cert", "gss") or rule.startswith("hostgssenc")
+            if is_bound or re.search(r" clientcert=", rule[match.end("method") :]):
                 yield Problem(
                     "postgresql.hba",
-                    repr(rule[: found.end("method")]),
+                    repr(rule[: match.end("method")]),
                     "a router in session mode cannot pass on a client's certificate or Kerberos"
                     ' ticket. Use scram-sha-256 without clientcert, or set router.mode = "tcp"',
                 )

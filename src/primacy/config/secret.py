@@ -44,9 +44,8 @@ def secret_problems(path: Path) -> Iterator[Problem]:
         return
     if mode & 0o077:
         yield Problem(key, shown, f"others may read it (mode {mode:04o}). Run: chmod 600 {path}")
-    if len(content.strip()) != 2 * SECRET_BYTES or not set(content.strip()) <= set(
-        "0123456789abcdef"
-    ):
+    digits = content.strip()
+    if len(digits) != 2 * SECRET_BYTES or not set(digits) <= set("0123456789abcdef"):
         yield Problem(key, shown, f"must hold {SECRET_BYTES} bytes as lower-case hex digits")
 
 

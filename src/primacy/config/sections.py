@@ -308,8 +308,8 @@ class Config(Section):
     @property
     def upstreams(self) -> Mapping[NodeId, NodeId]:
         """The upstream of each cascading replica."""
-        found = {name: self.nodes[name].upstream for name in self.data_nodes}
-        return {name: NodeId(upstream) for name, upstream in found.items() if upstream}
+        configured = {name: self.nodes[name].upstream for name in self.data_nodes}
+        return {name: NodeId(upstream) for name, upstream in configured.items() if upstream}
 
     @property
     def preferred_nodes(self) -> tuple[NodeId, ...]:
@@ -336,11 +336,11 @@ class Config(Section):
 
     def node(self, name: str) -> Node:
         """Return a node's section. Raises `ConfigRejected` for an unknown name."""
-        found = self.nodes.get(name)
-        if found is None:
+        node = self.nodes.get(name)
+        if node is None:
             rule = f"the file's nodes are {', '.join(self.members)}"
             raise ConfigRejected("the command line", (Problem("--node", repr(name), rule),))
-        return found
+        return node
 
     def ports(self, name: str) -> dict[str, int]:
         """Return the ports on which this node listens, by configuration key."""
@@ -350,9 +350,9 @@ class Config(Section):
 
     def state_dir(self, name: str) -> Path:
         """Where this node keeps its data, store and accounts."""
-        own = self.node(name).state_dir
-        if own:
-            return self.directory / own
+        node_dir = self.node(name).state_dir
+        if node_dir:
+            return self.directory / node_dir
         shared = self.cluster.state_dir or f"/var/lib/primacy/{self.cluster.name}"
         return self.directory / shared / name
 

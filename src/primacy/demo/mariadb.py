@@ -49,9 +49,8 @@ class MariaDbDemo:
 
     settings: ClassVar[str] = "[mariadb]\ninnodb_buffer_pool_mb = 32"
     answers_by_page: ClassVar[bool] = False
-    supports_user_namespace: ClassVar[bool] = (
-        False  # As root it switches to a user that is not mapped there.
-    )
+    # Under root, the server switches to a user that is not mapped in such a namespace.
+    supports_user_namespace: ClassVar[bool] = False
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -81,19 +80,19 @@ class MariaDbDemo:
         )
 
     def rows(self, node: NodeId) -> set[int]:
-        return {int(row[0]) for row in self._ask(node, f"SELECT id FROM {TABLE}")}
+        return {int(row[0]) for row in self._query(node, f"SELECT id FROM {TABLE}")}
 
     def checksums(self) -> dict[NodeId, tuple[int, int]]:
-        found = {}
+        checksums = {}
         for node in self._cluster.nodes:
-            ((count, checksum),) = self._ask(
+            ((count, checksum),) = self._query(
                 node,
                 "SELECT COUNT(*),"
                 " COALESCE(BIT_XOR(CRC32(CONCAT_WS(':', id, endpoint, sent_s))), 0)"
                 f" FROM {TABLE}",
             )
-            found[node] = (int(count), int(checksum))
-        return found
+            checksums[node] = (int(count), int(checksum))
+        return checksums
 
     # ---- faults
 
@@ -119,7 +118,7 @@ class MariaDbDemo:
 
     def payments(self, node: NodeId) -> list[str]:
         return [
-            str(what) for (what,) in self._ask(node, f"SELECT what FROM primacy_demo.{PAYMENTS}")
+            str(what) for (what,) in self._query(node, f"SELECT what FROM primacy_demo.{PAYMENTS}")
         ]
 
     def flip_bit(self, node: NodeId) -> None:
@@ -148,24 +147,24 @@ class MariaDbDemo:
     def _root_session(self, node: NodeId, *statements: str) -> "pymysql.connections.Connection":
         socket = self._cluster.nodes[node].state_dir / "run" / "db.sock"
         try:
-            made = pymysql.connect(
+            session = pymysql.connect(
                 unix_socket=str(socket), user=agent_user(), autocommit=True, read_timeout=TIMEOUT_S
             )
-            with made.cursor() as cursor:
+            with session.cursor() as cursor:
                 for statement in statements:
                     cursor.execute(statement)
         except (pymysql.err.Error, OSError) as error:
             raise Unavailable(f"{node}'s server: {error}", hint="See its log.") from error
-        return made
+        return session
 
-    def _ask(self, node: NodeId, statement: str) -> list[tuple[int, ...]]:
+    def _query(self, node: NodeId, statement: str) -> list[tuple[int, ...]]:
         """Run a query as the demo's user, directly on a node's server."""
-        where = self._cluster.nodes[node].address("database_port")
+        address = self._cluster.nodes[node].address("database_port")
         try:
             with (
                 pymysql.connect(
-                    host=where.host,
-                    port=where.port,
+                    host=address.host,
+                    port=address.port,
                     user=USER,
                     password=self.password,
                     connect_timeout=TIMEOUT_S,

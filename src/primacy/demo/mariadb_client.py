@@ -20,7 +20,7 @@ class MariaDbClient:
 
     def __init__(self, spec: WriterSpec, whole: WritersSpec) -> None:
         self._spec = spec
-        self._whole = whole
+        self._shared_spec = whole
         self._connection: pymysql.connections.Connection | None = None
         self.node = ""
 
@@ -31,8 +31,8 @@ class MariaDbClient:
             self._connection = pymysql.connect(
                 host=self._spec.host,
                 port=self._spec.port,
-                user=self._whole.user,
-                password=self._whole.password,
+                user=self._shared_spec.user,
+                password=self._shared_spec.password,
                 autocommit=True,
                 client_flag=CLIENT.MULTI_STATEMENTS,
                 connect_timeout=CONNECT_TIMEOUT_S,
@@ -60,7 +60,7 @@ class MariaDbClient:
             self.close()
             raise _unavailable(error) from error
         # Each node has its own range of server IDs. The ranges count from 1, in order of name.
-        self.node = self._whole.nodes[int(server_id) // SERVER_IDS_PER_NODE - 1]
+        self.node = self._shared_spec.nodes[int(server_id) // SERVER_IDS_PER_NODE - 1]
 
     def close(self) -> None:
         connection, self._connection = self._connection, None

@@ -69,9 +69,9 @@ class PostgresDemo:
                 self._query(node, "SELECT pg_wal_replay_resume()")
 
         self._query(node, "SELECT pg_wal_replay_pause()")
-        held = ExitStack()
-        held.callback(resume)
-        return held
+        undo = ExitStack()
+        undo.callback(resume)
+        return undo
 
     def insert_conflicting_rows(self, node: NodeId, rows: Collection[int]) -> None:  # noqa: ARG002 # See below.
         """A standby cannot be written to, so make the table's file unusable for replay instead."""
@@ -105,10 +105,10 @@ class PostgresDemo:
         pgdata = self.data_directory(node) / "pgdata"
         with required_file(pgdata):
             pgdata.chmod(0o701)
-        held = ExitStack()
-        held.enter_context(suppress(FileNotFoundError))
-        held.callback(pgdata.chmod, 0o700)
-        return held
+        undo = ExitStack()
+        undo.enter_context(suppress(FileNotFoundError))
+        undo.callback(pgdata.chmod, 0o700)
+        return undo
 
     def data_directory(self, node: NodeId) -> Path:
         return self._cluster.nodes[node].state_dir / "data"

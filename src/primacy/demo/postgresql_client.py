@@ -17,7 +17,7 @@ class PostgresClient:
 
     def __init__(self, spec: WriterSpec, whole: WritersSpec) -> None:
         self._spec = spec
-        self._whole = whole
+        self._shared_spec = whole
         self._connection: psycopg.Connection[Any] | None = None
         self.node = ""
 
@@ -28,8 +28,8 @@ class PostgresClient:
             self._connection = psycopg.connect(
                 host=self._spec.host,
                 port=self._spec.port,
-                user=self._whole.user,
-                password=self._whole.password,
+                user=self._shared_spec.user,
+                password=self._shared_spec.password,
                 dbname=DATABASE,
                 gssencmode="disable",
                 connect_timeout=int(CONNECT_TIMEOUT_S),

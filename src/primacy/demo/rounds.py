@@ -47,17 +47,17 @@ class Rounds:
         """Run one round and measure it. Raises `Unavailable` if the demo cannot continue."""
         context = self._context
         await context.wait_for_catch_up()
-        old = await context.wait_for_primary()
-        context.narrate("demo", f"--- fault: {named(round_)} (the primary is {old})")
+        old_primary = await context.wait_for_primary()
+        context.narrate("demo", f"--- fault: {named(round_)} (the primary is {old_primary})")
         acknowledged_before = len(self._ledger.lines())
         epoch_before = context.epoch
         context.is_paired = len(round_) > 1
         context.begin()
-        await self._inject(round_, old)
+        await self._inject(round_, old_primary)
         repaired_at_s = context.clock.wall_s()
         written_again_s = await self._written_after(repaired_at_s)
         healthy = await self._healed()
-        account = await self._settle(until_s=max(context.clock.wall_s(), written_again_s))
+        account = await self._check_ledger(until_s=max(context.clock.wall_s(), written_again_s))
         is_replaced = context.epoch > epoch_before
         history = context.observer.history.get(context.epoch) if is_replaced else None
         result = FaultResult(
@@ -122,7 +122,7 @@ class Rounds:
             return False
         return True
 
-    async def _settle(self, *, until_s: float) -> Account:
+    async def _check_ledger(self, *, until_s: float) -> Account:
         """Compare the ledger with the primary's rows, and measure the outage."""
         context = self._context
         lines = self._ledger.lines().copy()  # Before reading the rows, so that all must be present.

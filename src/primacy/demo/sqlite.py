@@ -37,15 +37,15 @@ class Away:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._kept = file.with_name(f"{file.name}.away")
+        self._moved_file = file.with_name(f"{file.name}.away")
         with required_file(file):
-            file.rename(self._kept)
+            file.rename(self._moved_file)
         file.mkdir()
 
     def close(self) -> None:
-        if self._kept.exists():
+        if self._moved_file.exists():
             self._file.rmdir()
-            self._kept.rename(self._file)
+            self._moved_file.rename(self._file)
 
 
 class SqliteDemo:
@@ -82,25 +82,25 @@ class SqliteDemo:
         )
 
     def rows(self, node: NodeId) -> set[int]:
-        return {row for row, _, _ in self._all(node)}
+        return {row for row, _, _ in self._all_rows(node)}
 
     def checksums(self) -> dict[NodeId, tuple[int, int]]:
-        found = {}
+        checksums = {}
         for name, node in self._cluster.nodes.items():
             if node.is_witness:
                 continue
             count = checksum = 0
-            for row in self._all(name):
+            for row in self._all_rows(name):
                 count += 1
                 checksum = zlib.crc32(repr(row).encode(), checksum)
-            found[name] = (count, checksum)
-        return found
+            checksums[name] = (count, checksum)
+        return checksums
 
     # ---- faults
 
     def block_applier(self, node: NodeId) -> sqlite3.Connection:
         """Block the applier with a transaction that holds the file's write lock."""
-        connection = self._opened(node)
+        connection = self._open_file(node)
         with _translated_errors(f"{node}'s file"):
             connection.execute("BEGIN IMMEDIATE")
         return connection
@@ -108,7 +108,7 @@ class SqliteDemo:
     def insert_conflicting_rows(self, node: NodeId, rows: Collection[int]) -> None:
         """Insert the rows directly into the file, bypassing the server."""
         with (
-            closing(self._opened(node)) as connection,
+            closing(self._open_file(node)) as connection,
             _translated_errors(f"{node}'s file"),
             connection,
         ):
@@ -128,7 +128,7 @@ class SqliteDemo:
             return [what for (what,) in connection.execute(f"SELECT what FROM {PAYMENTS}")]
 
     def flip_bit(self, node: NodeId) -> None:
-        with closing(self._opened(node)) as connection, _translated_errors(f"{node}'s file"):
+        with closing(self._open_file(node)) as connection, _translated_errors(f"{node}'s file"):
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         flip_payment([self._file(node)])
 
@@ -148,7 +148,7 @@ class SqliteDemo:
     def _file(self, node: NodeId) -> Path:
         return self.data_directory(node) / f"{DATABASE}.sqlite"
 
-    def _opened(self, node: NodeId) -> sqlite3.Connection:
+    def _open_file(self, node: NodeId) -> sqlite3.Connection:
         with _translated_errors(f"{node}'s file"):
             return sqlite3.connect(
                 f"{self._file(node).as_uri()}?mode=rw",
@@ -157,7 +157,7 @@ class SqliteDemo:
                 check_same_thread=False,  # Opened in a worker thread and closed by the caller.
             )
 
-    def _all(self, node: NodeId) -> Iterator[tuple[int, str, float]]:
+    def _all_rows(self, node: NodeId) -> Iterator[tuple[int, str, float]]:
         """Yield all rows of one snapshot, ordered by ID."""
         with self._connected(node) as connection:
             connection.begin(read_only=True)

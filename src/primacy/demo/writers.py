@@ -77,16 +77,16 @@ class LedgerLine(msgspec.Struct, frozen=True, array_like=True):
 
 def writer_specs(nodes: Sequence[LocalNode]) -> tuple[WriterSpec, ...]:
     """Return four writers that use the routers, and one direct writer for each server."""
-    through = [
+    router_nodes = [nodes[number % len(nodes)] for number in range(ROUTER_WRITERS)]
+    routed = [
         WriterSpec(number, RW_ENDPOINT, node.host, node.ports["rw_port"])
-        for number in range(ROUTER_WRITERS)
-        for node in (nodes[number % len(nodes)],)
+        for number, node in enumerate(router_nodes)
     ]
     direct = [
         WriterSpec(ROUTER_WRITERS + number, node.name, node.host, node.ports["database_port"])
         for number, node in enumerate(nodes)
     ]
-    return (*through, *direct)
+    return (*routed, *direct)
 
 
 class Client(Protocol):

@@ -21,11 +21,11 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
         return ""
     clock = SystemClock()
     reason = "the archive has not caught up"
-    began_s = healthy_s = clock.wall_s()
-    seen_s = None
+    began_s = last_healthy_s = clock.wall_s()
+    last_round_s = None
     with suppress(TimeoutError):
         async with store_of(config) as store, asyncio.timeout(timeout_s):
-            while clock.wall_s() - healthy_s < ERROR_TIMEOUT_S:
+            while clock.wall_s() - last_healthy_s < ERROR_TIMEOUT_S:
                 state = None
                 with suppress(PrimacyError):
                     state = await read_state(store)
@@ -35,14 +35,14 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
                     return ""
                 # After each round of the archiver, ask again for the log that it holds back when
                 # idle.
-                if state and state.current_at_s != seen_s:
-                    seen_s = state.current_at_s
+                if state and state.current_at_s != last_round_s:
+                    last_round_s = state.current_at_s
                     with suppress(PrimacyError):
                         await request_log(store)
                 if state and state.error:
                     reason = state.error
                 else:
-                    healthy_s = clock.wall_s()
+                    last_healthy_s = clock.wall_s()
                 progress(reason)
                 await clock.sleep(POLL_S)
     return reason

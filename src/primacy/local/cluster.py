@@ -61,6 +61,7 @@ class Cluster:
         self._frozen: set[NodeId] = set()
         self._partitioned: set[NodeId] = set()
         self._changed_s = self._clock.wall_s()
+        """When the last start, fault or switchover was. Earlier reports of nodes do not count."""
 
     @property
     def config(self) -> Config:
@@ -138,8 +139,8 @@ class Cluster:
 
     def describe(self) -> dict[str, Any]:
         """Return what `primacy up --json` prints."""
-        url = self.etcd_url
-        etcd = {"etcd_url": url, "etcd_endpoints": self.etcd_endpoints} if url else {}
+        etcd_url = self.etcd_url
+        etcd = {"etcd_url": etcd_url, "etcd_endpoints": self.etcd_endpoints} if etcd_url else {}
         if self.config.store.only:
             path = str(self.config_path)
             return {"store_url": self.store_url, **etcd, "config": path, "nodes": self.nodes}
@@ -150,7 +151,7 @@ class Cluster:
             "store_url": self.store_url,
             **({"http_url": self.http_url} if self.config.serves_http else {}),
             **etcd,
-            **({"backup_url": url} if (url := self.config.backup.url) else {}),
+            **({"backup_url": backup_url} if (backup_url := self.config.backup.url) else {}),
             "config": str(self.config_path),
             "primary": self.primary,
             "dashboard_url": self.dashboard_url,
@@ -251,10 +252,10 @@ class Cluster:
         config = self.config
 
         def problems(view: StoreView) -> list[str]:
-            found = cluster_problems(config, view, self._reachable(), self._changed_s)
-            if not found and view.primary is not None:
+            unmet = cluster_problems(config, view, self._reachable(), self._changed_s)
+            if not unmet and view.primary is not None:
                 prepare_login(config, view.primary.node)
-            return found
+            return unmet
 
         return self._wait(problems)
 
@@ -338,18 +339,18 @@ def local_cluster(
 
     Raises `Rejected` for invalid options and `Unavailable` if the cluster does not become ready.
     """
-    wanted = ClusterOptions(**options)
+    cluster_options = ClusterOptions(**options)
     with ExitStack() as stack:
         is_temporary = directory is None
         if directory is None:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-"))
             Path(directory).chmod(0o755)  # Under root, database servers run as another user.
-        processes = prepared(Path(directory).resolve(), wanted, partitions=partitions)
+        processes = prepared(Path(directory).resolve(), cluster_options, partitions=partitions)
         cluster = Cluster(processes, timeout_s=timeout_s)
         stack.enter_context(watched(Path(directory).resolve(), is_temporary=is_temporary))
         stack.callback(cluster.close)
         cluster.start()
-        cluster.resize(wanted.nodes)
+        cluster.resize(cluster_options.nodes)
         cluster.wait_until_archived()
         yield cluster
 

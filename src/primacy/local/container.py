@@ -54,6 +54,7 @@ def _supervise(config_path: Path, node: str, note: Callable[[str], None]) -> int
     # In a session of its own, the agent survives a Ctrl-C long enough to hand over.
     agent = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], start_new_session=True)
     while os.read(reader, 1)[0] not in STOP_SIGNALS:
+        # `child` is a process ID and its status. The ID is 0 once no further child has exited.
         while (child := os.waitpid(-1, os.WNOHANG))[0]:
             if child[0] == agent.pid:
                 code = os.waitstatus_to_exitcode(child[1])

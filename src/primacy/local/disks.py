@@ -53,13 +53,13 @@ class SmallDisk:
 
     def close(self, *, is_kept: bool) -> None:
         """Unmount the disk. With `is_kept`, its contents move to the underlying file system."""
-        beside = self.place.with_name(self.place.name + ".kept")
+        saved_copy = self.place.with_name(self.place.name + ".kept")
         if is_kept:
-            shutil.copytree(self.place, beside, ignore=shutil.ignore_patterns("*.sock", ".s.*"))
+            shutil.copytree(self.place, saved_copy, ignore=shutil.ignore_patterns("*.sock", ".s.*"))
         run(["umount", "--lazy", str(self.place)])
         if is_kept:
             self.place.rmdir()
-            beside.rename(self.place)
+            saved_copy.rename(self.place)
 
     def _resize(self, size_bytes: int) -> None:
         # Naming the source stops mount from repeating the current options. They include owner ids
@@ -78,8 +78,8 @@ def why_no_disk(*, supports_user_namespace: bool) -> str:
     if shutil.which("mount", path=SEARCH_PATH) is None:
         return "mount not found"
     unshare = ("unshare", "--mount") if is_root else UNSHARE
-    kernel = tried([*unshare, "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
-    return "" if kernel.returncode == 0 else f"nothing can be mounted: {kernel.stderr.strip()}"
+    trial = tried([*unshare, "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
+    return "" if trial.returncode == 0 else f"nothing can be mounted: {trial.stderr.strip()}"
 
 
 def needs_namespace() -> bool:

@@ -26,6 +26,7 @@ class StoreRelayNetwork(RelayNetwork):
     def __init__(self, names: Sequence[str], url: str) -> None:
         self._url = url
         self._store = store = parse_url(url)
+        # Only a store on this machine and without TLS can be reached through the relay.
         self._is_relayed = not store.uses_tls and {each.host for each in store.hosts} == {LOOPBACK}
         self._members = {NodeId(name) for name in names}
         self._cuts: set[tuple[NodeId, NodeId]] = set()

@@ -135,19 +135,19 @@ class Group:
         if not record.members:
             record.settings = replace(options, source=None).requested()
         record.nodes = options.nodes or record.nodes
-        fresh = (e for e in map(self.kind.member_name, itertools.count()) if e not in names)
-        for name in [*names, *itertools.islice(fresh, count - len(names))]:
+        unused_names = (e for e in map(self.kind.member_name, itertools.count()) if e not in names)
+        for name in [*names, *itertools.islice(unused_names, count - len(names))]:
             if name in self.members:
                 continue
             path = self.directory / name
             # `is_local` means that the directory already holds a local cluster.
-            wanted = options if is_local(path) else self._new_options(name, options)
+            member_options = options if is_local(path) else self._new_options(name, options)
             if is_local(path) and record.restored:
-                wanted = replace(wanted, source=None)
+                member_options = replace(member_options, source=None)
             if options.backup is not None:
-                wanted = replace(wanted, backup=below(str(options.backup), name))
+                member_options = replace(member_options, backup=below(str(options.backup), name))
             processes = prepared(
-                path, wanted, partitions=partitions, progress=self.progress, warn=warn
+                path, member_options, partitions=partitions, progress=self.progress, warn=warn
             )
             self.members[name] = Cluster(
                 processes, timeout_s=self.timeout_s, progress=self.progress
@@ -213,8 +213,8 @@ class Group:
     def _new_options(self, name: str, options: ClusterOptions) -> ClusterOptions:
         """Return a new member's options: the group's, with its own name, archive and data."""
         settings = merged(self.record.settings, options.settings)
-        store = settings.get("store", {}).get("url")
-        prefix = settings.get("cluster", {}).get("name") or (store and options.unique_name)
+        store_url = settings.get("store", {}).get("url")
+        prefix = settings.get("cluster", {}).get("name") or (store_url and options.unique_name)
         settings = merged(settings, {"cluster": {"name": f"{prefix}-{name}" if prefix else name}})
         if url := settings.get("backup", {}).get("url"):
             options = replace(options, backup=below(url, name))
@@ -224,9 +224,9 @@ class Group:
             source = Path(options.source) / name
         elif self.record.members and hasattr(self.kind, "member_source"):  # Sites start as copies.
             source = self.kind.member_source(self, name)
-        wanted = replace(options, nodes=self.record.nodes, source=source, settings=settings)
-        engine = planned_config(self.directory / name, wanted).cluster.engine
-        return self.kind.member_options(name, replace(wanted, engine=engine))
+        member_options = replace(options, nodes=self.record.nodes, source=source, settings=settings)
+        engine = planned_config(self.directory / name, member_options).cluster.engine
+        return self.kind.member_options(name, replace(member_options, engine=engine))
 
     def _save(self) -> None:
         replace_file(self.directory / GROUP_MARKER, [msgspec.json.encode(self.record)])
@@ -275,7 +275,7 @@ def local_group(
 ) -> Iterator[Group]:
     """Run `count` clusters for a `with` block. The other arguments are as for `local_cluster`."""
     timeout_s = options.pop("timeout_s", TIMEOUT_S)
-    wanted = ClusterOptions(**options)
+    cluster_options = ClusterOptions(**options)
     with ExitStack() as stack:
         if directory is None:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-"))
@@ -283,6 +283,6 @@ def local_group(
         root = Path(directory).resolve()
         group = Group(root, group_record(root, kind, parameters or {}), timeout_s=timeout_s)
         stack.callback(group.close)
-        group.prepare(count, wanted, partitions=partitions)
-        group.start(wanted.nodes)
+        group.prepare(count, cluster_options, partitions=partitions)
+        group.start(cluster_options.nodes)
         yield group

@@ -108,7 +108,7 @@ class Namespaces:
             raise Unavailable(f"no free subnet was found in {TRIES} attempts", hint="Run it again.")
         try:
             for node in self._nodes:
-                self._add(node)
+                self._add_namespace(node)
         except BaseException:
             self.close()
             raise
@@ -149,9 +149,9 @@ class Namespaces:
         # The link goes first. Once the hub is gone, the kernel may remove it at any moment.
         if os.path.exists(f"/sys/class/net/{self._tag}"):  # noqa: PTH110 -- a device, not a file
             run(["ip", "link", "delete", "dev", self._tag])
-        found = run(["ip", "netns", "list"]).split()
+        existing = run(["ip", "netns", "list"]).split()
         for namespace in (*map(self._namespace, self._nodes), self._hub):
-            if namespace in found:
+            if namespace in existing:
                 run(["ip", "netns", "delete", namespace])
 
     # ---- Setup
@@ -180,7 +180,7 @@ class Namespaces:
             raise
         return True
 
-    def _add(self, node: NodeId) -> None:
+    def _add_namespace(self, node: NodeId) -> None:
         namespace = self._namespace(node)
         run(["ip", "netns", "add", namespace])
         run(["ip", "-n", namespace, "link", "set", "dev", "lo", "up"])
@@ -213,5 +213,5 @@ def why_no_namespaces() -> str:
     if missing:
         packages = " ".join(sorted({PROGRAMS[each] for each in missing}))
         return f"{', '.join(missing)} not found (apt-get install {packages})"
-    kernel = tried(["unshare", "--net", "nft", "list", "tables"])
-    return "" if kernel.returncode == 0 else f"the kernel refuses: {kernel.stderr.strip()}"
+    trial = tried(["unshare", "--net", "nft", "list", "tables"])
+    return "" if trial.returncode == 0 else f"the kernel refuses: {trial.stderr.strip()}"

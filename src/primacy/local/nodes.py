@@ -189,22 +189,20 @@ class LocalCluster:
     def pids(self, node: NodeId) -> dict[str, int]:
         """Return the ids of the node's running agent, router, guard and database."""
         parts = node_parts(self.nodes[node].state_dir, node)
-        found = {part: process.pid for part, process in parts.items()}
+        pids = {part: process.pid for part, process in parts.items()}
         agent = self._agents.get(node)
         if agent is not None and agent.poll() is None:
-            found["agent"] = agent.pid
-        return found
+            pids["agent"] = agent.pid
+        return pids
 
     def all_of(self, node: NodeId) -> list[ProcessName]:
         """Return every process of a node, including helpers and children."""
-        found = node_processes(self.nodes[node].state_dir, node, self.config_of(node))
+        processes = node_processes(self.nodes[node].state_dir, node, self.config_of(node))
         agent = self.pids(node).get("agent")  # A process has no arguments just after its start.
         started = None if agent is None else process_start_time(agent)
-        return (
-            list(dict.fromkeys([ProcessName(agent, started), *found]))
-            if agent and started
-            else found
-        )
+        if agent and started:
+            return list(dict.fromkeys([ProcessName(agent, started), *processes]))
+        return processes
 
     def signal_part(self, node: NodeId, part: str, number: signal.Signals) -> None:
         """Signal one process of a node. Raises `Unavailable` if it is not running."""
@@ -266,8 +264,8 @@ class LocalCluster:
         """Kill every process of the cluster and release its ports."""
 
         def remaining() -> list[ProcessName]:
-            own = [each for node in self.nodes for each in self.all_of(node)]
-            return [*own, *processes_under(self.root)]
+            of_nodes = [each for node in self.nodes for each in self.all_of(node)]
+            return [*of_nodes, *processes_under(self.root)]
 
         await kill_all(remaining, self._clock)
         for node in list(self._agents):
@@ -280,8 +278,8 @@ def _final_error(log: Path) -> str:
     lines = log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
     # The line of an event begins with a timestamp.
     messages = "".join(f"\n{line}" for line in lines if not re.match(r"\d[\d.:TZ-]+ ", line))
-    _, found, error = messages.rpartition("\nprimacy: ")
-    return (error if found else "".join(lines[-1:])).rstrip(".") or "it logged nothing"
+    _, has_error, error = messages.rpartition("\nprimacy: ")
+    return (error if has_error else "".join(lines[-1:])).rstrip(".") or "it logged nothing"
 
 
 @contextmanager

@@ -22,10 +22,10 @@ from primacy.runtime.ports import is_listening
 
 async def read_view(store: Store, clock: Clock) -> StoreView:
     """Read the cluster's current records."""
-    found = await read_all(store, PREFIX)
+    listing = await read_all(store, PREFIX)
     # The records are read as an agent would read them, but on behalf of no node.
     records = Records(NodeId(""), clock.now_s())
-    records.load(found.items, found.revision, clock.now_s())
+    records.load(listing.items, listing.revision, clock.now_s())
     return records.view(clock.now_s(), clock.wall_s())
 
 
@@ -49,12 +49,12 @@ def cluster_problems(
     if config.store.only:
         return [problem for name in nodes for problem in _closed_ports(config, name)]
     # After a major upgrade, one replica is held at the old version, and stays stopped.
-    held = view.upgrade.held if view.upgrade is not None and view.upgrade.holds else None
-    data_nodes = [name for name in config.data_nodes if name in nodes and name != held]
+    held_node = view.upgrade.held if view.upgrade is not None and view.upgrade.holds else None
+    data_nodes = [name for name in config.data_nodes if name in nodes and name != held_node]
     is_synchronous = view.durability is not None and view.durability.acks > 0
     # Passive nodes and cascading replicas are not expected in the sync set.
-    direct = set(config.active_nodes) - set(config.upstreams)
-    in_sync = [name for name in data_nodes if is_synchronous and name in direct]
+    direct_nodes = set(config.active_nodes) - set(config.upstreams)
+    in_sync = [name for name in data_nodes if is_synchronous and name in direct_nodes]
     return (
         primary_problems(view, nodes, since_s)
         or health_problems(view, data_nodes, in_sync, config.ack_sites)

@@ -177,10 +177,10 @@ def _reopen(directory: Path, options: ClusterOptions) -> Config:
 
 def _differences(actual: Settings, wanted: Settings) -> list[str]:
     """Return `key = actual value` for each of the wanted settings that differs."""
-    found = []
+    differences = []
     for key, value in wanted.items():
         if isinstance(value, dict) and isinstance(actual.get(key), dict):
-            found += [f"{key}.{each}" for each in _differences(actual[key], value)]
+            differences += [f"{key}.{each}" for each in _differences(actual[key], value)]
         elif actual.get(key) != value:
-            found.append(f"{key} = {actual.get(key)!r}")
-    return found
+            differences.append(f"{key} = {actual.get(key)!r}")
+    return differences

@@ -65,6 +65,7 @@ def created(group: Group, name: str) -> None:
 
 
 def join(group: Group, new: list[str]) -> None:
+    """Enter the members `new` in the shard map, or attach them if they come from a restore."""
     from primacy.sharding.admin.shards import add_shard
     from primacy.sharding.restore.attaching import attach_shard, is_waiting
 
@@ -78,9 +79,8 @@ def join(group: Group, new: list[str]) -> None:
                 if name not in group.record.restored and not await _is_shard(store, name):
                     await asyncio.to_thread(_copy_roles, group, name)
                 is_restored = name in group.record.restored and await is_waiting(store)
-                await (attach_shard if is_restored else add_shard)(
-                    store, url, shard, group.progress
-                )
+                register = attach_shard if is_restored else add_shard
+                await register(store, url, shard, group.progress)
 
     run_blocking(add_all())
 
@@ -130,9 +130,9 @@ def resized(group: Group) -> None:
         return [
             name
             for name, member in group.members.items()
-            if (old := shards.get(name))
-            if old.is_single_node != (len(member.nodes) == 1)
-            or old.url != url.new_shard(name, member.url).url
+            if name in shards
+            if shards[name].is_single_node != (len(member.nodes) == 1)
+            or shards[name].url != url.new_shard(name, member.url).url
         ]
 
     join(group, run_blocking(outdated()))

@@ -55,8 +55,8 @@ async def _until_no_successor(config: Config, node: str) -> None:
             await clock.sleep(POLL_S)
             with suppress(Rejected):  # The switchover reports this.
                 running = (await read_statuses(singles)).keys()
-                is_possible = running & candidates and 2 * len(running & voters) > len(voters)
-                misses = 0 if is_possible else misses + 1
+                can_switch_over = running & candidates and 2 * len(running & voters) > len(voters)
+                misses = 0 if can_switch_over else misses + 1
 
 
 async def _switch_over(

@@ -40,6 +40,7 @@ def _switch_over(path: Path, node: str, agent_unit: str) -> None:
     with launcher_socket(config.state_dir(node)).with_name("stop.lock").open("w") as lock:
         # Both units may be stopping, and neither may go on before the switchover has ended.
         fcntl.flock(lock, fcntl.LOCK_EX)
+        # The agent's MainPID is 0 once it has exited.
         if int(_systemctl("show", "--property=MainPID", "--value", agent_unit)):
             asyncio.run(
                 hand_over(config, node, timeout_s=SWITCHOVER_WITHIN_S, force=True, note=print_error)

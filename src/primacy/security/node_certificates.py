@@ -95,9 +95,9 @@ def _drop_retired_links(path: Path, trusted: list[x509.Certificate]) -> None:
     Such a link served clients that knew only the old CA, which they must no longer trust.
     """
     subjects = {each.subject for each in trusted}
-    content = kept = path.read_bytes()
+    content = new_content = path.read_bytes()
     for link in read_certificates(path)[1:]:
         if link.subject in subjects and link.issuer not in subjects:
-            kept = kept.replace(link.public_bytes(PEM), b"")
-    if kept != content:
-        write_file(path, kept)
+            new_content = new_content.replace(link.public_bytes(PEM), b"")
+    if new_content != content:
+        write_file(path, new_content)

@@ -68,8 +68,8 @@ class Records:
     def put(self, key: str, record: object, lease: LeaseId = NO_LEASE) -> Put:
         """Return the operation that stores a record. It can be decrypted only under this key."""
         nonce = os.urandom(_NONCE_BYTES)
-        sealed = self._cipher.encrypt(nonce, msgspec.msgpack.encode(record), key.encode())
-        return Put(key, nonce + sealed, lease)
+        ciphertext = self._cipher.encrypt(nonce, msgspec.msgpack.encode(record), key.encode())
+        return Put(key, nonce + ciphertext, lease)
 
     async def get(self, key: str, kind: type[T]) -> tuple[T | None, Revision]:
         """Return the record, or None if it is missing or forged, and the key's revision."""
@@ -89,12 +89,12 @@ class Records:
     ) -> dict[NodeId, NodeReport]:
         """Wait for a wanted report from each node. Nodes that take too long are left out."""
         deadline_s = self._clock.now_s() + within_s
-        found: dict[NodeId, NodeReport] = {}
+        reports: dict[NodeId, NodeReport] = {}
         while True:
-            for node in sorted(set(nodes) - set(found)):
+            for node in sorted(set(nodes) - set(reports)):
                 report, _ = await self.get(REPORTS_PREFIX + node, NodeReport)
                 if report is not None and is_wanted(report):
-                    found[node] = report
-            if len(found) == len(nodes) or self._clock.now_s() >= deadline_s:
-                return found
+                    reports[node] = report
+            if len(reports) == len(nodes) or self._clock.now_s() >= deadline_s:
+                return reports
             await self._clock.sleep(POLL_S)

@@ -50,19 +50,19 @@ class Redactor:
     """Replaces secrets, longest first so that one containing another is fully removed."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
-        wanted = {each for each in secrets if len(each) >= SECRET_MIN}
-        ordered = sorted(wanted, key=lambda each: (-len(each), each))
-        self._known = re.compile("|".join(map(re.escape, ordered))) if ordered else None
+        long_enough = {each for each in secrets if len(each) >= SECRET_MIN}
+        ordered = sorted(long_enough, key=lambda each: (-len(each), each))
+        self._known_secrets = re.compile("|".join(map(re.escape, ordered))) if ordered else None
 
     def text(self, given: str) -> str:
         """Return the text without known secrets, and without values that look like secrets."""
-        cleaned = self._known.sub(REMOVED, given) if self._known else given
+        cleaned = self._known_secrets.sub(REMOVED, given) if self._known_secrets else given
         cleaned = _KEYED.sub(_without_value, cleaned)
-        cleaned = _ARGUMENT.sub(lambda found: f'{found[1]}"{REMOVED}"', cleaned)
-        cleaned = _SCHEME.sub(lambda found: found[1] + REMOVED, cleaned)
-        cleaned = _SQL.sub(lambda found: found[1] + REMOVED, cleaned)
-        cleaned = _URL.sub(lambda found: found[1] + REMOVED + found[2], cleaned)
-        return self._known.sub(REMOVED, cleaned) if self._known else cleaned
+        cleaned = _ARGUMENT.sub(lambda match: f'{match[1]}"{REMOVED}"', cleaned)
+        cleaned = _SCHEME.sub(lambda match: match[1] + REMOVED, cleaned)
+        cleaned = _SQL.sub(lambda match: match[1] + REMOVED, cleaned)
+        cleaned = _URL.sub(lambda match: match[1] + REMOVED + match[2], cleaned)
+        return self._known_secrets.sub(REMOVED, cleaned) if self._known_secrets else cleaned
 
 
 def shown_setting(name: str, value: str) -> str:
@@ -88,9 +88,9 @@ def secrets_in(file: str) -> list[str]:
     lines = [line.strip() for line in file.strip().splitlines()]
     if len(lines) == 1 and "=" not in lines[0]:
         return lines
-    return [found[2].strip("\"' ") for line in lines if (found := _OPTION.match(line))]
+    return [match[2].strip("\"' ") for line in lines if (match := _OPTION.match(line))]
 
 
-def _without_value(found: re.Match[str]) -> str:
+def _without_value(match: re.Match[str]) -> str:
     """Replace the value of a match of `_KEYED`, unless the setting is a harmless one."""
-    return found[0] if _HARMLESS.fullmatch(found[0]) else f'{found[1]}"{REMOVED}"'
+    return match[0] if _HARMLESS.fullmatch(match[0]) else f'{match[1]}"{REMOVED}"'

@@ -94,7 +94,7 @@ def build_schedule(asked: str, *, engine: str, rounds: int, rng: random.Random) 
     Raises `Rejected` for a listed fault that is unknown or impossible on this machine.
     """
     if asked in (ALL, RANDOM):
-        lacking = {need: why for need, find in NEEDS.items() if (why := find(engine))}
+        lacking = {need: why for need, why_lacking in NEEDS.items() if (why := why_lacking(engine))}
         skipped = {
             each.name: lacking[each.need] for each in FAULTS.values() if each.need in lacking
         }

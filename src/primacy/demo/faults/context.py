@@ -58,12 +58,11 @@ class FaultContext:
     @property
     def network(self) -> CuttableNetwork:
         """The network to partition. Raises `Rejected` if the nodes use plain loopback."""
-        found = self.cut
-        if found is None:
+        if self.cut is None:
             raise Rejected(
                 "this cluster's network cannot be cut", hint="Use namespaces or a relay."
             )
-        return found
+        return self.cut
 
     def replicas(self, primary: NodeId) -> list[NodeId]:
         return [node for node in self.observer.nodes if node != primary]

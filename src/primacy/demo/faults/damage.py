@@ -45,18 +45,18 @@ async def bit_flip(context: FaultContext, primary: NodeId) -> None:
     victim, database = context.any_replica(primary), context.database
     await asyncio.to_thread(database.store_payment, primary)
     await _until_applied(context, victim, primary)
-    before = context.observer.view().nodes[victim].incarnation
+    old_incarnation = context.observer.view().nodes[victim].incarnation
     await context.cluster.shut_down([victim])
     try:
         await asyncio.to_thread(database.flip_bit, victim)
         context.narrate("demo", f"one bit flips on {victim}'s disk: {PAYMENT!r} is now 'pay 9000'")
     finally:
         await _restart(context, victim)
-    await _promote_unless_found(context, victim, before)
+    await _promote_unless_found(context, victim, old_incarnation)
     context.begin()
     with suppress(Unavailable):
         await asyncio.to_thread(database.meet_damage, victim, await context.wait_for_primary())
-    await until_replaced(context, victim, before)
+    await until_replaced(context, victim, old_incarnation)
     for node in context.observer.nodes:
         if (texts := await asyncio.to_thread(database.payments, node)) != [PAYMENT]:
             raise Unavailable(f"{node} has {texts} instead of {PAYMENT!r}", hint="See its log.")
@@ -67,7 +67,7 @@ async def stale_disk(context: FaultContext, primary: NodeId) -> None:
     """Cut the power of all hosts, and start the primary's from an earlier snapshot of its disk."""
     victim = context.any_replica(primary)
     state_dir, snapshot = context.cluster.nodes[victim].state_dir, context.cluster.root / "snapshot"
-    before = context.observer.view().nodes[victim].incarnation
+    old_incarnation = context.observer.view().nodes[victim].incarnation
     await context.cluster.shut_down([victim])
     try:
         await _copy(state_dir, snapshot)
@@ -89,7 +89,7 @@ async def stale_disk(context: FaultContext, primary: NodeId) -> None:
         for node in context.observer.nodes:
             context.start(node)
     await context.replaced(epoch)
-    await until_replaced(context, victim, before)
+    await until_replaced(context, victim, old_incarnation)
 
 
 async def until_replaced(context: FaultContext, node: NodeId, before: Incarnation | None) -> None:
@@ -101,8 +101,8 @@ async def until_replaced(context: FaultContext, node: NodeId, before: Incarnatio
 
     def is_decided() -> bool:
         view = observer.view()
-        is_left = node in view.suspects and view.suspects_for_s >= DISPUTE_LEFT_S
-        return is_replaced() or view.is_wrong(node) or is_left
+        is_dispute_overdue = node in view.suspects and view.suspects_for_s >= DISPUTE_LEFT_S
+        return is_replaced() or view.is_wrong(node) or is_dispute_overdue
 
     await observer.wait_until(is_decided, f"a report of the damage on {node}", HEALED_WITHIN_S)
     if (mark := observer.view().suspects.get(node)) is not None:
@@ -150,9 +150,9 @@ async def _promote_unless_found(
         return
     context.narrate("demo", f"switchover to {node}")
     request = SwitchoverRequest(request_id=uuid4().hex, target=node)
-    asked = await observer.store.txn(Txn(then=(Put(SWITCHOVER_KEY, encoded(request)),)))
+    result = await observer.store.txn(Txn(then=(Put(SWITCHOVER_KEY, encoded(request)),)))
     await context.until(
-        lambda: observer.view().revision >= asked.revision and observer.view().switchover is None,
+        lambda: observer.view().revision >= result.revision and observer.view().switchover is None,
         "the end of the switchover",
     )
     await context.healed()

@@ -44,10 +44,10 @@ async def host(context: FaultContext, primary: NodeId) -> None:
 async def switchover(context: FaultContext, primary: NodeId) -> None:
     """Request a planned change of primary, as `primacy switchover` does."""
     view = context.observer.view()
-    possible = sorted(member.node for member in view.durability.members) if view.durability else []
-    if not possible:
+    sync_set = sorted(member.node for member in view.durability.members) if view.durability else []
+    if not sync_set:
         raise Unavailable(f"no replica can take over from {primary}", hint="See the sync set.")
-    await hand_over(context, primary, context.rng.choice(possible))
+    await hand_over(context, primary, context.rng.choice(sync_set))
 
 
 async def hand_over(context: FaultContext, primary: NodeId, target: NodeId) -> None:
@@ -132,11 +132,11 @@ async def hang(context: FaultContext, primary: NodeId) -> None:
 async def no_restart(context: FaultContext, primary: NodeId) -> None:
     """Kill the primary's server and prevent it from restarting."""
     epoch = context.epoch
-    held = await asyncio.to_thread(context.database.keep_down, primary)
+    obstacle = await asyncio.to_thread(context.database.keep_down, primary)
     try:
         context.cluster.signal_part(primary, "database", signal.SIGKILL)
         await context.replaced(epoch)
         await context.pause(HOST_DOWN_S)
     finally:
-        held.close()
+        obstacle.close()
         context.narrate("demo", f"{primary}'s server can start again")

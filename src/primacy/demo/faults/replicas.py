@@ -54,8 +54,8 @@ async def _promote_on_purpose(context: FaultContext, slow: NodeId, primary: Node
     data.rename(data.with_name("data-lost"))
     context.cluster.signal_part(other, "database", signal.SIGKILL)
     context.narrate("demo", f"{other}'s disk is lost, and an operator accepts that")
-    members = context.observer.view().durability
-    given_up = tuple(each.node for each in members.members) if members else (other,)
+    durability = context.observer.view().durability
+    given_up = tuple(each.node for each in durability.members) if durability else (other,)
     request = FailoverRequest(
         request_id=uuid4().hex,
         accept_loss=tuple(node for node in given_up if node != slow),
@@ -145,12 +145,12 @@ async def mid_promotion(context: FaultContext, primary: NodeId) -> None:
     try:
         context.cluster.signal_parts(pids[winner], signal.SIGKILL)
         context.cluster.kill_host(winner)
-        opened = (
+        when = (
             "after enabling writes"
             if context.observer.primary == winner
             else "before enabling writes"
         )
-        context.narrate("demo", f"{winner}'s host dies {opened}")
+        context.narrate("demo", f"{winner}'s host dies {when}")
         # The killed winner has used up the next epoch, so wait for one after that.
         await context.replaced(epoch + 1)
         await context.pause(HOST_DOWN_S)
@@ -182,10 +182,10 @@ async def replica_agent(context: FaultContext, primary: NodeId) -> None:
 async def broken_replica(context: FaultContext, primary: NodeId) -> None:
     """Make a replica's applier fail, by inserting rows that conflict with future writes."""
     replica = context.any_replica(primary)
-    before = context.observer.view().nodes[replica].incarnation
+    old_incarnation = context.observer.view().nodes[replica].incarnation
     lines = await asyncio.to_thread(read_ledger, context.cluster.root / "ledger")
     newest = max(line.row for line in lines if line.endpoint == RW_ENDPOINT)
     rows = range(newest + ROWS_AHEAD, newest + ROWS_AHEAD + CONFLICTING_ROWS)
     context.narrate("demo", f"{replica}'s tables get rows that the primary does not have")
     await asyncio.to_thread(context.database.insert_conflicting_rows, replica, rows)
-    await until_replaced(context, replica, before)
+    await until_replaced(context, replica, old_incarnation)
