@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pymysql
@@ -165,7 +165,8 @@ class MariaDbSite:
             # The server looks up the name itself, and with TLS it needs the name for the check of
             # the certificate. Otherwise it can use the address at which this site has answered.
             if target.tls is None and known(address.host).problem:
-                source = Address(sql._sock.getpeername()[0], address.port)  # noqa: SLF001
+                opened = cast(Any, sql)._sock  # noqa: SLF001 - PyMySQL has no accessor.
+                source = Address(opened.getpeername()[0], address.port)
             channels.start(own, name, source, account, ca)
 
         with _remote(url) as sql:
