@@ -16,7 +16,7 @@ FRAME_BYTES_MAX = 20 << 20
 
 _HEADER = struct.Struct("<IBI")
 """The payload's length, the version, and a CRC-32 of those two fields and the payload."""
-_COVERED_HEADER = struct.Struct("<IB")
+_CHECKED = struct.Struct("<IB")
 """The part of the header that the checksum covers."""
 
 
@@ -31,11 +31,11 @@ def encode_frame(*parts: bytes, size_max: int = FRAME_BYTES_MAX) -> bytes:
             f"a message of {length} bytes exceeds the limit of {size_max}",
             hint="Send it in smaller parts.",
         )
-    covered_header = _COVERED_HEADER.pack(length, VERSION)
-    checksum = zlib.crc32(covered_header)
+    checked = _CHECKED.pack(length, VERSION)
+    checksum = zlib.crc32(checked)
     for part in parts:
         checksum = zlib.crc32(part, checksum)
-    return b"".join((covered_header, checksum.to_bytes(4, "little"), *parts))
+    return b"".join((checked, checksum.to_bytes(4, "little"), *parts))
 
 
 class FrameDecoder:
@@ -60,9 +60,7 @@ class FrameDecoder:
             length, version, checksum = _HEADER.unpack_from(data)
             if len(data) == _HEADER.size + length:  # The common case: exactly one frame.
                 self._check_header(length, version)
-                return [
-                    _verified_payload(data[: _COVERED_HEADER.size], data[_HEADER.size :], checksum)
-                ]
+                return [_checked(data[: _CHECKED.size], data[_HEADER.size :], checksum)]
         buffer += data
         payloads: list[bytes] = []
         start = 0
@@ -73,9 +71,7 @@ class FrameDecoder:
             if len(buffer) < end:
                 break
             payload = bytes(memoryview(buffer)[start + _HEADER.size : end])
-            payloads.append(
-                _verified_payload(_COVERED_HEADER.pack(length, version), payload, checksum)
-            )
+            payloads.append(_checked(_CHECKED.pack(length, version), payload, checksum))
             start = end
         if start:
             del buffer[:start]
@@ -94,7 +90,7 @@ class FrameDecoder:
             )
 
 
-def _verified_payload(head: bytes, payload: bytes, checksum: int) -> bytes:
+def _checked(head: bytes, payload: bytes, checksum: int) -> bytes:
     if zlib.crc32(payload, zlib.crc32(head)) != checksum:
         raise Corrupt(
             f"a frame of {len(payload)} bytes has a wrong checksum",

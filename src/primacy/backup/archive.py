@@ -116,15 +116,10 @@ def create_label(
     storage.create_directory()
     if storage.list(HEADS):  # Only the label is lost, and a new one would not fit the objects.
         return
-    archive_id = secrets.token_hex(16)
-    key_check = Envelope(archive_id, passphrase).key_check
+    ident = secrets.token_hex(16)
+    check = Envelope(ident, passphrase).key_check
     label = Label(
-        format=version,
-        id=archive_id,
-        cluster=cluster,
-        engine=engine,
-        owner=owner,
-        key_check=key_check,
+        format=version, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
     )
     storage.put(LABEL, io.BytesIO(msgspec.json.encode(label)), replace=False)
 
@@ -308,41 +303,34 @@ class Archive:
             listed = self.storage.list(
                 BASES, after=stem, skip=lambda name: "" if name.startswith(stem) else BASES + "~"
             )
-        return {
-            name: stored
-            for name, stored in listed.items()
-            if is_part(name) and base_id_of(name) == base_id
-        }
+        return {k: v for k, v in listed.items() if is_part(k) and base_id_of(k) == base_id}
 
     def blocks_of(self, base_id: str) -> dict[str, Stored]:
         """List the objects that a backup of format 3 has written, and that are still there."""
-        objects = self.storage.list(f"{BLOCKS}{base_id}/")
-        return {name: each for name, each in objects.items() if is_part(name)}
+        found = self.storage.list(f"{BLOCKS}{base_id}/")
+        return {name: each for name, each in found.items() if is_part(name)}
 
     def with_parts(self, catalog: Catalog, bases: Iterable[Base]) -> Catalog:
         """Return the catalog with the missing parts of `bases` added to its `lost_parts`."""
         bases = list(bases)
         # For each backup that wrote shared objects, a bit mask of the numbers that are in use.
-        used_blocks: dict[str, int] = {}
+        needed: dict[str, int] = {}
         for needs in (each.needs for each in bases if each.format >= SHARING_FORMAT):
             for owner, each in needs.items():
-                used_blocks[owner] = used_blocks.get(owner, 0) | each.bits
+                needed[owner] = needed.get(owner, 0) | each.bits
 
         def missing_blocks(owner: str) -> set[str]:
-            names = {
-                part_name(owner, number, SHARING_FORMAT)
-                for number in Shared.numbers_in(used_blocks[owner])
-            }
+            names = {part_name(owner, n, SHARING_FORMAT) for n in Shared.numbers_in(needed[owner])}
             return names - self.blocks_of(owner).keys()
 
         def missing_parts(base: Base) -> set[str]:
             return set(base.part_names) - self.parts_of(base.id, base.format).keys()
 
-        lost_parts = catalog.lost_parts.union(
+        lost = catalog.lost_parts.union(
             *in_order(missing_parts, (each for each in bases if each.format < SHARING_FORMAT)),
-            *in_order(missing_blocks, used_blocks, SMALL_REQUESTS),
+            *in_order(missing_blocks, needed, SMALL_REQUESTS),
         )
-        return replace(catalog, lost_parts=lost_parts)
+        return replace(catalog, lost_parts=lost)
 
     def manifest_names(self) -> set[str]:
         return {name for name in self._list_base_folder() if name.endswith(".manifest")}
@@ -371,37 +359,29 @@ class Archive:
         """List the archive once, with the requests running in parallel."""
         self._check_not_replaced()
         storage = self.storage
-        base_listing = spawn(self._list_bases)
-        part_folders = spawn(partial(storage.folders, PARTS))
-        other_listings = [
-            spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING, PINS)
-        ]
+        bases = spawn(self._list_bases)
+        folders = spawn(partial(storage.folders, PARTS))
+        others = [spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING, PINS)]
         objects = storage.list(HEADS)
         head, unreadable = self._newest_head(objects, before)
         # The rest is listed after the head was read, so that it has all that the head mentions.
-        for listing in (
-            *in_order(storage.list, (LOGS, KEYS)),
-            *(future.result() for future in other_listings),
-        ):
+        for listing in (*in_order(storage.list, (LOGS, KEYS)), *(e.result() for e in others)):
             objects |= listing
-        base_objects, manifests, errors = base_listing.result()
-        objects |= {name: each for name, each in base_objects.items() if not is_part(name)}
-        newest_epoch = max((each for each in map(writer_of, objects) if each < before), default=0)
-        if not newest_epoch:
+        listed, manifests, errors = bases.result()
+        objects |= {name: each for name, each in listed.items() if not is_part(name)}
+        newest = max((each for each in map(writer_of, objects) if each < before), default=0)
+        if not newest:
             raise EmptyArchive(
                 f"the archive {storage.url} is empty", hint="Wait for the first backup."
             )
         # The last primary that wrote anything has no readable head, so infer one from its objects.
-        if head is None or newest_epoch > head.epoch:
-            name = f"{HEADS}{newest_epoch:012d}"
+        if head is None or newest > head.epoch:
+            name = f"{HEADS}{newest:012d}"
             unreadable = {name: f"{name} and its spare copy are damaged or missing"}
-            if (head := rebuilt_head(newest_epoch, objects, manifests)) is None:
+            if (head := rebuilt_head(newest, objects, manifests)) is None:
                 raise damaged(name, "it is missing")
         # The ids of all backups that have left a trace, including those without a manifest.
-        uploads = {
-            *part_folders.result(),
-            *(base_id_of(each) for each in base_objects if is_part(each)),
-        }
+        uploads = {*folders.result(), *(base_id_of(each) for each in listed if is_part(each))}
         uploads |= {base_id_of(each) for each in objects if each.startswith(PINS)} - {""}
         errors |= unreadable | self._label_problems
         return Catalog(head, objects, manifests, errors, before, frozenset(uploads))
@@ -419,10 +399,10 @@ class Archive:
     def _list_bases(self) -> tuple[dict[str, Stored], list[Base], dict[str, str]]:
         """Return the folder's listing, the readable manifests, and the others' errors by name."""
         listed = self._list_base_folder()
-        keys = [(name, stored) for name, stored in listed.items() if name.endswith(".manifest")]
+        keys = [each for each in listed.items() if each[0].endswith(".manifest")]
         loaded = dict(zip(keys, in_order(self._manifest, keys, SMALL_REQUESTS), strict=True))
         self._manifests = {key: each for key, each in loaded.items() if isinstance(each, Base)}
-        errors = {name: each for (name, _), each in loaded.items() if isinstance(each, str)}
+        errors = {key[0]: each for key, each in loaded.items() if isinstance(each, str)}
         manifests = [each for each in loaded.values() if isinstance(each, Base)]
         return listed, [_with_size(each, listed) for each in manifests], errors
 

@@ -58,20 +58,19 @@ class Bucket:
     def __init__(self, location: Location, credentials: Mapping[str, str]) -> None:
         """The URL's parameters override the credentials file, which overrides the environment."""
         self._location = location
-        from_file = {key: value for key, value in credentials.items() if not self._is_in_url(key)}
+        given = {key: value for key, value in credentials.items() if not self._is_in_url(key)}
         # `UNCONDITIONAL` is a parameter of primacy's own, which the library would not know.
-        self._config = from_file | {k: v for k, v in location.options.items() if k != UNCONDITIONAL}
-        self._has_credentials = any(map(_is_credential, from_file))
+        self._config = given | {k: v for k, v in location.options.items() if k != UNCONDITIONAL}
+        self._has_credentials = any(map(_is_credential, given))
         self._stores: dict[float, ObjectStore] = {}
         self._lock = threading.Lock()
 
     def is_transient(self, error: Exception) -> bool:
         """Whether a retry may succeed, as after a network error or when the service is busy."""
         text = _without_urls(error)
-        if match := _STATUS.search(text):
-            status = int(match[1])
+        if status := _STATUS.search(text):
             # 408 is Request Timeout, 429 Too Many Requests, and 501 Not Implemented.
-            is_busy = status in (408, 429) or (status >= 500 and status != 501)
+            is_busy = int(status[1]) in (408, 429) or (int(status[1]) >= 500 and status[1] != "501")
             return is_busy or bool(_TRANSIENT_CODES.search(text))
         is_permanent = re.search("redirect|certificate", text, re.IGNORECASE)
         return isinstance(error, GenericError) and not is_permanent
@@ -86,8 +85,8 @@ class Bucket:
 
     def folders(self, prefix: str, timeout_s: float) -> list[str]:
         """Return the names of the folders directly below `prefix`."""
-        listing = obstore.list_with_delimiter(self.store(timeout_s), prefix)
-        return [each.rpartition("/")[2] for each in listing["common_prefixes"]]
+        found = obstore.list_with_delimiter(self.store(timeout_s), prefix)
+        return [each.rpartition("/")[2] for each in found["common_prefixes"]]
 
     def stat(self, name: str, timeout_s: float) -> Stored:
         try:
@@ -198,8 +197,8 @@ def _is_credential(key: str) -> bool:
     return bool(_CREDENTIAL.fullmatch(_setting(key))) and not _ENCRYPTION.fullmatch(_setting(key))
 
 
-def _stored(metadata: Any) -> Stored:
-    return Stored(metadata["size"], metadata["last_modified"].timestamp())
+def _stored(found: Any) -> Stored:
+    return Stored(found["size"], found["last_modified"].timestamp())
 
 
 def _without_urls(error: BaseException) -> str:

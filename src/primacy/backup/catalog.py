@@ -221,8 +221,8 @@ def number_of(part: str) -> int:
 
 def base_id_of(name: str) -> str:
     """The id of the base backup that an object was written for, or an empty string."""
-    match = _OF_BASE.fullmatch(name)
-    return match[1] if match else ""
+    found = _OF_BASE.fullmatch(name)
+    return found[1] if found else ""
 
 
 def is_part(name: str) -> bool:
@@ -248,28 +248,26 @@ def log_name(writer: Epoch, after: Position, last: Position, time_s: float) -> s
 
 def writer_of(name: str) -> int:
     """The epoch in which a head, a log object or a copy of the keys was written; otherwise 0."""
-    match = _WRITER.match(name) or _HEAD_NAME.fullmatch(name)
-    return int(match[1]) if match else 0
+    found = _WRITER.match(name) or _HEAD_NAME.fullmatch(name)
+    return int(found[1]) if found else 0
 
 
 def parse_log_name(name: str, size_bytes: int = 0) -> LogObject | None:
-    if (match := _LOG_NAME.fullmatch(name)) is None:
+    if (found := _LOG_NAME.fullmatch(name)) is None:
         return None
-    writer, after_epoch, after, last_epoch, last, time_us = map(int, match.groups())
+    writer, after_epoch, after, last_epoch, last, time_us = map(int, found.groups())
     span = Position(Epoch(after_epoch), after), Position(Epoch(last_epoch), last)
     return LogObject(name, Epoch(writer), *span, time_us / 1e6, size_bytes)
 
 
 def unreplayable_name(span: Unapplied) -> str:
-    return UNREPLAYABLE + "_".join(
-        f"{each.epoch}-{each.sequence:016d}" for each in (span.after, span.until)
-    )
+    return UNREPLAYABLE + "_".join(f"{e.epoch}-{e.sequence:016d}" for e in (span.after, span.until))
 
 
 def parse_unreplayable_name(name: str) -> Unapplied | None:
-    if (match := _UNREPLAYABLE_NAME.fullmatch(name)) is None:
+    if (found := _UNREPLAYABLE_NAME.fullmatch(name)) is None:
         return None
-    after_epoch, after, until_epoch, until = map(int, match.groups())
+    after_epoch, after, until_epoch, until = map(int, found.groups())
     return Unapplied(Position(Epoch(after_epoch), after), Position(Epoch(until_epoch), until))
 
 
@@ -316,8 +314,8 @@ class Catalog:
 
     @cached_property
     def all_logs(self) -> list[LogObject]:
-        logs = (parse_log_name(name, each.size_bytes) for name, each in self.objects.items())
-        return [each for each in logs if each and self.has_epoch(each.writer)]
+        found = (parse_log_name(name, each.size_bytes) for name, each in self.objects.items())
+        return [each for each in found if each and self.has_epoch(each.writer)]
 
     @property
     def stored_bytes(self) -> int:
@@ -355,10 +353,7 @@ class Catalog:
         """The stretches of this history that no replica could apply, in order."""
         names = (each for each in self.objects if each.startswith(UNREPLAYABLE))
         spans = filter(None, map(parse_unreplayable_name, names))
-        return sorted(
-            (span for span in spans if self.has_epoch(span.until.epoch)),
-            key=lambda span: span.after,
-        )
+        return sorted((e for e in spans if self.has_epoch(e.until.epoch)), key=lambda e: e.after)
 
     @cached_property
     def logs(self) -> list[LogObject]:
@@ -394,27 +389,25 @@ class Catalog:
     @cached_property
     def bases(self) -> list[Base]:
         """The base backups at acknowledged positions of the history, oldest first."""
-        bases = [each for each in self.manifests if self.head.contains(each.info.position)]
-        bases = [each for each in bases if each.sequence <= self.end.sequence]
-        return sorted(bases, key=lambda each: (each.sequence, each.time_s))
+        found = [each for each in self.manifests if self.head.contains(each.info.position)]
+        found = [each for each in found if each.sequence <= self.end.sequence]
+        return sorted(found, key=lambda each: (each.sequence, each.time_s))
 
     @cached_property
     def whole_bases(self) -> list[Base]:
         """The base backups that have their parts and the log that makes them consistent."""
-        lost_parts = [each for each in (*self.lost_parts, *self.marked) if is_part(each)]
-        broken_ids = {each.id for each in self.bases if any(map(each.uses, lost_parts))}
-        damaged_logs = [
-            log for log in map(parse_log_name, self.marked) if log and self.has_epoch(log.writer)
-        ]
-        bad_spans = [Unapplied(each.after, each.last) for each in damaged_logs] + self.unreplayable
+        lost = [each for each in (*self.lost_parts, *self.marked) if is_part(each)]
+        broken = {each.id for each in self.bases if any(map(each.uses, lost))}
+        damaged = [e for e in map(parse_log_name, self.marked) if e and self.has_epoch(e.writer)]
+        spans = [Unapplied(each.after, each.last) for each in damaged] + self.unreplayable
         # A backup is also broken if bad log overlaps the stretch that makes it consistent.
-        broken_ids |= {
+        broken |= {
             base.id
             for base in self.bases
-            for span in bad_spans
+            for span in spans
             if max(base.log_start, span.after.sequence) < min(base.sequence, span.until.sequence)
         }
-        return [each for each in self.bases if each.id not in broken_ids and self.has_log_of(each)]
+        return [each for each in self.bases if each.id not in broken and self.has_log_of(each)]
 
     @cached_property
     def doubts(self) -> dict[str, str]:
@@ -454,12 +447,8 @@ class Catalog:
     def key_copies(self) -> list[tuple[str, float]]:
         """The name and time of each copy of the store's keys, oldest first."""
         # In a match, group 0 is the whole name and group 1 the time in microseconds.
-        matches = filter(None, map(_KEYS_NAME.fullmatch, sorted(self.objects)))
-        return [
-            (match[0], int(match[1]) / 1e6)
-            for match in matches
-            if self.has_epoch(writer_of(match[0]))
-        ]
+        found = filter(None, map(_KEYS_NAME.fullmatch, sorted(self.objects)))
+        return [(e[0], int(e[1]) / 1e6) for e in found if self.has_epoch(writer_of(e[0]))]
 
     @property
     def missing_keys(self) -> list[str]:
@@ -472,10 +461,10 @@ class Catalog:
     def restore_warnings(self) -> list[str]:
         """The reasons why a restore may be older than expected."""
         name = self.head.name
-        caveat = f"without {name}, a loss of the newest log would go unnoticed; check the time"
+        unsure = f"without {name}, a loss of the newest log would go unnoticed; check the time"
         if self.is_head_rebuilt:
-            caveat += ", and whether a failover at that time discarded any transactions"
-        return [*self.missing_keys, caveat] if name in self.unreadable else self.missing_keys
+            unsure += ", and whether a failover at that time discarded any transactions"
+        return [*self.missing_keys, unsure] if name in self.unreadable else self.missing_keys
 
     def verified_s(self, base: Base) -> float | None:
         """When a base backup last passed a verification, or None if it never has."""
@@ -484,14 +473,14 @@ class Catalog:
 
     def logs_after(self, sequence: int, until: float = math.inf) -> list[LogObject]:
         """The objects that continue from `sequence`, up to the first gap or to `until`."""
-        chain = []
+        found = []
         logs = self.logs
         for index in range(bisect_right(logs, sequence, key=lambda e: e.last.sequence), len(logs)):
             if logs[index].after.sequence > sequence or sequence >= until:
                 break
-            chain.append(logs[index])
+            found.append(logs[index])
             sequence = logs[index].last.sequence
-        return chain
+        return found
 
     def range_from(self, base: Base) -> Range:
         """Return how far a restore from `base` can go before a gap or unreplayable log stops it."""
@@ -509,30 +498,24 @@ class Catalog:
     @cached_property
     def ranges(self) -> list[Range]:
         """The separate stretches of the history that can be restored, oldest first."""
-        ranges: list[Range] = []
+        found: list[Range] = []
         for base in self.whole_bases:
-            if not ranges or base.sequence > ranges[-1].last.sequence:
-                ranges.append(self.range_from(base))
-        return ranges
+            if not found or base.sequence > found[-1].last.sequence:
+                found.append(self.range_from(base))
+        return found
 
     @property
     def reaches_end(self) -> bool:
         """Whether the newest point can be restored, as far as is known."""
         if not self.ranges or self.ranges[-1].last.sequence != self.end.sequence:
             return False
-        damaged_logs = filter(None, map(parse_log_name, self.marked))
+        damaged = filter(None, map(parse_log_name, self.marked))
         start = self.whole_bases[-1].log_start
-        return not any(
-            self.has_epoch(log.writer) and log.last.sequence > start for log in damaged_logs
-        )
+        return not any(self.has_epoch(e.writer) and e.last.sequence > start for e in damaged)
 
     def without_unreplayable(self) -> Self:
-        objects = {
-            name: stored
-            for name, stored in self.objects.items()
-            if not name.startswith(UNREPLAYABLE)
-        }
-        return replace(self, objects=objects) if self.unreplayable else self
+        kept = {k: v for k, v in self.objects.items() if not k.startswith(UNREPLAYABLE)}
+        return replace(self, objects=kept) if self.unreplayable else self
 
     def unreplayable_after(self, last: Position) -> str:
         """Describe the gap that follows `last`, if it is one that no replica could apply."""
@@ -554,45 +537,45 @@ class Catalog:
     @property
     def problems(self) -> list[str]:
         """The damage that is visible without reading any data."""
-        problems = list(self.unreadable.values())
-        problems += [f"{each} is missing{self.effect_of(each)}" for each in sorted(self.lost_parts)]
-        problems += [
+        found = list(self.unreadable.values())
+        found += [f"{each} is missing{self.effect_of(each)}" for each in sorted(self.lost_parts)]
+        found += [
             f"{name} was found damaged or missing{self.effect_of(name)}"
             for name in self.marked
             if name not in self.lost_parts and not name.startswith(VERIFIED)
         ]
-        problems += self.failed_verifications
-        problems += [
+        found += self.failed_verifications
+        found += [
             f"the log that base backup {each.id} needs is missing"
             for each in self.bases
             if not self.has_log_of(each)
         ]
         ends = [each.last for each in self.ranges if each.last.sequence < self.end.sequence]
-        return problems + [text for text, is_lost in map(self.gap_after, ends) if is_lost]
+        return found + [text for text, is_lost in map(self.gap_after, ends) if is_lost]
 
 
 def successor(catalog: Catalog, new: Head) -> Head:
-    """Return a new primary's head, which continues after the last object in its history.
+    """Continue after the last object that is part of the new primary's history.
 
-    After a restore in place, or if no archived position is in its history, the result is `new`
-    without anything to continue. Otherwise its `limits` cut each earlier primary's objects off at
-    the point from which archiving goes on.
+    If that history contains the end in the old head, the catalog needs only the log after it.
 
-    If the new history contains the old head's end, `catalog` need only list the log after that end.
+    The result is the new primary's head. After a restore in place, or if no archived position is in
+    its history, that is `new` without anything to continue. Otherwise its `limits` cut each earlier
+    primary's objects off at the point from which archiving goes on.
     """
     old = catalog.head
     if new.first_epoch > old.first_epoch:
         return new
     new = msgspec.structs.replace(new, first_epoch=old.first_epoch)
-    survivors = [each for each in catalog.logs if new.contains(each.last)]
-    # Normally the new history contains all archived log. If not, only these objects go on counting.
+    kept = [each for each in catalog.logs if new.contains(each.last)]
+    # Normally the new history contains all archived log. If not, only `kept` goes on counting.
     if new.contains(old.end):
-        end, end_s = max([(old.end, old.end_s), *((each.last, each.time_s) for each in survivors)])
+        end, end_s = max([(old.end, old.end_s), *((each.last, each.time_s) for each in kept)])
         limits = old.limits | {old.epoch: end}
     else:
         first = catalog.logs[0].after if catalog.logs else catalog.end
-        end, end_s = (survivors[-1].last, survivors[-1].time_s) if survivors else (first, 0.0)
-        limits = {each.writer: each.last for each in survivors}
+        end, end_s = (kept[-1].last, kept[-1].time_s) if kept else (first, 0.0)
+        limits = {each.writer: each.last for each in kept}
     if not new.contains(end):
         return new
     restarts = tuple(each for each in old.restarts if each <= end.sequence)
@@ -620,7 +603,6 @@ def rebuilt_head(epoch: int, names: Iterable[str], manifests: Iterable[Base]) ->
             by_writer.setdefault(each.writer, []).append(each)
     limits: dict[Epoch, Position] = {}
     counted: list[LogObject] = []
-    # Go back from the newest writer. An earlier one counts up to where the later ones begin.
     for writer, logs in sorted(by_writer.items(), reverse=True):
         start = min((each.after for each in counted), default=None)
         if start is None or any(each.after < start <= each.last for each in logs):

@@ -79,15 +79,13 @@ class ClockWatch:
 
 def steps_in(catalog: Catalog) -> list[ClockStep]:
     """Return the clock's steps in both directions, in the order of the log."""
-    timed_logs = [each for each in catalog.logs if each.time_s]
+    timed = [each for each in catalog.logs if each.time_s]
     steps = [
         ClockStep(later.after, earlier.time_s, later.time_s)
-        for earlier, later in pairwise(timed_logs)
+        for earlier, later in pairwise(timed)
         if later.time_s < earlier.time_s - DISORDER_MAX_S
     ]
-    steps += [
-        each for each in catalog.head.steps if timed_logs and each.after >= timed_logs[0].after
-    ]
+    steps += [each for each in catalog.head.steps if timed and each.after >= timed[0].after]
     return sorted(steps, key=lambda each: each.after)
 
 
@@ -115,18 +113,18 @@ class RunningTime:
             max((each.time_s for each in catalog.bases), default=0.0)
         ]
         """For each log object, the time of day that it records."""
-        self._times_s = self._stamps[:1]
+        self._times = self._stamps[:1]
         """For each log object, the running time at its end."""
         for earlier, later in pairwise(logs):
             elapsed_s = later.time_s - earlier.time_s - skipped_s.get(later.after, 0.0)
             counted_s = elapsed_s if 0 < elapsed_s <= SILENCE_MAX_S else 0.0
-            self._times_s.append(self._times_s[-1] + counted_s)
-        self.start_s = self._times_s[0]
-        self.end_s = self._times_s[-1]
+            self._times.append(self._times[-1] + counted_s)
+        self.start_s = self._times[0]
+        self.end_s = self._times[-1]
 
     def at(self, sequence: int) -> float:
         """A time by which the log had reached `sequence`."""
-        return self._times_s[min(bisect_left(self._sequences, sequence), len(self._times_s) - 1)]
+        return self._times[min(bisect_left(self._sequences, sequence), len(self._times) - 1)]
 
     def credible_s(self, wall_s: float) -> float:
         """Limit the time of day `wall_s` to what the log makes plausible.
@@ -134,6 +132,6 @@ class RunningTime:
         The limit is the time that the log recorded one running day ago, plus the running time since
         and one allowed silence. A step forwards is therefore believed only after a day.
         """
-        day_ago = bisect_left(self._times_s, self.end_s - _DAY_S)
-        reached_s = self._stamps[day_ago] + self.end_s - self._times_s[day_ago]
+        day_ago = bisect_left(self._times, self.end_s - _DAY_S)
+        reached_s = self._stamps[day_ago] + self.end_s - self._times[day_ago]
         return min(wall_s, reached_s + SILENCE_MAX_S)

@@ -85,17 +85,11 @@ def expired(names: Collection[str], days: int, months: int) -> list[str]:
 
 def copy_for(copies: Mapping[str, Copy], time_s: float | None) -> str:
     """Name the newest copy that can restore `time_s`, if given. Dated copies are preferred."""
-    names = sorted(
-        copies, key=lambda name: (bool(DATED.fullmatch(name)), copies[name].made_s, name)
-    )
-    suitable_names = [
-        name
-        for name in names
-        if time_s is None or copies[name].from_s <= time_s <= copies[name].to_s
-    ]
-    if not suitable_names:
+    names = sorted(copies, key=lambda it: (bool(DATED.fullmatch(it)), copies[it].made_s, it))
+    fit = [it for it in names if time_s is None or copies[it].from_s <= time_s <= copies[it].to_s]
+    if not fit:
         raise NotFound("no copy can restore that time", hint="See `primacy backup list`.")
-    return suitable_names[-1]
+    return fit[-1]
 
 
 class Destination:
@@ -131,16 +125,14 @@ class Destination:
             folders = self.root.folders("")
         except NotFound:
             return {}
-        names = sorted(each for each in folders if DATED.fullmatch(each) or NAMED.fullmatch(each))
+        names = sorted(it for it in folders if DATED.fullmatch(it) or NAMED.fullmatch(it))
         if len(names) > COPIES_MAX:
             raise Rejected(
                 f"{self.url} has more than {COPIES_MAX} folders", hint="Use an empty one."
             )
         records = dict(zip(names, in_order(self._record, names, SMALL_REQUESTS), strict=True))
-        readable_dated = (
-            each for each in names if DATED.fullmatch(each) and isinstance(records[each], Copy)
-        )
-        newest = max(readable_dated, default="")
+        dated = (it for it in names if DATED.fullmatch(it) and isinstance(records[it], Copy))
+        newest = max(dated, default="")
         readable: dict[str, Copy | None] = {}
         for name, record in records.items():
             if not isinstance(record, Unavailable):

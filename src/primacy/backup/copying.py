@@ -78,16 +78,12 @@ class Copier:
             target.put(name, io.BytesIO(msgspec.json.encode(label)))
         copy = Archive(target, self._passphrase)
         # A backup may have been begun if it uses every part that is already in the copy.
-        resumable_bases = [
-            candidate
-            for candidate in bases
-            if all(map(candidate.uses, filter(is_part, copied_names)))
-        ]
-        base = (resumable_bases or bases)[-1]
+        begun = [it for it in bases if all(map(it.uses, filter(is_part, copied_names)))]
+        base = (begun or bases)[-1]
         # `bits` has one bit for each part of an earlier backup that this one uses.
         count = base.parts + sum(each.bits.bit_count() for each in base.shared.values())
-        missing_parts = (name for name in _checked_part_names(base) if name not in copied_names)
-        sizes = in_order(lambda name: self._transfer(copy, name), missing_parts)
+        missing = (name for name in _parts(base) if name not in copied_names)
+        sizes = in_order(lambda name: self._transfer(copy, name), missing)
         for number, size_bytes in enumerate(sizes, sum(map(base.uses, copied_names)) + 1):
             self.added_bytes += size_bytes
             self._report(f"copying backup {base.id}: {number} of {count} objects")
@@ -113,24 +109,24 @@ class Copier:
         can already restore.
         """
         copy, source = Archive(self._target, self._passphrase), self._catalog
-        copy_catalog = copy.catalog()
-        gaps = [each.after for each in source.unreplayable if each.until > copy_catalog.end]
-        logs = source.logs_after(copy_catalog.end.sequence)
-        logs = list(itertools.takewhile(lambda log: all(log.last <= gap for gap in gaps), logs))
-        head = _extension_head(copy_catalog, source.head)
-        with_new_head = Catalog(head, copy_catalog.objects, copy_catalog.all_manifests)
+        existing = copy.catalog()
+        gaps = [each.after for each in source.unreplayable if each.until > existing.end]
+        logs = source.logs_after(existing.end.sequence)
+        logs = list(itertools.takewhile(lambda it: all(it.last <= gap for gap in gaps), logs))
+        head = _continued(existing, source.head)
+        with_new_head = Catalog(head, existing.objects, existing.all_manifests)
         keeps_restore_points = (with_new_head.logs, with_new_head.ranges) == (
-            copy_catalog.logs,
-            copy_catalog.ranges,
+            existing.logs,
+            existing.ranges,
         )
-        is_head_usable = head.epoch >= copy_catalog.head.epoch and not source.is_head_rebuilt
+        is_head_usable = head.epoch >= existing.head.epoch and not source.is_head_rebuilt
         if not (logs and keeps_restore_points and is_head_usable):
-            return copy_catalog
+            return existing
         self._save_head(copy, head)  # As in a live archive, an epoch's head precedes its log.
-        self._add_log(copy, logs, copy_catalog.end)
-        end_s = max(copy_catalog.end_s, *(each.time_s for each in logs))
+        self._add_log(copy, logs, existing.end)
+        end_s = max(existing.end_s, *(each.time_s for each in logs))
         head = replace(head, end=logs[-1].last, end_s=end_s)
-        self._save_head(copy, self._with_keys(copy, head, copy_catalog.end_s - BASE_AHEAD_MAX_S))
+        self._save_head(copy, self._with_keys(copy, head, existing.end_s - BASE_AHEAD_MAX_S))
         return copy.catalog()
 
     def with_parts(self, held: Catalog) -> Catalog:
@@ -141,14 +137,14 @@ class Copier:
         """Copy the log after `end`, or all of it for None. The order ensures that no gap arises."""
         for log, file in fetched(self._source, logs):
             self._report(f"copying the log at {log.after} of {logs[-1].last}")
-            uncut_log = parse_log_name(log.name) or log
+            whole = parse_log_name(log.name) or log
             if end is None or log.after.sequence >= end.sequence:
                 self._put(copy, log.name, file)
             else:
                 # The source has merged this log with some that the copy already has. Only the new
                 # chunks are stored, so that the copy's earlier objects stay in use.
                 chunks = file_of(self._source.envelope.decode(log.name, file))
-                name = log_name(log.writer, end, uncut_log.last, uncut_log.time_s)
+                name = log_name(log.writer, end, whole.last, whole.time_s)
                 copy.write(name, _chunks_after(end.sequence, chunks))
             self.added_bytes += log.size_bytes
 
@@ -189,7 +185,7 @@ class Copier:
         copy.put_encoded(name, file)
 
 
-def _checked_part_names(base: Base) -> Iterator[str]:
+def _parts(base: Base) -> Iterator[str]:
     """Yield the names of the objects that a backup needs.
 
     The manifest is not trusted. Its names are checked because they become paths, and they are
@@ -208,13 +204,13 @@ def _checked_part_names(base: Base) -> Iterator[str]:
         yield name
 
 
-def _extension_head(copy_catalog: Catalog, new: Head) -> Head:
-    """Return the head for extending the copy that `copy_catalog` lists.
+def _continued(held: Catalog, new: Head) -> Head:
+    """Return the head for extending the copy whose catalog is `held`.
 
     This is the source's head `new`, but with the copy's end, and with the settings and clock steps
     that the copy has recorded up to there.
     """
-    old, end = copy_catalog.head, copy_catalog.end
+    old, end = held.head, held.end
     settings = (
         dataclasses.replace(each, after=max(each.after, end.sequence))
         for each in new.settings
@@ -223,14 +219,11 @@ def _extension_head(copy_catalog: Catalog, new: Head) -> Head:
     return replace(
         new,
         end=end,
-        end_s=copy_catalog.end_s,
+        end_s=held.end_s,
         newest_keys=old.newest_keys,
         revision=max(old.revision, new.revision),
         settings=(*old.settings, *settings),
-        steps=(
-            *old.steps,
-            *(step for step in new.steps if step.after >= end and step not in old.steps),
-        ),
+        steps=(*old.steps, *(it for it in new.steps if it.after >= end and it not in old.steps)),
     )
 
 

@@ -19,9 +19,8 @@ def read_credentials(path: Path) -> dict[str, str]:
     """Read a file of NAME=VALUE lines. Names are put in lower case, and empty values left out."""
     credentials: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, read_text(path).splitlines()), 1):
-        if match := _ASSIGNMENT.fullmatch(line):
-            name, _quote, value = match.groups()
-            credentials |= {name.lower(): value} if value else {}
+        if found := _ASSIGNMENT.fullmatch(line):
+            credentials |= {found[1].lower(): found[3]} if found[3] else {}
         elif line and not line.startswith("#"):
             raise Rejected(
                 f"line {number} of {path} is not NAME=VALUE",

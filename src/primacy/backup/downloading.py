@@ -56,8 +56,7 @@ def parts(
     def download(number: int) -> Sequence[bytes]:
         with _as_lost_part():
             if index is not None:
-                _key, segment = index[number]
-                return read_segment(archive, segment)
+                return read_segment(archive, index[number][1])
             return list(archive.read(base.part_name(number), PART_BYTES))
 
     yield from map(download, range(first, done))
@@ -98,19 +97,18 @@ def _following_merges(
     archive: Archive, logs: Sequence[LogObject], fetch: Fetch
 ) -> Iterator[tuple[LogObject, IO[bytes]]]:
     """Yield what `fetch` does, but replace any object that has been merged into a larger one."""
-    remaining_logs = deque(logs)
+    waiting = deque(logs)
     end = logs[-1].last if logs else None
-    while remaining_logs and end is not None:
+    while waiting and end is not None:
         try:
-            for log_and_file in fetch(list(remaining_logs)):
-                yield log_and_file
-                remaining_logs.popleft()
+            for found in fetch(list(waiting)):
+                yield found
+                waiting.popleft()
         except NotFound:
             catalog = archive.catalog()
-            vanished_log = remaining_logs[0]
-            remaining_logs = deque(catalog.logs_after(vanished_log.after.sequence, end.sequence))
-            is_replaced = remaining_logs and remaining_logs[0].name != vanished_log.name
-            if not is_replaced or not catalog.head.contains(end):
+            lost = waiting[0]
+            waiting = deque(catalog.logs_after(lost.after.sequence, end.sequence))
+            if not waiting or waiting[0].name == lost.name or not catalog.head.contains(end):
                 raise
 
 
@@ -129,20 +127,20 @@ class LogCopy:
         self._archive = archive
         self._directory = directory
         self._wanted: Sequence[LogObject] = ()
-        self._copied_logs: list[LogObject] = []
+        self._copied: list[LogObject] = []
 
     def download(self, logs: Sequence[LogObject], report: Report) -> None:
         """Copy and check the objects, except those that an earlier attempt has copied."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         self._wanted = logs
-        self._copied_logs = []
+        self._copied = []
         for log, _ in _following_merges(self._archive, logs, self._fetch):
             report(f"downloading the log at {log.after} of {logs[-1].last}")
-            self._copied_logs.append(log)
+            self._copied.append(log)
 
     def chunks(self, after: int, report: Report) -> Iterator[Chunk]:
         """Like `read_chunks`, but for the objects that `download` has copied."""
-        return _chunks(self._archive, self._opened(self._copied_logs), self._wanted, after, report)
+        return _chunks(self._archive, self._opened(self._copied), self._wanted, after, report)
 
     def _fetch(self, logs: Sequence[LogObject]) -> Iterator[tuple[LogObject, IO[bytes]]]:
         return self._opened(in_order(self._copy, logs, LOG_TRANSFERS))

@@ -78,21 +78,15 @@ def verify(
     """
     catalog = plan.catalog
     damage: dict[str, str] = {}
-    earlier_histories = list(archive.discarded(catalog))
-    for history in (catalog, *earlier_histories):
+    discarded = list(archive.discarded(catalog))
+    for history in (catalog, *discarded):
         damage |= _damage(archive, history, report)
     # Marks from earlier checks are replaced by the result of this one.
-    unmarked_objects = {
-        name: stored for name, stored in catalog.objects.items() if not name.startswith(DAMAGED)
-    }
-    listing_problems = [
-        problem
-        for each in (catalog, *earlier_histories)
-        for problem in replace(each, objects=unmarked_objects).problems
-    ]
+    unmarked = {k: v for k, v in catalog.objects.items() if not k.startswith(DAMAGED)}
+    listed = [p for each in (catalog, *discarded) for p in replace(each, objects=unmarked).problems]
     with suppress(Unavailable):
         archive.mark_some(damage)
-    if problems := [*listing_problems, *catalog.missing_keys, *damage.values()]:
+    if problems := [*listed, *catalog.missing_keys, *damage.values()]:
         surplus = len(problems) - PROBLEMS_SHOWN
         more = f"; and {surplus} more" if surplus > 0 else ""
         raise Corrupt(
@@ -132,12 +126,12 @@ def _damage(archive: Archive, catalog: Catalog, report: Report) -> dict[str, str
     names = [each.name for each in catalog.logs] + [name for name, _ in catalog.key_copies]
     names += [catalog.head.name + SPARE]  # The first copy was read for the catalog.
     names += dict.fromkeys(name for base in catalog.bases for name in base.part_names)
-    descriptions = {}
+    found = {}
     for number, error in enumerate(in_order(archive.damage_in, names)):
         report(f"checking object {number + 1} of {len(names)}")
         if isinstance(error, Corrupt) or (error and _is_lost_part(archive, catalog, names[number])):
-            descriptions[names[number]] = error.what + catalog.effect_of(names[number])
-    return descriptions
+            found[names[number]] = error.what + catalog.effect_of(names[number])
+    return found
 
 
 def _is_lost_part(archive: Archive, catalog: Catalog, name: str) -> bool:
@@ -178,18 +172,14 @@ def spot_check(
     return bool(lost or repaired)
 
 
-def _is_repaired(archive: Archive, still_damaged: dict[str, Stored], name: str) -> bool:
-    """Whether a marked object is intact now.
-
-    `still_damaged` has the size and time of each object when it was last found damaged. An object
-    is read again only if they have changed.
-    """
+def _is_repaired(archive: Archive, known: dict[str, Stored], name: str) -> bool:
+    """Whether a marked object is intact now. It is read only if it differs from `known`."""
     with suppress(NotFound):
         stored = archive.storage.stat(name)
-        if still_damaged.get(name) != stored:
+        if known.get(name) != stored:
             if archive.damage_in(name) is None:
                 return True
-            still_damaged[name] = stored
+            known[name] = stored
     return False
 
 
@@ -220,15 +210,15 @@ def is_match(text: str, statement: str) -> bool:
     Where the log has only a summary, such as `DELETE FROM t (3 rows)`, it is enough that `text`
     begins with the same verb and name.
     """
-    search_text = _normalized(text)
-    logged_text = _normalized(statement)
-    if search_text in logged_text:
+    wanted = _normalized(text)
+    logged = _normalized(statement)
+    if wanted in logged:
         return True
-    request = _VERB_AND_NAME.match(search_text)
-    summary = _VERB_AND_NAME.match(logged_text)
-    if request is None or summary is None or not _SUMMARY_END.fullmatch(logged_text, summary.end()):
+    asked = _VERB_AND_NAME.match(wanted)
+    summary = _VERB_AND_NAME.match(logged)
+    if asked is None or summary is None or not _SUMMARY_END.fullmatch(logged, summary.end()):
         return False
-    return request.groups() == summary.groups()
+    return asked.groups() == summary.groups()
 
 
 def _normalized(sql: str) -> str:

@@ -57,13 +57,13 @@ class Locator:
         if (time_s := target.time_s) is None or not self.catalog.logs:
             return target
         passages = list(self._passages(time_s))
-        true_passages = [each for each in passages if each.jump is None]
-        if len(true_passages) == 1:
-            return Target(target.sequence, time_s, true_passages[0].position.sequence)
-        if true_passages:
-            step = true_passages[1].setback
+        natural = [each for each in passages if each.jump is None]
+        if len(natural) == 1:
+            return Target(target.sequence, time_s, natural[0].position.sequence)
+        if natural:
+            step = natural[1].setback
             what = "was the time more than once"
-            positions = [each.position for each in true_passages]
+            positions = [each.position for each in natural]
             choices = "at each of those moments"
         else:
             step = passages[0].jump
@@ -72,10 +72,10 @@ class Locator:
             choices = (
                 "when the clock was set, and some seconds before it would have shown that time"
             )
-        options = " or ".join(f"--to-position {each}" for each in positions[:POSITIONS_SHOWN])
+        listed = " or ".join(f"--to-position {each}" for each in positions[:POSITIONS_SHOWN])
         raise Rejected(
             f"{format_time(time_s)} {what}" + (f", because {described(step)}" if step else ""),
-            hint=f"Restore with {options}, where the log was {choices}. `primacy backup find` shows"
+            hint=f"Restore with {listed}, where the log was {choices}. `primacy backup find` shows"
             " the position before a statement.",
         )
 
@@ -96,7 +96,6 @@ class Locator:
         for log, commit in self._commits(target):
             commit_s = commit.time_s or 0.0
             if not target.is_past(commit.position.sequence, commit_s):
-                # After a passage, a clear drop below the time means that the clock was set back.
                 if latest_s is not None and commit_s < latest_s - DISORDER_MAX_S:
                     setback = ClockStep(previous.position, previous.time_s or latest_s, commit_s)
                     latest_s = None
@@ -117,13 +116,11 @@ class Locator:
 
         An object that stays on one side of the time is not read, and yields only its last commit.
         """
-        setback_positions = {
-            each.after for each in steps_in(self.catalog) if each.to_s < each.from_s
-        }
+        set_back = {each.after for each in steps_in(self.catalog) if each.to_s < each.from_s}
         was_past = False
         for log in self.catalog.logs:
             is_past = target.is_past(log.last.sequence, log.time_s)
-            if is_past == was_past and log.time_s and log.after not in setback_positions:
+            if is_past == was_past and log.time_s and log.after not in set_back:
                 yield log, LogPoint(log.last, log.time_s)
                 continue
             chunks = read_chunks(self.archive, [log], log.after.sequence, self.report)

@@ -82,7 +82,7 @@ class Pin:
     def __init__(self, archive: Archive, base_id: str) -> None:
         self._archive = archive
         self._name = PINS + base_id
-        self._last_progress_s = _CLOCK.now_s()
+        self._shown_s = _CLOCK.now_s()
 
     def take(self, parent: Base | None) -> bool:
         """Take an uploader's steps 1 to 3, and return whether the parent's objects may be used."""
@@ -96,8 +96,8 @@ class Pin:
 
         The pin itself is never written again, since that would undo its removal by a pruner.
         """
-        if _CLOCK.now_s() - self._last_progress_s > ALIVE_EVERY_S:
-            self._last_progress_s = _CLOCK.now_s()
+        if _CLOCK.now_s() - self._shown_s > ALIVE_EVERY_S:
+            self._shown_s = _CLOCK.now_s()
             self._archive.write(self._name + ALIVE, [])
 
 
@@ -160,28 +160,26 @@ def garbage(
     """
     holders = {**pinned, **{each.id: each.shared for each in manifests}}
     # For each owner, a bit mask of the numbers of its objects that are in use.
-    used_blocks: dict[str, int] = {}
+    needed: dict[str, int] = {}
     for needs in (*pinned.values(), *holders.values()):
         for owner, shared in needs.items():
-            used_blocks[owner] = used_blocks.get(owner, 0) | shared.bits
+            needed[owner] = needed.get(owner, 0) | shared.bits
     owners = sorted(set(archive.storage.folders(BLOCKS)) - holders.keys())
     unneeded: dict[str, Stored] = {}
-    for owner, objects in zip(owners, in_order(archive.blocks_of, owners), strict=True):
-        used_numbers = set(Shared.numbers_in(used_blocks.get(owner, 0)))
-        unneeded |= {
-            name: each for name, each in objects.items() if number_of(name) not in used_numbers
-        }
+    for owner, listed in zip(owners, in_order(archive.blocks_of, owners), strict=True):
+        kept = set(Shared.numbers_in(needed.get(owner, 0)))
+        unneeded |= {name: each for name, each in listed.items() if number_of(name) not in kept}
     return unneeded
 
 
 def _pins(archive: Archive) -> dict[str, Needs]:
     """Read what each pin protects, by the id of its backup."""
-    needs_by_backup = {}
+    found = {}
     for name in archive.storage.list(PINS):
         if (owner := base_id_of(name)) and name == PINS + owner:
             with suppress(NotFound):  # Its manifest, if it has one, is listed afterwards.
-                needs_by_backup[owner] = archive.load(name, Needs)
-    return needs_by_backup
+                found[owner] = archive.load(name, Needs)
+    return found
 
 
 def _manifests(archive: Archive, gone: Iterable[str] = ()) -> list[Base]:

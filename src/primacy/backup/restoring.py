@@ -132,7 +132,7 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
         which = f"base backup {base_id}" if base_id else "the oldest base backup"
         raise Rejected(f"the target is before {which}", hint=_ranges_hint(catalog))
     base = next(
-        (each for each in _preferred_order(catalog, bases) if catalog.has_log_of(each)), bases[-1]
+        (each for each in _by_preference(catalog, bases) if catalog.has_log_of(each)), bases[-1]
     )
     if not catalog.has_log_of(base):
         what = f"the log that base backup {base.id} needs is missing"
@@ -155,7 +155,7 @@ def _is_in_quiet_end(catalog: Catalog, target: Target) -> bool:
     return target.time_s is not None and catalog.end_s < target.time_s <= catalog.quiet_until_s
 
 
-def _preferred_order(catalog: Catalog, bases: list[Base]) -> list[Base]:
+def _by_preference(catalog: Catalog, bases: list[Base]) -> list[Base]:
     """Order backups newest first, but put last those in doubt, as after a failed verification."""
     return sorted(bases, key=lambda each: each.id not in catalog.doubts)[::-1]
 
@@ -226,20 +226,18 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
 ) -> Restored:
     """Restore from `base_id`, or else from the best base backup that turns out to be intact."""
     target = Locator(archive, catalog, engine, report).located(target)
-    best_plan = plan_restore(catalog, target, base_id)
-    lost_part_errors: list[LostPart] = []
-    for plan in [best_plan] if base_id else _alternatives(best_plan, output):
+    first = plan_restore(catalog, target, base_id)
+    skipped: list[LostPart] = []
+    for plan in [first] if base_id else _alternatives(first, output):
         try:
             point, keys = restore(archive, plan, engine, output, report)
         except LostPart as error:
             report(f"{error.what}; looking for an earlier base backup")
-            lost_part_errors.append(error)
+            skipped.append(error)
         else:
-            notes = (
-                f"{each.what}; restored from backup {plan.base.id}" for each in lost_part_errors
-            )
+            notes = (f"{each.what}; restored from backup {plan.base.id}" for each in skipped)
             return Restored(replace(point, warnings=(*notes, *point.warnings)), keys, plan.base)
-    raise lost_part_errors[0]
+    raise skipped[0]
 
 
 def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
@@ -247,10 +245,10 @@ def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
 
     The backup of an interrupted attempt comes first, even if there is a newer one by now.
     """
-    progress = read_progress(partial_directory(output))
-    ids = [each.id for each in _preferred_order(plan.catalog, plan.catalog.bases)]
-    if _has_progress(progress):
-        ids.insert(0, progress.base_id)
+    started = read_progress(partial_directory(output))
+    ids = [each.id for each in _by_preference(plan.catalog, plan.catalog.bases)]
+    if _has_progress(started):
+        ids.insert(0, started.base_id)
     for base_id in dict.fromkeys(ids):
         with suppress(Rejected):
             yield plan_restore(plan.catalog, plan.target, base_id)
@@ -306,16 +304,14 @@ def _build(
     # therefore read at once if the time is known. For a position, only the replay tells the time,
     # so the archive is listed again afterwards.
     if plan.target.sequence is None:
-        keys_future = spawn(partial(keys_at, archive, plan.catalog, plan.target.time_s))
+        early = spawn(partial(keys_at, archive, plan.catalog, plan.target.time_s))
         reached = _replay(archive, plan, engine, workspace, report)
-        keys, warnings = keys_future.result()
+        keys, warnings = early.result()
     else:
         reached = _replay(archive, plan, engine, workspace, report)
         catalog = archive.catalog(plan.catalog.before)
-        is_same_history = catalog.head.first_epoch == plan.catalog.head.first_epoch
-        keys, warnings = keys_at(
-            archive, catalog if is_same_history else plan.catalog, reached.time_s
-        )
+        is_same = catalog.head.first_epoch == plan.catalog.head.first_epoch
+        keys, warnings = keys_at(archive, catalog if is_same else plan.catalog, reached.time_s)
     end = reached.position.sequence
     if doubt := plan.catalog.doubts.get(plan.base.id):
         warnings.append(f"{doubt}, so check the restored data")
@@ -373,8 +369,8 @@ def _replay(
         progress = workspace.progress
         # Parts that are already unpacked may be missing. From format 3, the progress counts
         # segments and not objects, so all objects must exist.
-        unpacked_count = 0 if base.format >= SHARING_FORMAT else progress.mark.done.number
-        if lost := set(base.part_names[unpacked_count:]) & listing.result().lost_parts:
+        skipped = 0 if base.format >= SHARING_FORMAT else progress.mark.done.number
+        if lost := set(base.part_names[skipped:]) & listing.result().lost_parts:
             error = damaged(min(lost), "it is missing")
             raise LostPart(error.what, hint=error.hint)
         read = partial(parts, archive, base, done=progress.mark.done.number, report=report)
@@ -383,8 +379,8 @@ def _replay(
             engine.unpack(base.info, reader, workspace.data)
         if engine.can_continue(workspace.data):
             workspace.sync_data()  # Its volume can lose power while the host keeps running.
-    begun_replay = Replay(boot_id(), plan.target, end)
-    workspace.save(msgspec.structs.replace(workspace.progress, replay=begun_replay))
+    started = Replay(boot_id(), plan.target, end)
+    workspace.save(msgspec.structs.replace(workspace.progress, replay=started))
     chunks = log.chunks(base.log_start, report)
     reached = engine.replay(plan.info, chunks, plan.target, workspace.data, report)
     # Without the time of a replayed commit, use that of the backup, but none after the target.
@@ -401,25 +397,22 @@ def _can_continue(
     It must come from the same base backup. A replay cannot be undone, so one that has begun also
     needs the same history and a target that is not earlier.
     """
-    progress, old_replay = workspace.progress, workspace.progress.replay
+    progress, started = workspace.progress, workspace.progress.replay
     if (progress.archive_id, progress.base_id) != (archive.label.id, plan.base.id):
         return False
-    if old_replay is None or not workspace.data.exists():
+    if started is None or not workspace.data.exists():
         return progress.mark != Mark() and workspace.data.exists()
     # None means that the target sets no such limit.
     is_later = all(
         new is None or (old is not None and old <= new)
         for old, new in (
-            (old_replay.target.sequence, plan.target.sequence),
-            (old_replay.target.time_s, plan.target.time_s),
-            (
-                old_replay.target.timed_after,
-                plan.target.timed_after if plan.target.time_s else None,
-            ),
+            (started.target.sequence, plan.target.sequence),
+            (started.target.time_s, plan.target.time_s),
+            (started.target.timed_after, plan.target.timed_after if plan.target.time_s else None),
         )
     )
-    is_same_log = old_replay.end <= end and plan.catalog.head.contains(old_replay.end)
-    is_same_boot = bool(old_replay.boot_id) and old_replay.boot_id == boot_id()
+    is_same_log = started.end <= end and plan.catalog.head.contains(started.end)
+    is_same_boot = bool(started.boot_id) and started.boot_id == boot_id()
     return is_later and is_same_log and is_same_boot and engine.can_continue(workspace.data)
 
 
@@ -433,8 +426,7 @@ def keys_at(
     """
     names = [name for name, _ in catalog.key_copies]
     limit_s = catalog.end_s + BASE_AHEAD_MAX_S if time_s is None else time_s
-    names_up_to_limit = [name for name, at_s in reversed(catalog.key_copies) if at_s <= limit_s]
-    # Each copy that has been tried, or the reason why it cannot be read.
+    earlier = [name for name, at_s in reversed(catalog.key_copies) if at_s <= limit_s]
     loaded: dict[str, StoreCopy | str] = {}
 
     def first_readable(candidates: list[str]) -> StoreCopy | None:
@@ -452,20 +444,14 @@ def keys_at(
         copies = filter(None, map(first_readable, orders))
         return max(copies, key=lambda each: each.revision, default=None)
 
-    named_in_head = [name for name in names if name == catalog.head.newest_keys]
+    recorded = [name for name in names if name == catalog.head.newest_keys]
     # Names sort by time, which a wrong clock may have given. There are thus three candidates for
     # the latest copy: the last by name, the last up to `limit_s`, and the one that the head names.
-    latest_candidates = (names[::-1], names_up_to_limit, named_in_head)
+    latest = (names[::-1], earlier, recorded)
     # For a time, take the last copy before it, or else the earliest that can be read.
-    chosen = first_of_highest_revision(
-        *(latest_candidates if time_s is None else [names_up_to_limit + names])
-    )
-    warnings = [
-        f"{error_text}; another copy was used"
-        for error_text in loaded.values()
-        if isinstance(error_text, str)
-    ]
-    newest = first_of_highest_revision(*latest_candidates)
+    chosen = first_of_highest_revision(*(latest if time_s is None else [earlier + names]))
+    warnings = [f"{e}; another copy was used" for e in loaded.values() if isinstance(e, str)]
+    newest = first_of_highest_revision(*latest)
     if chosen is None or newest is None:
         chosen = newest = StoreCopy(engine=archive.label.engine, epoch=0, revision=0, keys=[])
         warnings = [_NO_KEYS]

@@ -99,26 +99,20 @@ def expired(
     names += pins.expired_pins(catalog.objects, now_s - DAY_S)
     if catalog.is_head_rebuilt:  # It is a guess, which must not decide what is deleted.
         return names
-    oldest_base = oldest_needed(catalog, cutoff_s)
+    oldest = oldest_needed(catalog, cutoff_s)
     # Leftovers, such as backups outside the history and old heads, are kept for at least a day.
     stale_s = min(cutoff_s, now_s - DAY_S)
-    names += [
-        base.name
-        for base in catalog.manifests
-        if base not in catalog.bases and base.time_s < stale_s
-    ]
+    names += [b.name for b in catalog.manifests if b not in catalog.bases and b.time_s < stale_s]
     # If the backup for `cutoff_s` is incomplete, keep what depends on it: it may be repaired.
-    if oldest_base is not None and RunningTime(catalog).at(oldest_base.sequence) <= cutoff_s:
-        names += _older_than(catalog, oldest_base)
+    if oldest is not None and RunningTime(catalog).at(oldest.sequence) <= cutoff_s:
+        names += _older_than(catalog, oldest)
     if not catalog.manifests and not catalog.unreadable:
         names += _log_without_base(catalog, stale_s)
-    if oldest_base is not None:
+    if oldest is not None:
         names += _discarded_histories(catalog, discarded, cutoff_s)
     names += _merged_away(catalog, now_s)
-    first_base = oldest_base or next(iter(catalog.bases), None)
-    names += _key_copies(
-        catalog, min(cutoff_s, first_base.time_s) if first_base else cutoff_s, now_s
-    )
+    first = oldest or next(iter(catalog.bases), None)
+    names += _key_copies(catalog, min(cutoff_s, first.time_s) if first else cutoff_s, now_s)
     names += [
         name
         for name, stored in catalog.objects.items()
@@ -136,9 +130,7 @@ def _older_than(catalog: Catalog, oldest: Base) -> list[str]:
     names = [each.name for each in catalog.bases[:index]]
     names += [name for name in catalog.unreadable if name < oldest.name and base_id_of(name)]
     start = min(each.log_start for each in catalog.bases[index:])
-    names += [
-        unreplayable_name(span) for span in catalog.unreplayable if span.until.sequence <= start
-    ]
+    names += [unreplayable_name(e) for e in catalog.unreplayable if e.until.sequence <= start]
     return names + [each.name for each in catalog.all_logs if each.last.sequence < start]
 
 
@@ -186,11 +178,7 @@ def _orphaned_notes(catalog: Catalog, removed: set[str]) -> list[str]:
     notes = (name for name in catalog.objects if name.startswith((VERIFIED, DAMAGED)))
     # Each note with the name that identifies the object or backup which it describes.
     subjects = {name: name.removeprefix(DAMAGED) for name in notes}
-    return [
-        note
-        for note, subject_name in subjects.items()
-        if (base_id_of(subject_name) or writer_of(subject_name)) and not is_kept(subject_name)
-    ]
+    return [k for k, v in subjects.items() if (base_id_of(v) or writer_of(v)) and not is_kept(v)]
 
 
 def _merged_away(catalog: Catalog, now_s: float) -> Iterator[str]:
@@ -224,8 +212,8 @@ def unneeded(
 
     The result maps names to objects, and includes the shared blocks that would become unused.
     """
-    objects = _unshared(archive, catalog, cutoff_s, now_s)
-    return objects | (pins.forecast(archive, objects) if _frees_blocks(catalog, objects) else {})
+    found = _unshared(archive, catalog, cutoff_s, now_s)
+    return found | (pins.forecast(archive, found) if _frees_blocks(catalog, found) else {})
 
 
 def _frees_blocks(catalog: Catalog, deleted: Container[str]) -> bool:
@@ -240,16 +228,16 @@ def _unshared(
 ) -> dict[str, Stored]:
     """The expired objects, the parts of expired backups, and uploads that stopped a day ago."""
     names = expired(catalog, cutoff_s, now_s, list(archive.discarded(catalog)))
-    objects = {name: catalog.objects[name] for name in names}
-    for base_id in sorted(catalog.uploads):
-        manifest = f"{BASES}{base_id}.manifest"
-        if manifest in objects:
-            objects |= archive.parts_of(base_id)
-        elif manifest not in catalog.objects and 0 < (started_s(base_id) or 0) < now_s - DAY_S:
-            parts = archive.parts_of(base_id)
+    found = {name: catalog.objects[name] for name in names}
+    for ident in sorted(catalog.uploads):
+        manifest = f"{BASES}{ident}.manifest"
+        if manifest in found:
+            found |= archive.parts_of(ident)
+        elif manifest not in catalog.objects and 0 < (started_s(ident) or 0) < now_s - DAY_S:
+            parts = archive.parts_of(ident)
             if all(each.modified_s < now_s - DAY_S for each in parts.values()):
-                objects |= parts
-    return objects
+                found |= parts
+    return found
 
 
 def prune(
@@ -265,32 +253,31 @@ def prune(
     could take the successor's place. If the successor is damaged, everything that does not rely on
     it is still deleted, and then the damage is raised.
     """
-    objects = _unshared(archive, catalog, cutoff_s, now_s)
-    oldest_base = oldest_needed(catalog, cutoff_s)
-    other_bases = [each for each in catalog.all_manifests if each not in catalog.manifests]
-    expiring = [each for each in (*other_bases, *catalog.bases) if each.name in objects]
-    if oldest_base is not None and expiring:
-        logs = catalog.logs_after(oldest_base.log_start, oldest_base.sequence)
+    found = _unshared(archive, catalog, cutoff_s, now_s)
+    oldest = oldest_needed(catalog, cutoff_s)
+    # The backups of other histories.
+    superseded = [each for each in catalog.all_manifests if each not in catalog.manifests]
+    expiring = [each for each in (*superseded, *catalog.bases) if each.name in found]
+    if oldest is not None and expiring:
+        logs = catalog.logs_after(oldest.log_start, oldest.sequence)
         names = [each.name for each in logs]
-        names += [
-            part for part in oldest_base.part_names if not all(base.uses(part) for base in expiring)
-        ]
+        names += [e for e in oldest.part_names if not all(base.uses(e) for base in expiring)]
         for name, damage in zip(names, in_order(archive.damage_in, names), strict=True):
-            report(f"checking base backup {oldest_base.id}")
+            report(f"checking base backup {oldest.id}")
             if damage is not None:
                 archive.mark([name])
                 # Prune again without this backup. `name` may be a log object, so its first part is
                 # declared lost too.
-                lost = catalog.lost_parts | {name, oldest_base.part_name(0)}
+                lost = catalog.lost_parts | {name, oldest.part_name(0)}
                 prune(archive, replace(catalog, lost_parts=lost), cutoff_s, now_s, report)
                 raise damage
     # Collecting blocks is a separate pass, which is needed only if a holder of blocks goes.
-    if not _frees_blocks(catalog, objects):
-        _delete(archive, list(objects), report)
-        return objects
+    if not _frees_blocks(catalog, found):
+        _delete(archive, list(found), report)
+        return found
     archive.write(pins.DUE, [])  # If this run is interrupted, the next one collects the blocks.
-    _delete(archive, list(objects), report)
-    return objects | pins.collect(archive, report)
+    _delete(archive, list(found), report)
+    return found | pins.collect(archive, report)
 
 
 def _delete(archive: Archive, names: list[str], report: Report) -> None:
@@ -309,20 +296,20 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
     Nothing after the head's end is merged, because archiving resumes from the objects there.
     """
     groups: list[list[LogObject]] = []
-    group_bytes = 0
+    total = 0
     # The times in the names show where the clock was set, so those objects are not merged.
-    step_positions = {each.after for each in steps_in(catalog)}
+    steps = {each.after for each in steps_in(catalog)}
     for each in catalog.logs:
         is_settled = 0 < _window(each) < (now_s - SETTLED_S) // WINDOW_S
         if not is_settled or each.last > catalog.head.end or each.name in catalog.marked:
             continue
-        size_bytes = each.size_bytes
-        is_adjoining = groups and _adjoins(groups[-1][-1], each, step_positions)
-        if not is_adjoining or group_bytes + size_bytes > MERGED_BYTES_MAX:
+        size = each.size_bytes
+        is_adjoining = groups and _adjoins(groups[-1][-1], each, steps)
+        if not is_adjoining or total + size > MERGED_BYTES_MAX:
             groups.append([])
-            group_bytes = 0
+            total = 0
         groups[-1].append(each)
-        group_bytes += size_bytes
+        total += size
     damage = None
     for group in groups:
         if len(group) > 1:
@@ -331,7 +318,7 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
                     _merge(archive, group)
             except Corrupt as error:  # Later windows must still be merged.
                 archive.mark(
-                    log.name for log in group if isinstance(archive.damage_in(log.name), Corrupt)
+                    e.name for e in group if isinstance(archive.damage_in(e.name), Corrupt)
                 )
                 damage = damage or error
     if damage:
@@ -341,7 +328,7 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
 def _merge(archive: Archive, group: list[LogObject]) -> None:
     time_s = max(each.time_s for each in group)
     name = log_name(group[0].writer, group[0].after, group[-1].last, time_s)
-    decoded = (archive.envelope.decode(log.name, file) for log, file in fetched(archive, group))
+    decoded = (archive.envelope.decode(e.name, file) for e, file in fetched(archive, group))
     archive.write(name, pieces_of(file_of(chain.from_iterable(decoded))))
 
 

@@ -90,13 +90,13 @@ class Blocks:
         the most bytes in use are taken, and the most wasteful are dropped until `READ_FACTOR_MAX`
         holds.
         """
-        used_bytes: Counter[Layer] = Counter()
+        used: Counter[Layer] = Counter()
         for each in self._distinct.keys() & held.keys():
-            used_bytes[held[each]] += len(self._distinct[each])
-        kept = sorted(used_bytes, key=lambda each: (-used_bytes[each], each.name))[: LAYERS_MAX - 1]
-        kept.sort(key=lambda each: -used_bytes[each] / each.size_bytes)
+            used[held[each]] += len(self._distinct[each])
+        kept = sorted(used, key=lambda each: (-used[each], each.name))[: LAYERS_MAX - 1]
+        kept.sort(key=lambda each: -used[each] / each.size_bytes)
         waste_max = (READ_FACTOR_MAX - 1) * sum(self._lengths)
-        while sum(each.size_bytes - used_bytes[each] for each in kept) > waste_max:
+        while sum(each.size_bytes - used[each] for each in kept) > waste_max:
             kept.pop()
         return kept
 
@@ -149,30 +149,24 @@ def decode_map(name: str, frame: bytes) -> BlockMap:
 
 def layers_by_hash(segment: Segment, frame: bytes) -> dict[bytes, Layer]:
     """Say where each block of a segment is, given the first frame of its first layer."""
-    block_map = _own_map(segment, frame)
-    return dict(
-        zip(
-            block_map.each_hash(),
-            (segment.layers[n] for n in block_map.sources),
-            strict=True,
-        )
-    )
+    found = _own_map(segment, frame)
+    return dict(zip(found.each_hash(), (segment.layers[n] for n in found.sources), strict=True))
 
 
 def assembled(segment: Segment, layers: Sequence[Sequence[bytes]]) -> Sequence[bytes]:
     """Return the data of a segment from the frames of its layers, with every block checked."""
-    block_map = _own_map(segment, b"".join(layers[0][:1]))
-    blocks_by_layer = [_blocks_in(*each) for each in zip(segment.layers, layers, strict=True)]
-    hashes = block_map.each_hash()
+    wanted = _own_map(segment, b"".join(layers[0][:1]))
+    stored = [_blocks_in(*each) for each in zip(segment.layers, layers, strict=True)]
+    hashes = wanted.each_hash()
     blocks = {}
-    for each, source in dict(zip(hashes, block_map.sources, strict=True)).items():
-        block = blocks_by_layer[source].get(each)
+    for each, source in dict(zip(hashes, wanted.sources, strict=True)).items():
+        block = stored[source].get(each)
         if block is None or hash_of(block) != each:
             raise damaged(segment.layers[source].name, "a block does not match its hash")
         blocks[each] = block
     own_frames = layers[0][1:]
     # If the first layer has every block and none repeats, its frames are already the segment.
-    is_stored_in_order = not any(block_map.sources) and len(blocks) == len(hashes)
+    is_stored_in_order = not any(wanted.sources) and len(blocks) == len(hashes)
     if is_stored_in_order and sum(map(len, own_frames)) == sum(map(len, blocks.values())):
         return own_frames
     return list(in_frames(map(blocks.__getitem__, hashes)))
@@ -192,12 +186,12 @@ def _blocks_in(layer: Layer, frames: Sequence[bytes]) -> dict[bytes, memoryview]
     """Return the blocks that a layer stores itself, by hash."""
     layer_map = decode_map(layer.name, b"".join(frames[:1]))
     blocks = {}
-    data_frames, frame_rest = iter(frames[1:]), memoryview(b"")
+    later, rest = iter(frames[1:]), memoryview(b"")
     for digest, length, source in zip(
         layer_map.each_hash(), layer_map.lengths, layer_map.sources, strict=True
     ):
         # The layer stores the blocks of source 0, each once, in the order of the map.
         if not source and digest not in blocks:
-            frame_rest = frame_rest or memoryview(next(data_frames, b""))
-            blocks[digest], frame_rest = frame_rest[:length], frame_rest[length:]
+            rest = rest or memoryview(next(later, b""))
+            blocks[digest], rest = rest[:length], rest[length:]
     return blocks

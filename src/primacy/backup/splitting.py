@@ -82,53 +82,55 @@ class Splitter:
         self._size = 0
         """How much of the cut's data is in use."""
         self._last_key = b""
-        self._stretch_left_bytes = self._span_taken_bytes = 0
-        """The bytes that remain of the current *stretch*, which is a header or the part of a span
-        within one segment, and the bytes that have been taken of the current span."""
+        self._left = self._taken = 0
+        """The bytes that remain of the current stretch, and that have been taken of the span."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Take the next bytes of the stream."""
         rest = memoryview(data)
         while rest:
-            if not self._stretch_left_bytes:
+            if not self._left:
                 self._begin_stretch()
-            piece, rest = rest[: self._stretch_left_bytes], rest[self._stretch_left_bytes :]
+            piece, rest = rest[: self._left], rest[self._left :]
             end = self._size + len(piece)
             if end > len(self._cut.data):
                 self._cut.data += bytes(end - len(self._cut.data) + _ROOM_BYTES)
             memoryview(self._cut.data)[self._size : end] = piece
             self._size = end
-            self._stretch_left_bytes -= len(piece)
-            self._span_taken_bytes += len(piece)
+            self._left -= len(piece)
+            self._taken += len(piece)
 
     def finish(self) -> None:
         self._end_segment(b"")
 
     def _begin_stretch(self) -> None:
-        """Move on to the next stretch, and end the segment first if a cut belongs here."""
-        while self._span_taken_bytes == self._span.size_bytes:
+        """Move on to the next stretch, and end the segment first if a cut belongs here.
+
+        A stretch is a header, or the part of a span that lies within one segment.
+        """
+        while self._taken == self._span.size_bytes:
             # The span is used up. The parser needs a header's bytes to find the next one.
-            is_header = self._span.name is None and self._span_taken_bytes
-            start = self._size - self._span_taken_bytes
+            is_header = self._span.name is None and self._taken
+            start = self._size - self._taken
             header = bytes(self._cut.data[start : self._size]) if is_header else b""
-            self._span, self._span_taken_bytes = self._spans.send(header), 0
+            self._span, self._taken = self._spans.send(header), 0
         count, name, offset = self._span
-        count, offset = count - self._span_taken_bytes, offset + self._span_taken_bytes
+        count, offset = count - self._taken, offset + self._taken
         cut = self._cut
         is_overfull = self._size >= 2 * SEGMENT_BYTES or len(cut.starts) >= SPANS_MAX
         if name is None:
-            key, is_cut_due = cut.key, False
+            key, is_due = cut.key, False
         else:
             key = hashlib.sha256(b"%d %b" % (offset // SEGMENT_BYTES, name)).digest()[:8]
             # A cut can lie only where the key changes: at a new file, or at its next 8 MiB.
             is_inside = offset >= SEGMENT_BYTES  # A later segment of a large file.
-            is_cut_due = key != self._last_key and (is_inside or self._begins_group(key, count))
+            is_due = key != self._last_key and (is_inside or self._begins_group(key, count))
             self._last_key = key
             count = min(count, SEGMENT_BYTES - offset % SEGMENT_BYTES)
-        if is_cut_due or is_overfull:
+        if is_due or is_overfull:
             self._end_segment(key)
         self._cut.starts.append((self._size, offset))
-        self._stretch_left_bytes = count
+        self._left = count
 
     def _begins_group(self, key: bytes, count: int) -> bool:
         """Whether a file of `count` bytes begins a new segment.
@@ -185,15 +187,13 @@ def _tar_member(header: bytes) -> Spans:
     # The type S is a sparse file, whose header lists its extents as pairs of an offset and a
     # length, 12 bytes each. A flag after the list says whether another header continues it.
     if header[156:157] == b"S":
-        extent_fields, has_more = bytearray(header[386:482]), header[482]
+        listed, has_more = bytearray(header[386:482]), header[482]
         while has_more:
-            continuation = yield Span(_TAR_BYTES)
-            extent_fields += continuation[:504] if len(extent_fields) < _EXTENT_BYTES_MAX else b""
-            has_more = continuation[504]
-        if len(extent_fields) < _EXTENT_BYTES_MAX:
-            numbers = [
-                _tar_number(extent_fields[at : at + 12]) for at in range(0, len(extent_fields), 12)
-            ]
+            more = yield Span(_TAR_BYTES)
+            listed += more[:504] if len(listed) < _EXTENT_BYTES_MAX else b""
+            has_more = more[504]
+        if len(listed) < _EXTENT_BYTES_MAX:
+            numbers = [_tar_number(listed[at : at + 12]) for at in range(0, len(listed), 12)]
             extents = list(zip(numbers[::2], numbers[1::2], strict=True))
     for offset, count in extents:
         yield Span(count, name, offset)
@@ -204,5 +204,5 @@ def _tar_number(text: bytes | bytearray) -> int:
     """Read a numeric field, which is in octal, or in binary after a first byte of 0x80."""
     if text.startswith(b"\x80"):
         return int.from_bytes(text[1:])
-    match = _OCTAL.match(text)
-    return int(match[1], 8) if match else 0
+    found = _OCTAL.match(text)
+    return int(found[1], 8) if found else 0

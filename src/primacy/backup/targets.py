@@ -58,15 +58,15 @@ def parse_time(text: str, now_s: float) -> datetime:
     try:
         if len(text) > TEXT_MAX:
             raise ValueError("it is too long")
-        moment = _parse_time(" ".join(text.split()), datetime.fromtimestamp(now_s, UTC))
-        moment.astimezone(UTC)  # Raises at the ends of the calendar.
+        found = _parse_time(" ".join(text.split()), datetime.fromtimestamp(now_s, UTC))
+        found.astimezone(UTC)  # Raises at the ends of the calendar.
     except (ValueError, OverflowError, OSError) as error:
         raise Rejected(
             f"the time {text[:TEXT_MAX]!r} is not understood: {error}",
             hint='Use a form such as "2026-03-01 14:30:05", "14:30 UTC", "yesterday 2pm +01:00"'
             ' or "10 minutes ago".',
         ) from error
-    return moment
+    return found
 
 
 def _parse_time(text: str, now: datetime) -> datetime:
@@ -76,9 +76,9 @@ def _parse_time(text: str, now: datetime) -> datetime:
         return now.astimezone()
     if re.fullmatch(r"@?\d{9,10}(\.\d+)?", text):  # Unix time in seconds.
         return datetime.fromtimestamp(float(text.lstrip("@")), UTC)
-    if match := re.fullmatch(r"@?(\d{10})((?:\d{3}){1,3})", text):  # Milliseconds to nanoseconds.
-        return datetime.fromtimestamp(int(match[1]), UTC).replace(
-            microsecond=int(match[2].ljust(6, "0")[:6])
+    if found := re.fullmatch(r"@?(\d{10})((?:\d{3}){1,3})", text):  # Milliseconds to nanoseconds.
+        return datetime.fromtimestamp(int(found[1]), UTC).replace(
+            microsecond=int(found[2].ljust(6, "0")[:6])
         )
     if lower.endswith(" ago") or lower.startswith("-"):
         return (now - _duration(lower.removesuffix(" ago").removeprefix("-"))).astimezone()
@@ -89,16 +89,16 @@ def _parse_time(text: str, now: datetime) -> datetime:
     clock = time()
     zone = None
     day = text
-    if match := _CLOCK.search(text):
-        clock = _clock(match)
-        zone = _zone(match["zone"] or "", now)
-        day = f"{text[: match.start()]} {text[match.end() :]}".strip() or "today"
+    if found := _CLOCK.search(text):
+        clock = _clock(found)
+        zone = _zone(found["zone"] or "", now)
+        day = f"{text[: found.start()]} {text[found.end() :]}".strip() or "today"
     # This is naive only if the text has no zone, and then stands for local time.
-    moment = datetime.combine(_date(day, now.astimezone(zone).date()), clock, zone)
+    naive = datetime.combine(_date(day, now.astimezone(zone).date()), clock, zone)
     # The two differ for a time that a change of daylight saving time repeats or skips.
-    if moment.timestamp() != moment.replace(fold=1).timestamp():
+    if naive.timestamp() != naive.replace(fold=1).timestamp():
         raise ValueError("the clocks changed at that time, so it needs an offset from UTC")
-    return moment.astimezone(zone)
+    return naive.astimezone(zone)
 
 
 def _duration(text: str) -> timedelta:
@@ -106,20 +106,16 @@ def _duration(text: str) -> timedelta:
     if not amounts or _AMOUNT.sub("", text) or any(unit not in _UNITS for _, unit in amounts):
         raise ValueError("the units are seconds, minutes, hours, days and weeks")
     # The amounts "a" and "an" mean 1.
-    return timedelta(
-        seconds=sum(
-            (1 if "a" in amount else float(amount)) * _UNITS[name] for amount, name in amounts
-        )
-    )
+    return timedelta(seconds=sum((1 if "a" in n else float(n)) * _UNITS[u] for n, u in amounts))
 
 
-def _clock(match: re.Match[str]) -> time:
-    hour, minute, second = (int(match[each] or 0) for each in ("hour", "minute", "second"))
-    if match["half"]:
+def _clock(found: re.Match[str]) -> time:
+    hour, minute, second = (int(found[each] or 0) for each in ("hour", "minute", "second"))
+    if found["half"]:
         if not 1 <= hour <= 12:
             raise ValueError("with am or pm, the hour is from 1 to 12")
-        hour = hour % 12 + (12 if match["half"].lower() == "pm" else 0)
-    return time(hour, minute, second, int((match["fraction"] or "").ljust(6, "0")[:6]))
+        hour = hour % 12 + (12 if found["half"].lower() == "pm" else 0)
+    return time(hour, minute, second, int((found["fraction"] or "").ljust(6, "0")[:6]))
 
 
 def _zone(text: str, now: datetime) -> tzinfo | None:
@@ -128,9 +124,9 @@ def _zone(text: str, now: datetime) -> tzinfo | None:
         return None
     if text.upper() in ("Z", "UTC", "GMT"):
         return UTC
-    if match := _OFFSET.fullmatch(text.upper()):
-        offset = timedelta(hours=int(match[2]), minutes=int(match[3] or 0))
-        return timezone(-offset if match[1] == "-" else offset)
+    if found := _OFFSET.fullmatch(text.upper()):
+        offset = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+        return timezone(-offset if found[1] == "-" else offset)
     if text.upper() == now.astimezone().tzname():
         return now.astimezone().tzinfo
     if "/" in text:
@@ -153,17 +149,17 @@ def _date(text: str, today: date) -> date:
 
 def parse_position(text: str) -> tuple[int | None, int]:
     """Return the epoch, if the text has one, and the sequence."""
-    match = _POSITION.fullmatch(text.strip().lower()) if len(text) <= TEXT_MAX else None
-    if match is None:
+    found = _POSITION.fullmatch(text.strip().lower()) if len(text) <= TEXT_MAX else None
+    if found is None:
         raise Rejected(
             f"{text[:TEXT_MAX]!r} is not a position",
             hint="Use EPOCH/SEQUENCE as `primacy backup find` prints it, a SQLite GTID,"
             " a MariaDB GTID of domain 0, or lsn:0/16B3748.",
         )
-    if match["high"]:
-        return None, int(match["high"], 16) << 32 | int(match["low"], 16)
-    epoch = match["epoch"] or match["gtid_epoch"]
-    return int(epoch) if epoch else None, int(match["sequence"])
+    if found["high"]:
+        return None, int(found["high"], 16) << 32 | int(found["low"], 16)
+    epoch = found["epoch"] or found["gtid_epoch"]
+    return int(epoch) if epoch else None, int(found["sequence"])
 
 
 def format_time(time_s: float) -> str:

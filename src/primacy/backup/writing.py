@@ -77,7 +77,7 @@ class LogArchiver:
             restarts=(end.sequence,),
             first_epoch=first_epoch,
         )
-        self.head = self._continued_head(claims)
+        self.head = self._resumed(claims)
         self.newest_keys = self.head.newest_keys
         self.revision = self.head.revision
         """The caller sets these two after copying the store's keys, and `save_head` stores them."""
@@ -88,16 +88,16 @@ class LogArchiver:
         """Detects steps of the clock. The caller sets it once the head may record them."""
         self.busy_count = 0
         """The number of uploads that may have had a write."""
-        self._held_chunks = b""
+        self._held = b""
         """The chunks with only heartbeats that are held back. They end at `_held_until`."""
         self._held_until: LogPoint | None = None
-        self._settings_read_at: int | None = None
+        self._looked_at: int | None = None
         """The sequence at which `note_settings` last read the server's settings."""
         self._saved: Head | None = None
         """The head as it was last written."""
         self.save_both_heads()
 
-    def _continued_head(self, claims: Claims) -> Head:
+    def _resumed(self, claims: Claims) -> Head:
         """Return the head with which to continue the archive, or raise `Conflict`.
 
         An earlier primary's head is succeeded by a new one. If this epoch has already written to
@@ -110,12 +110,9 @@ class LogArchiver:
         if catalog.head.epoch < self._epoch and not self.head.contains(catalog.head.end):
             catalog = self._archive.catalog()  # Archived log was discarded.
         if catalog.is_head_rebuilt and catalog.head.epoch == self._epoch:
-            own_fields: dict[str, Any] = {
-                "claim": self.head.claim,
-                "epoch_ends": self.head.epoch_ends,
-            }
-            own_fields["first_epoch"] = max(self.head.first_epoch, catalog.head.first_epoch)
-            return replace(catalog.head, end=catalog.end, end_s=catalog.end_s, **own_fields)
+            known: dict[str, Any] = {"claim": self.head.claim, "epoch_ends": self.head.epoch_ends}
+            known["first_epoch"] = max(self.head.first_epoch, catalog.head.first_epoch)
+            return replace(catalog.head, end=catalog.end, end_s=catalog.end_s, **known)
         if catalog.head.epoch < self._epoch and claims.may_take_over(catalog, self.head):
             return successor(catalog, self.head)
         self.check_newest(catalog.head)
@@ -135,12 +132,11 @@ class LogArchiver:
     def note_settings(self, until: Position) -> None:
         """Record a change of the server's settings. Call this before archiving up to `until`.
 
-        A change is taken to apply from the previous reading of the settings on, since a statement
-        usually follows the SET that it needs. The settings with which a primary is first seen apply
-        to its whole epoch.
+        A change applies from the last look on, since a statement usually follows the SET that it
+        needs. The settings with which a primary is first seen apply to its whole epoch.
         """
         # The settings were last unchanged at `after`, and are seen as they are now at `seen_at`.
-        after, seen_at = self._settings_read_at, until.sequence
+        after, seen_at = self._looked_at, until.sequence
         if after is None:
             after = max([self.head.end.sequence, *self.head.epoch_ends.values()])
             seen_at = after if after in self.head.epoch_ends.values() else seen_at
@@ -150,7 +146,7 @@ class LogArchiver:
         if (changes := with_settings(self.head.settings, seen)) != self.head.settings:
             self.head = replace(self.head, settings=changes)
             self.save_both_heads()
-        self._settings_read_at = until.sequence
+        self._looked_at = until.sequence
 
     def note_idling(self, write_within_s: float) -> None:
         """Record in the head that `step` may hold back log that has only heartbeats.
@@ -189,7 +185,7 @@ class LogArchiver:
 
     @property
     def is_holding(self) -> bool:
-        return bool(self._held_chunks)
+        return bool(self._held)
 
     @property
     def _read(self) -> LogPoint:
@@ -232,7 +228,7 @@ class LogArchiver:
             self.head = replace(self.head, steps=(*self.head.steps, step)[-STEPS_MAX:])
             self.save_both_heads()
         if is_idle:
-            self._held_chunks += b"".join(pieces)
+            self._held += b"".join(pieces)
             self._held_until = LogPoint(point.position, time_s)
         else:
             self._upload(LogPoint(point.position, time_s), pieces)
@@ -242,9 +238,9 @@ class LogArchiver:
         """Write the held chunks and `pieces` as one object, which ends at `point`."""
         last, time_s = point.position, point.time_s or 0.0
         name = log_name(self._epoch, self.head.end, last, time_s)
-        self._archive.write(name, chain([self._held_chunks], pieces))
+        self._archive.write(name, chain([self._held], pieces))
         self.head, self.newest_log = replace(self.head, end=last, end_s=time_s), name
-        self._held_chunks, self._held_until = b"", None
+        self._held, self._held_until = b"", None
 
     def save_both_heads(self) -> None:
         """Write the head and its spare copy, even if nothing has changed."""

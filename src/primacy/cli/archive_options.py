@@ -68,8 +68,8 @@ class Opened:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         engine = self.archive.label.engine
         config = self.config
-        is_same_engine = config is not None and config.cluster.engine == engine
-        return backup_adapter(engine).restorer(config if is_same_engine else None)
+        is_same = config is not None and config.cluster.engine == engine
+        return backup_adapter(engine).restorer(config if is_same else None)
 
     def live_look_up(self) -> LookUp | None:
         """Return the means to check the archive's live database, if this host has a node of it."""
@@ -108,8 +108,7 @@ def opened(
 ) -> Opened:
     """Open `url`, or the configured archive. The latter uses the configured key and credentials."""
     use_one_heap()  # Otherwise each thread that downloads would keep memory of its own.
-    config = configured(path) if url is None else (loaded(path) if path else None)
-    # With only a URL, use the default configuration if there is one.
+    config = configured(path) if url is None else loaded(path) if path else None
     with suppress(Rejected, OSError):
         config = config or loaded(None)
     settings = Backup(url=url or "")
@@ -132,16 +131,16 @@ def opened(
 def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
     """List the archive. If it is being written, wait briefly for it to reach `time_s` or now."""
     clock = SystemClock()
-    target_s = min(time_s or math.inf, clock.wall_s())
+    wanted_s = min(time_s or math.inf, clock.wall_s())
 
     catalog = archive.catalog()
-    # If this is set, the cluster uploads its log within that time of a write, and rarely when idle.
+    # This is set if the cluster uploads writes within that time, but other log only rarely.
     if within_s := catalog.head.write_within_s:
-        return _after_last_write(archive, catalog, target_s, within_s if time_s else 0.0)
+        return _after_last_write(archive, catalog, wanted_s, within_s if time_s else 0.0)
 
     # An archive that has not grown for `CATCH_UP_S` is not being written, so waiting is useless.
-    def is_behind(listing: Catalog) -> bool:
-        return listing.end_s < target_s and clock.wall_s() < listing.end_s + CATCH_UP_S
+    def is_behind(found: Catalog) -> bool:
+        return found.end_s < wanted_s and clock.wall_s() < found.end_s + CATCH_UP_S
 
     if not is_behind(catalog):
         return catalog
@@ -152,9 +151,9 @@ def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
 
 
 def _after_last_write(
-    archive: Archive, catalog: Catalog, target_s: float, within_s: float
+    archive: Archive, catalog: Catalog, wanted_s: float, within_s: float
 ) -> Catalog:
-    """Return the catalog once any write up to `target_s` must have been archived.
+    """Return the catalog once any write up to `wanted_s` must have been archived.
 
     An idle cluster uploads rarely, so this waits only for as long as a write would take to appear:
     `within_s`, plus a margin. After `silence_max_s` without an upload, the cluster counts as
@@ -162,12 +161,10 @@ def _after_last_write(
     """
     clock = SystemClock()
     silence_max_s = IDLE_UPLOAD_S + 2 * catalog.head.write_within_s + CATCH_UP_S
-    due_s = target_s + within_s + CATCH_UP_S
+    due_s = wanted_s + within_s + CATCH_UP_S
 
-    def is_behind(listing: Catalog) -> bool:
-        return listing.end_s < target_s and clock.wall_s() < min(
-            due_s, listing.end_s + silence_max_s
-        )
+    def is_behind(found: Catalog) -> bool:
+        return found.end_s < wanted_s and clock.wall_s() < min(due_s, found.end_s + silence_max_s)
 
     if is_behind(catalog):
         report = progress_printer()
@@ -176,4 +173,4 @@ def _after_last_write(
             run_to_end(clock.sleep(5 * POLL_S))
         catalog = archive.catalog()
     # A write before `quiet_until_s` would have been archived by now, so there was none.
-    return replace(catalog, quiet_until_s=min(target_s, catalog.end_s + silence_max_s))
+    return replace(catalog, quiet_until_s=min(wanted_s, catalog.end_s + silence_max_s))

@@ -66,7 +66,7 @@ class Command:
         self._is_stopping = self._is_running = False
         self._channel: socket.socket | None = None
         self._guard = ProcessName(0, 0)  # A placeholder until the guard has started.
-        self._unrelated_children: list[ProcessName] = []
+        self._strangers: list[ProcessName] = []
         """Children that are not the command's, such as those of a shell that executed primacy."""
 
     @staticmethod
@@ -97,13 +97,13 @@ class Command:
         channel, guard = self._start_guard()
         _RUNNING.add(self)
         task = asyncio.get_running_loop().create_task(self._supervise(channel, guard, variables))
-        cancellation = None
+        cancelled = None
         try:
             while not task.done():
                 try:
                     await asyncio.wait([task], timeout=self._stand_in_for_guard())
                 except asyncio.CancelledError as error:
-                    cancellation = error
+                    cancelled = error
                     self.stop()
         finally:
             _RUNNING.discard(self)
@@ -114,23 +114,22 @@ class Command:
         # A negative code is a fatal signal. A killed command cannot restore the terminal itself.
         if (code := task.result()) is None or code < 0:
             restore_terminal()
-        if cancellation is not None:
-            raise cancellation
+        if cancelled is not None:
+            raise cancelled
         # As in a shell, death by signal N is reported as 128 + N.
         return code if code is None or code >= 0 else 128 - code
 
     def _start_guard(self) -> tuple[socket.socket, "subprocess.Popen[bytes]"]:
         if IS_LINUX:
             become_subreaper()
-            self._unrelated_children = children(os.getpid())
+            self._strangers = children(os.getpid())
         ours, theirs = socket.socketpair()
         with theirs:
             theirs.set_inheritable(True)
-            library_path = {k: v for k, v in _environment().items() if k == "LD_LIBRARY_PATH"}
+            needed = {k: v for k, v in _environment().items() if k == "LD_LIBRARY_PATH"}
             guard = subprocess.Popen(
                 [sys.executable, "-S", "-P", "-m", GUARD_MODULE, str(theirs.fileno())],
-                env=library_path
-                | {"PYTHONPATH": str(Path(primacy.__file__).resolve().parent.parent)},
+                env=needed | {"PYTHONPATH": str(Path(primacy.__file__).resolve().parent.parent)},
                 close_fds=False,  # The command gets the files that its caller opened for it.
             )
         ours.setblocking(False)  # noqa: FBT003 - it takes no keywords.
@@ -160,7 +159,7 @@ class Command:
                 *lines, buffer = (buffer + chunk).split(b"\n")
                 for report in map(json.loads, lines):
                     outcome |= report
-                    self._handle_report(report)
+                    self._note(report)
         guard.wait()
         if "exit_code" in outcome:
             return None if outcome["exit_code"] is None else int(outcome["exit_code"])
@@ -185,7 +184,7 @@ class Command:
             "leftovers": self._leftovers.value,
         }
 
-    def _handle_report(self, report: dict[str, Any]) -> None:
+    def _note(self, report: dict[str, Any]) -> None:
         """Act on a report of the guard, and tell the user of processes that had to be stopped."""
         if "started" in report or "exited" in report:
             self._is_running = "started" in report
@@ -210,19 +209,19 @@ class Command:
 
     def _stand_in_for_guard(self) -> float:
         """Kill the command if its guard is late. Return the time until the next check."""
-        remaining_s = min(self._kill_at_s, self._kill_limit_s) + GUARD_LATE_S - _CLOCK.boottime_s()
-        if remaining_s > 0 or not IS_LINUX:
-            return min(remaining_s, 10 * POLL_S) if remaining_s > 0 else POLL_S
+        left_s = min(self._kill_at_s, self._kill_limit_s) + GUARD_LATE_S - _CLOCK.boottime_s()
+        if left_s > 0 or not IS_LINUX:
+            return min(left_s, 10 * POLL_S) if left_s > 0 else POLL_S
         self.stop(0)
-        if processes := family(self._guard, with_session=False):
+        if running := family(self._guard, with_session=False):
             kill_together(lambda: {*family(self._guard, with_session=False)} - {self._guard})
             # The guard may be suspended. Once it continues, it reports the end and exits.
-            signal_each([each for each in processes if each == self._guard], SIGCONT)
+            signal_each([each for each in running if each == self._guard], SIGCONT)
         return POLL_S
 
     def _orphans(self) -> set[ProcessName]:
         """Return the processes that this one has inherited from the dead guard."""
-        others = [*self._unrelated_children, *(each._guard for each in _RUNNING)]  # noqa: SLF001 - the same class.
+        others = [*self._strangers, *(each._guard for each in _RUNNING)]  # noqa: SLF001 - the same class.
         spared = {name for each in others for name in family(each, with_session=False)}
         return {each for each in descendants() if each.started >= self._guard.started} - spared
 
@@ -257,11 +256,11 @@ def announce(what: Json) -> None:
 
 def _environment() -> dict[str, str]:
     """Return this process's environment, without the locale that Python may have added to it."""
-    variables = dict(os.environ)  # noqa: TID251 - it is passed on, not interpreted.
+    found = dict(os.environ)  # noqa: TID251 - it is passed on, not interpreted.
     with suppress(OSError):
         if b"\0LC_CTYPE=" not in b"\0" + Path("/proc/self/environ").read_bytes():
-            variables.pop("LC_CTYPE", None)
-    return variables
+            found.pop("LC_CTYPE", None)
+    return found
 
 
 def _as_bytes(text: str) -> str:

@@ -25,7 +25,7 @@ class RunsCommand(TyperCommand):
 
     def _unseparated_command(self, args: list[str]) -> list[str]:
         """The words from the command's first on, unless `--` precedes them."""
-        options_with_value = {
+        valued = {
             name
             for each in self.params
             if isinstance(each, TyperOption) and not each.is_flag
@@ -42,7 +42,7 @@ class RunsCommand(TyperCommand):
             elif word[:2] == "-w" and self.name == "lock":
                 raise Rejected("there is no option -w", hint="Write --timeout SECONDS.")
             elif _is_option(word):
-                is_value = _value_follows(word, options_with_value)
+                is_value = _value_follows(word, valued)
             elif names_left:
                 names_left -= 1
             else:
@@ -52,11 +52,8 @@ class RunsCommand(TyperCommand):
     def _count_names(self, args: list[str]) -> int:
         """The number of arguments before the command."""
         if self.name == "elect":
-            primacy_words = args[: args.index("--")] if "--" in args else args
-            return (
-                0 if any(each.partition("=")[0] == "--algorithm" for each in primacy_words) else 1
-            )
-        # The last declared argument is the command itself.
+            own = args[: args.index("--")] if "--" in args else args
+            return 0 if any(each.partition("=")[0] == "--algorithm" for each in own) else 1
         return sum(isinstance(each, TyperArgument) for each in self.params) - 1
 
 
@@ -64,10 +61,9 @@ def _is_option(word: str) -> bool:
     return word.startswith("-") and word != "-"
 
 
-def _value_follows(option: str, options_with_value: set[str]) -> bool:
-    """Whether the next word of the command line is the value of `option`."""
+def _value_follows(option: str, valued: set[str]) -> bool:
     if option.startswith("--"):
-        return option in options_with_value
+        return option in valued
     # In a cluster such as -nE, the first option that takes a value takes the rest of the word.
-    takes_value = [f"-{letter}" in options_with_value for letter in option[1:]]
+    takes_value = [f"-{letter}" in valued for letter in option[1:]]
     return takes_value[-1] and not any(takes_value[:-1])

@@ -50,13 +50,13 @@ class ApiClient:
 
     def get(self, path: str, query: Mapping[str, str], kind: type[T]) -> T:
         target = f"{path}?{urllib.parse.urlencode(query)}" if query else path
-        return self._send_and_decode(self._request(target), kind, READ_WITHIN_S)
+        return self._answer(self._request(target), kind, READ_WITHIN_S)
 
     def post(self, path: str, body: Mapping[str, object], kind: type[T], within_s: float) -> T:
         request = self._request(path)
         request.data = msgspec.json.encode(body)
         request.add_header("Content-Type", "application/json")
-        return self._send_and_decode(request, kind, within_s)
+        return self._answer(request, kind, within_s)
 
     def _request(self, path: str) -> urllib.request.Request:
         request = urllib.request.Request(routed_url(self.url) + path)
@@ -64,9 +64,7 @@ class ApiClient:
             request.add_header("Authorization", f"Bearer {self.token}")
         return request
 
-    def _send_and_decode(
-        self, request: urllib.request.Request, kind: type[T], within_s: float
-    ) -> T:
+    def _answer(self, request: urllib.request.Request, kind: type[T], within_s: float) -> T:
         is_change = request.data is not None
         try:
             with urllib.request.urlopen(

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 
 @contextmanager
-def _open_terminal() -> Iterator[int]:
+def _opened() -> Iterator[int]:
     fd = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK)
     try:
         yield fd
@@ -17,7 +17,7 @@ def _open_terminal() -> Iterator[int]:
 
 
 def has_terminal() -> bool:
-    with suppress(OSError), _open_terminal():
+    with suppress(OSError), _opened():
         return True
     return False
 
@@ -25,18 +25,16 @@ def has_terminal() -> bool:
 def save_terminal() -> Callable[[], None]:
     """Return a function that undoes what a killed command has done to the terminal."""
     modes = None
-    with suppress(OSError, termios.error), _open_terminal() as fd:
+    with suppress(OSError, termios.error), _opened() as fd:
         if os.tcgetpgrp(fd) == os.getpgrp():  # This process is in the foreground.
             modes = termios.tcgetattr(fd)
 
     def restore() -> None:
         # A process that changes the terminal from the background would be stopped by SIGTTOU.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-        with suppress(OSError, termios.error), _open_terminal() as fd:
-            foreground_group = os.tcgetpgrp(fd)
-            if modes is not None and (
-                foreground_group == os.getpgrp() or _has_ended(foreground_group)
-            ):
+        with suppress(OSError, termios.error), _opened() as fd:
+            owner = os.tcgetpgrp(fd)
+            if modes is not None and (owner == os.getpgrp() or _has_ended(owner)):
                 os.tcsetpgrp(fd, os.getpgrp())
                 termios.tcsetattr(fd, termios.TCSANOW, modes)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -154,9 +154,7 @@ def cause_of(
 ) -> Cause:
     """Explain why the epoch before `record` ended. Empty if nothing was recorded.
 
-    `previous` is the history record before `record`, or None if there is none. An epoch that ended
-    before it enabled writes has no such record, so the text includes the reports of all epochs from
-    `previous` on. The code is taken from the reports on the epoch of `previous` alone.
+    `previous` is the history record before `record`, or None if there is none.
     """
     if record.kind == "switchover":
         return Cause("a switchover was requested")
@@ -166,22 +164,18 @@ def cause_of(
         return Cause("all nodes were stopped and started")
     if previous is None:
         return Cause()
-    epoch_reports = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
-    parts = [f"{each.node} {each.reason}" for each in epoch_reports if each.reason]
-    codes = [
-        code_of(each) for each in epoch_reports if each.reason and each.epoch == previous.epoch
-    ]
+    relevant = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
+    parts = [f"{each.node} {each.reason}" for each in relevant if each.reason]
+    codes = [code_of(each) for each in relevant if each.reason and each.epoch == previous.epoch]
     # Prefer any code to `SWITCHOVER_BEGUN`, which sorts last. A primary that steps down while its
     # successor takes over has the more telling reason.
     code = min(codes, key=lambda each: each == ReasonCode.SWITCHOVER_BEGUN, default="")
-    if epoch_reports and not codes:
+    if relevant and not codes:
         code = ReasonCode.PRIMARY_VANISHED
         parts.insert(
             0,
             f"{previous.node} stopped renewing its lease without reporting a reason"
             " (its agent or host was down, frozen or unreachable)",
         )
-    parts += [
-        f"seen on {each.node}: {', '.join(each.delays)}" for each in epoch_reports if each.delays
-    ]
+    parts += [f"seen on {each.node}: {', '.join(each.delays)}" for each in relevant if each.delays]
     return Cause("; ".join(dict.fromkeys(parts)), code)

@@ -61,23 +61,23 @@ class DamageHandler:
         self.policy = policy
         self._store = store
         self._engine = engine
-        self._repairable_engine = engine if isinstance(engine, HandlesDamage) else None
+        self._handling = engine if isinstance(engine, HandlesDamage) else None
         """The engine if it can check and repair its data, and otherwise None."""
         self._builder = builder
         self._clock = clock
         self._events = events
         self._wait_for_revision = wait_for_revision
-        self._last_doubt = ""
+        self._doubt = ""
         """Why other nodes doubted this node's data at the last look, or an empty string."""
 
     def poll(self) -> bool:
         """Pass the engine's findings to the planner, and return whether they have changed."""
-        if self._repairable_engine is None:
+        if self._handling is None:
             return False
-        control, last_seen = self._repairable_engine.damage, self._builder.damage
-        if (control.finding, control.kept) == (last_seen.finding, last_seen.kept):
+        control, known = self._handling.damage, self._builder.damage
+        if (control.finding, control.kept) == (known.finding, known.kept):
             return False
-        self._builder.damage = replace(last_seen, finding=control.finding, kept=control.kept)
+        self._builder.damage = replace(known, finding=control.finding, kept=control.kept)
         return True
 
     def check_if_doubted(self, view: View) -> None:
@@ -88,15 +88,14 @@ class DamageHandler:
             for node, status in view.store.nodes.items()
             if view.node in status.bad_donors
         ]
-        # A dispute is a doubt too, unless its cause is known to be a change that was not
-        # replicated. A check would find nothing then.
-        is_unreplicated_change = mark is not None and mark.seen_on and not mark.is_vote
-        if mark is not None and not mark.is_wrong and not is_unreplicated_change:
+        # The copy is disputed. A check would not help if the cause is known to be a change that was
+        # not replicated, which a mark with `seen_on` and without `is_vote` says.
+        if mark is not None and not mark.is_wrong and (mark.is_vote or not mark.seen_on):
             doubts.append(describe(mark))
         doubt = "; ".join(doubts)
-        if doubt and doubt != self._last_doubt and self._repairable_engine is not None:
-            self._repairable_engine.damage.request_check(doubt)
-        self._last_doubt = doubt
+        if doubt and doubt != self._doubt and self._handling is not None:
+            self._handling.damage.request_check(doubt)
+        self._doubt = doubt
 
     async def report_damage(self, action: do.ReportDamage, view: View) -> None:
         """Mark this node's data as wrong, and clear the engine's finding once that is recorded."""
@@ -105,9 +104,9 @@ class DamageHandler:
             self._store, member, action.cause, action.detail, wall_s=self._clock.wall_s()
         )
         self._events(Event("data-suspected", {"nodes": view.node, "reason": action.reason}))
-        await self._wait_for_marks()
-        if self._repairable_engine is not None and action.cause == "damaged":
-            self._repairable_engine.damage.finding = ""
+        await self._catch_up()
+        if self._handling is not None and action.cause == "damaged":
+            self._handling.damage.finding = ""
 
     async def report_mismatch(self, action: do.ReportMismatch, _: View) -> None:
         """Put a record that does not match this node's rows to the vote, and mark the losers."""
@@ -121,11 +120,11 @@ class DamageHandler:
         )
         nodes = " ".join(each.node for each in judgement.outvoted or judgement.disputed)
         self._events(Event("data-suspected", {"nodes": nodes, "reason": action.reason}))
-        await self._wait_for_marks()
+        await self._catch_up()
 
     async def overrule(self, action: do.Overrule, _: View) -> None:
         """Have the engine apply the mismatched records, whose author has been found to be wrong."""
-        await self._require_repairable_engine().overrule(action.epoch)
+        await self._require_handling().overrule(action.epoch)
         self._builder.diverged.clear()  # The engine may have stopped the server meanwhile.
 
     async def inherit_mark(self, _: do.InheritMark, view: View) -> None:
@@ -136,7 +135,7 @@ class DamageHandler:
     async def keep_old_data(self, _: do.KeepOldData, view: View) -> None:
         """Keep the data that the last clone replaced, and list it in `primacy diverged`."""
         copy = view.store.copies[view.node]
-        control = self._repairable_engine.damage if self._repairable_engine is not None else None
+        control = self._handling.damage if self._handling is not None else None
         record = DivergedRecord(
             ident=copy.kept_ident,
             node=view.node,
@@ -150,16 +149,14 @@ class DamageHandler:
         await self._put(f"{DIVERGED_PREFIX}{record.ident}", encoded(record))
 
     async def discard_kept_data(self, action: do.DiscardKeptData, _: View) -> None:
-        await self._require_repairable_engine().damage.discard(action.ident)
+        await self._require_handling().damage.discard(action.ident)
 
     @asynccontextmanager
     async def cloning(self, donor: NodeId, view: View) -> AsyncIterator[None]:
         """Record the origin of the clone that the block makes, and whether its copy is damaged.
 
-        The record is normally written before the block, so that a crash neither gives the clone a
-        vote nor loses the data that it replaces. A clone made while the cluster is first set up is
-        the exception. It has a vote from the start, so its record is written after the block and
-        names the new incarnation as the `voter`.
+        The record comes first, so that a crash neither gives the clone a vote nor loses the data
+        that it replaces. The first copies of a history have a vote, because nothing preceded them.
         """
         self._note_fatal_record(donor, view)
         key = node_key(COPIES_PREFIX, view.node)
@@ -171,16 +168,14 @@ class DamageHandler:
         try:
             yield
         except DamagedCopy:
-            damage = self._builder.damage
-            self._builder.damage = replace(damage, bad_donors=damage.bad_donors | {donor})
+            known = self._builder.damage
+            self._builder.damage = replace(known, bad_donors=known.bad_donors | {donor})
             raise
         self._builder.damage = replace(self._builder.damage, bad_donors=frozenset())
         if view.store.tracks_damage and is_first:
             voter = (await self._engine.observe()).incarnation or Incarnation("")
-            first_record = CopyRecord(
-                node=view.node, donor=donor, epoch=view.store.epoch, voter=voter
-            )
-            await self._put(key, encoded(first_record))
+            first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
+            await self._put(key, encoded(first))
 
     def _note_fatal_record(self, donor: NodeId, view: View) -> None:
         """If the server keeps failing, note the stretch of the log that it could not apply.
@@ -188,33 +183,32 @@ class DamageHandler:
         The stretch runs from the furthest position that this node has reported to the donor's. A
         record that cannot be replayed ends a PostgreSQL server, which then reports nothing itself.
         """
-        reached, donor_status = view.store.reached.get(view.node), view.store.nodes.get(donor)
-        if keeps_failing(view) and reached is not None and donor_status is not None:
-            damage = self._builder.damage
-            self._builder.damage = damage.with_unapplied(reached.position, donor_status.applied)
+        reached, source = view.store.reached.get(view.node), view.store.nodes.get(donor)
+        if keeps_failing(view) and reached is not None and source is not None:
+            known = self._builder.damage
+            self._builder.damage = known.with_unapplied(reached.position, source.applied)
 
     async def _put(self, key: str, value: bytes) -> None:
         result = await self._store.txn(Txn(then=(Put(key, value),)))
         await self._wait_for_revision(result.revision)
 
-    async def _wait_for_marks(self) -> None:
+    async def _catch_up(self) -> None:
         """Wait until the view includes the marks that have just been written."""
         marks = await self._store.range(SUSPECTS_PREFIX, is_prefix=True)
         await self._wait_for_revision(max((each.mod for each in marks.items), default=Revision(0)))
 
-    def _require_repairable_engine(self) -> HandlesDamage:
-        if self._repairable_engine is None:
+    def _require_handling(self) -> HandlesDamage:
+        if self._handling is None:
             raise Rejected("this engine cannot repair damage", hint="Run `primacy reinit`.")
-        return self._repairable_engine
+        return self._handling
 
 
 def _is_first_copy(view: View, policy: Policy) -> bool:
-    """Whether this is the node's first clone in a new or newly restored cluster."""
+    """Whether this node takes its first copy of a history that it has been part of all along."""
     store = view.store
-    has_had_data = view.node in store.copies or view.node in store.reached
-    # A passive node that could otherwise be promoted is joining or leaving the cluster, and so was
-    # not there from the start.
-    if has_had_data or view.node in policy.passive - policy.never_promote:
+    is_known = view.node in store.copies or view.node in store.reached
+    # Such a passive node is being added or removed, and so was not there from the start.
+    if is_known or view.node in policy.passive - policy.never_promote:
         return False
     # The history has not got beyond its first epoch.
     return store.durability is None or store.epoch <= min(store.branches, default=store.epoch)

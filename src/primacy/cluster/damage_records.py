@@ -35,12 +35,8 @@ class DamageRecords:
 
     def keys(self) -> list[str]:
         """Return the store keys of all records that are held here."""
-        record_maps: tuple[Mapping[NodeId, object], ...] = (
-            self._suspects,
-            self._copies,
-            self._reached,
-        )
-        pairs = zip(PREFIXES, record_maps, strict=True)
+        held: tuple[Mapping[NodeId, object], ...] = (self._suspects, self._copies, self._reached)
+        pairs = zip(PREFIXES, held, strict=True)
         return [f"{prefix}{node}" for prefix, records in pairs for node in records]
 
     def apply(self, key: str, after: KeyValue | None, now_s: float) -> None:
@@ -71,16 +67,14 @@ class DamageRecords:
         """
         if not store.tracks_damage:
             return store
-        first_epoch = store.first_epoch
+        first = store.first_epoch
         incarnations = {node: status.incarnation for node, status in store.nodes.items()}
         return replace(
             store,
             suspects=current_suspects(self._suspects, incarnations),
             suspects_for_s=now_s - self._suspects_since_s,
-            copies={node: each for node, each in self._copies.items() if each.epoch >= first_epoch},
+            copies={node: each for node, each in self._copies.items() if each.epoch >= first},
             reached={
-                node: each
-                for node, each in self._reached.items()
-                if each.position.epoch >= first_epoch
+                node: each for node, each in self._reached.items() if each.position.epoch >= first
             },
         )

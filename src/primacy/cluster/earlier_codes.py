@@ -51,13 +51,12 @@ def code_of(record: Finding | Decision | EndReport | NodeStatus) -> str:
     if isinstance(record, NodeStatus):
         code, text = record.doing_code, record.doing
     else:
-        code = record.code
-        text = record.message if isinstance(record, Finding) else record.reason
-    codes = _PHRASES.get(kind, {})
-    return code or next((codes[pattern] for pattern in codes if re.match(pattern, text)), "")
+        code, text = record.code, record.message if isinstance(record, Finding) else record.reason
+    phrases = _PHRASES.get(kind, {})
+    return code or next((phrases[each] for each in phrases if re.match(each, text)), "")
 
 
 def count_of(finding: Finding) -> int:
-    """Return the number of restarts in a finding, which an old one has only in its message."""
-    match = None if finding.code else _RESTARTS.match(finding.message)
-    return int(match[1]) if match else finding.count
+    """Return how many restarts a finding counts."""
+    counted = None if finding.code else _RESTARTS.match(finding.message)
+    return int(counted[1]) if counted else finding.count

@@ -207,19 +207,19 @@ class Executor:
         self._builder.diverged.clear()  # The server ran, so the earlier findings may be incomplete.
 
     async def _clone(self, action: do.Clone, view: View) -> None:
-        def show_progress(progress: Progress) -> None:
+        def show(progress: Progress) -> None:
             done_mb = progress.done_bytes >> 20
             total_mb = progress.total_bytes >> 20
             of_total = f" of {total_mb}" if total_mb else ""
             self.progress = f"{progress.label}: {done_mb}{of_total} MB"
 
-        donor_status = view.store.nodes.get(action.donor)
-        if donor_status is not None and donor_status.version and isinstance(self._engine, Upgrades):
+        donor = view.store.nodes.get(action.donor)
+        if donor is not None and donor.version and isinstance(self._engine, Upgrades):
             # A copy has to be run by programs of its donor's major version.
-            await self._engine.upgrader.match(donor_status.version)
+            await self._engine.upgrader.match(donor.version)
         try:
             async with self.damage.cloning(action.donor, view):
-                await self._engine.clone(action.donor, show_progress)
+                await self._engine.clone(action.donor, show)
         finally:
             self.progress = ""
         self._builder.note_copy(self._clock.now_s())
@@ -323,10 +323,8 @@ class Executor:
         self.steps.may_lose = action.may_lose
         self.steps.note_left_behind(view.store, view.node)
         # The epochs after that of the durability record ended before they had enabled writes.
-        old_durability = view.store.durability
-        self.steps.unopened_epochs = (
-            action.epoch - old_durability.epoch - 1 if old_durability else 0
-        )
+        inherited = view.store.durability
+        self.steps.unopened_epochs = action.epoch - inherited.epoch - 1 if inherited else 0
         self._events(
             Event("claimed", {"epoch": action.epoch, "kind": action.kind, "reason": action.reason})
         )
@@ -389,12 +387,12 @@ class Executor:
 
     async def _swap(self, action: do.Swap, view: View) -> None:
         """Replace the durability record, after noting that the change cannot be abandoned."""
-        transition = self._builder.transition
-        if transition is not None and not transition.is_sent:
+        pending = self._builder.transition
+        if pending is not None and not pending.is_sent:
             self._builder.transition = Transition(
-                record=transition.record,
-                base_mod=transition.base_mod,
-                marker_sequence=transition.marker_sequence,
+                record=pending.record,
+                base_mod=pending.base_mod,
+                marker_sequence=pending.marker_sequence,
                 is_sent=True,
             )
         await self._txn(swap_txn(view.store, action), "swap")

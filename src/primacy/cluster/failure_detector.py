@@ -59,25 +59,24 @@ class Arrivals:
         self._spread_s = SPREAD_MIN_S
 
     def hear(self, now_s: float) -> None:
-        """Record an update. A long absence discards the intervals measured so far."""
         silence_s = now_s - self.heard_at_s
         self.heard_at_s = now_s
         if silence_s >= ABSENCE_S:
             self._silences_s.clear()
             self._sum_s = self._sum_of_squares = 0.0
         else:
-            self._update_sums(silence_s, 1)
+            self._note(silence_s, 1)
             self._silences_s.append(silence_s)
             if len(self._silences_s) > WINDOW:
-                self._update_sums(self._silences_s.popleft(), -1)
-        self._update_statistics()
+                self._note(self._silences_s.popleft(), -1)
+        self._learn()
 
-    def _update_sums(self, silence_s: float, sign: int) -> None:
+    def _note(self, silence_s: float, sign: int) -> None:
         """Add an interval to the running sums if `sign` is 1, or remove it if `sign` is -1."""
         self._sum_s += sign * silence_s
         self._sum_of_squares += sign * silence_s**2
 
-    def _update_statistics(self) -> None:
+    def _learn(self) -> None:
         """Cache the mean and deviation, since phi is queried far more often than updates arrive."""
         count = max(1, len(self._silences_s))
         mean_s = self._sum_s / count
@@ -95,13 +94,13 @@ class FailureDetector:
     def __init__(self, now_s: float) -> None:
         self._arrived_at_s = now_s
         """When the last update of any kind arrived."""
-        self._arrived_at_detector_s = 0.0
-        """The same moment on the detector's clock, which leaves out outages of the store."""
+        self._counted_s = 0.0
+        """The elapsed time at that moment, excluding outages of the store."""
         self._peers: dict[NodeId, Arrivals] = {}
 
     def arrived(self, now_s: float) -> None:
         """Record that the store delivered an update of any kind."""
-        self._arrived_at_detector_s = self._detector_time_s(now_s)
+        self._counted_s = self._count(now_s)
         self._arrived_at_s = max(now_s, self._arrived_at_s)
 
     def hear(self, node: NodeId, now_s: float) -> None:
@@ -109,25 +108,23 @@ class FailureDetector:
         self.arrived(now_s)
         peer = self._peers.get(node)
         if peer is None:
-            self._peers[node] = Arrivals(self._arrived_at_detector_s)
+            self._peers[node] = Arrivals(self._counted_s)
         else:
-            peer.hear(self._arrived_at_detector_s)
+            peer.hear(self._counted_s)
 
     def forget(self, node: NodeId) -> None:
         self._peers.pop(node, None)
 
     def silent_for_s(self, now_s: float) -> dict[NodeId, float]:
         """Return the time since each peer's last update, excluding outages of the store."""
-        detector_now_s = self._detector_time_s(now_s)
-        return {node: detector_now_s - peer.heard_at_s for node, peer in self._peers.items()}
+        counted_s = self._count(now_s)
+        return {node: counted_s - peer.heard_at_s for node, peer in self._peers.items()}
 
     def phis(self, now_s: float) -> dict[NodeId, float]:
-        detector_now_s = self._detector_time_s(now_s)
-        return {
-            node: peer.phi(detector_now_s - peer.heard_at_s) for node, peer in self._peers.items()
-        }
+        counted_s = self._count(now_s)
+        return {node: peer.phi(counted_s - peer.heard_at_s) for node, peer in self._peers.items()}
 
-    def _detector_time_s(self, now_s: float) -> float:
+    def _count(self, now_s: float) -> float:
         """Return the time on the detector's clock, which stops while the store delivers nothing."""
         gap_s = max(0.0, now_s - self._arrived_at_s)
-        return self._arrived_at_detector_s + min(gap_s, STORE_PAUSE_MAX_S)
+        return self._counted_s + min(gap_s, STORE_PAUSE_MAX_S)

@@ -27,11 +27,7 @@ _SWITCH_OVER = "Run `primacy switchover`, then repair"
 
 
 def fault_findings(view: View) -> tuple[Finding, ...]:
-    return (
-        *_disk_findings(view),
-        *_server_findings(view),
-        *(_link_findings(view) if view.is_primary else ()),
-    )
+    return (*_of_disk(view), *_of_server(view), *(_of_links(view) if view.is_primary else ()))
 
 
 def finding_of(status: NodeStatus | None, *codes: FindingCode) -> Finding | None:
@@ -56,7 +52,7 @@ def _problem(code: FindingCode, severity: Severity, message: str, remedy: str) -
     return Finding("availability", severity, message, remedy, is_problem=True, code=code)
 
 
-def _disk_findings(view: View) -> Iterator[Finding]:
+def _of_disk(view: View) -> Iterator[Finding]:
     disk = view.host.disk
     repair = "Read the kernel's log on its host, and repair the disk. The node recovers by itself."
     if disk.is_full:
@@ -74,7 +70,7 @@ def _disk_findings(view: View) -> Iterator[Finding]:
         yield _problem(FindingCode.DISK_SLOW, "warning", message, remedy)
 
 
-def _server_findings(view: View) -> Iterator[Finding]:
+def _of_server(view: View) -> Iterator[Finding]:
     progress = view.progress
     if progress.write_error_for_s >= ERROR_SHOWN_AFTER_S:
         remedy = "Remove the cause on its host. It steps down once other nodes can take over."
@@ -90,28 +86,28 @@ def _server_findings(view: View) -> Iterator[Finding]:
         )
 
 
-def _link_findings(view: View) -> Iterator[Finding]:
+def _of_links(view: View) -> Iterator[Finding]:
     """Report the replicas whose links have stalled or else lose packets.
 
     If there are several replicas and all their links lose packets, the remedy blames this node.
     """
     links = view.host.links
-    reporting_nodes = [node for node in sorted(links) if _is_reporting(view, node)]
-    stalled_nodes = [
+    live = [node for node in sorted(links) if _is_reporting(view, node)]
+    stalled = [
         node
-        for node in reporting_nodes
+        for node in live
         if links[node].is_stalled and view.starved_for_s(node) >= STALL_SHOWN_AFTER_S
     ]
-    affected_nodes = stalled_nodes or [node for node in reporting_nodes if links[node].is_lossy]
-    if not affected_nodes:
+    bad = stalled or [node for node in live if links[node].is_lossy]
+    if not bad:
         return
-    names = ", ".join(affected_nodes)
+    names = ", ".join(bad)
     remedy = f"Check the network between {view.node} and {names}, including its MTU."
-    if stalled_nodes:
+    if stalled:
         message = f"its log does not reach {names}: the packets are lost"
         yield _problem(FindingCode.LINK_STALLED, "warning", message, remedy)
         return
-    if affected_nodes == reporting_nodes and len(affected_nodes) > 1:
+    if bad == live and len(bad) > 1:
         remedy = f"{_SWITCH_OVER} the network connection of {view.node}."
     yield _problem(FindingCode.LINK_LOSSY, "warning", f"its link to {names} loses packets", remedy)
 

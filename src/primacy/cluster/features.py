@@ -34,8 +34,7 @@ class Support(msgspec.Struct, frozen=True):
 
 
 async def cluster_level(store: Store) -> int:
-    level, _ = await _read_level(store)
-    return level
+    return (await _read_level(store))[0]
 
 
 async def require_level(store: Store, needed: Level, what: str) -> None:
@@ -56,21 +55,18 @@ async def announce(store: Store, node: NodeId, support: Support) -> None:
 
 async def node_levels(store: Store, nodes: Collection[NodeId]) -> dict[NodeId, int]:
     """The level that each node supports."""
-    levels, _ = await _read_support(store, nodes)
-    return levels
+    return (await _read_support(store, nodes))[0]
 
 
 async def raise_level(store: Store, nodes: Collection[NodeId]) -> int:
     """Raise the level to what all `nodes` support, and return the level in effect."""
     level, mod = await _read_level(store)
     levels, compares = await _read_support(store, nodes)
-    common_level = min(levels.values())
-    if common_level <= level:
+    common = min(levels.values())
+    if common <= level:
         return level
-    result = await store.txn(
-        Txn((unchanged(LEVEL_KEY, mod), *compares), (_put_level(common_level),))
-    )
-    return common_level if result.is_success else level
+    result = await store.txn(Txn((unchanged(LEVEL_KEY, mod), *compares), (_put_level(common),)))
+    return common if result.is_success else level
 
 
 def _put_level(level: int) -> Put:
@@ -96,12 +92,12 @@ async def _read_support(
     levels = dict.fromkeys(nodes, FIRST_LEVEL)
     compares = []
     for node in nodes:
-        support_item = items.get(SUPPORT_PREFIX + node)
-        config_item = items.get(CONFIG_SEEN_PREFIX + node)
-        if support_item is None or config_item is None:
+        announced = items.get(SUPPORT_PREFIX + node)
+        seen = items.get(CONFIG_SEEN_PREFIX + node)
+        if announced is None or seen is None:
             continue
-        support = decoded(Support, support_item.value)
-        if support.agent == decoded(ConfigSeen, config_item.value).agent:
+        support = decoded(Support, announced.value)
+        if support.agent == decoded(ConfigSeen, seen.value).agent:
             levels[node] = support.level
-            compares.append(unchanged(config_item.key, config_item.mod))
+            compares.append(unchanged(seen.key, seen.mod))
     return levels, compares

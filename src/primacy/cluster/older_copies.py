@@ -1,14 +1,16 @@
 """Recognises data that has gone back in time, by what the store remembers of it. No I/O.
 
-A node's disk may be replaced by an older copy of itself, such as a restored snapshot. That copy
-keeps its incarnation, so the durability record still names it. Each node therefore publishes the
-furthest position that it has applied, in `store.reached`. If its log later ends before that
-position, it has lost records, and a *shortfall* is the text that describes them. The published
-position lags by a fraction of a second; `planner/plan_former.py` closes that gap.
+An older copy keeps its incarnation, so the durability record still names it. Each node therefore
+publishes the furthest position that it has applied, and a log that later ends before that position
+has lost records. The store lags by a fraction of a second; `plan_former` closes that gap.
 
-The files can be an older copy only while the server has not replicated since it started, which
-`is_restarted` says. `is_cut` says that the node has truncated or rewound its log on purpose.
-Nothing is published until the feature level allows it (`store.tracks_damage`).
+A *seal* is the end of its log as a node publishes it for an election. `is_restarted` says that a
+server has not replicated since it started, which is the only time at which its files can be an
+older copy. `is_cut` says that the node has truncated or rewound its log on purpose.
+
+`store.reached` has those published positions. A node's *shortfall* describes the records that it
+has lost, and is empty if it has lost none. `store.tracks_damage` says that the feature level allows
+these records.
 """
 
 from primacy.cluster.view import StoreView, View
@@ -20,19 +22,17 @@ from primacy.replication.suspicion import Reached
 
 def newly_reached(view: View) -> Reached | None:
     """Return the record to publish with this node's status, if its position has advanced."""
-    engine, published = view.engine, view.store.reached.get(view.node)
+    engine, known = view.engine, view.store.reached.get(view.node)
     if not view.store.tracks_damage or view.damage.is_restarted or engine.incarnation is None:
         return None
-    is_same_data = published is not None and published.incarnation == engine.incarnation
+    is_same = known is not None and known.incarnation == engine.incarnation
     position = min(engine.applied, engine.received)
     if view.is_primary:
         # A primary publishes no more than some replica has applied. That much is durable here, and
         # ends with a whole record.
-        applied_by_others = (
-            each.applied for each in view.store.nodes.values() if each.node != view.node
-        )
-        position = min(position, max(applied_by_others, default=ORIGIN))
-    if position <= (published.position if published and is_same_data else ORIGIN):
+        others = (each.applied for each in view.store.nodes.values() if each.node != view.node)
+        position = min(position, max(others, default=ORIGIN))
+    if position <= (known.position if known and is_same else ORIGIN):
         return None
     return Reached(engine.incarnation, position)
 
@@ -42,10 +42,10 @@ def shortfall(store: StoreView, member: Member, end: Position, *, is_cut: bool) 
 
     A node that has truncated its log may have removed records of any epoch but the newest.
     """
-    published = store.reached.get(member.node)
-    if published is None or published.incarnation != member.incarnation:
+    known = store.reached.get(member.node)
+    if known is None or known.incarnation != member.incarnation:
         return ""
-    reached = published.position
+    reached = known.position
     if end >= reached or end.sequence >= reached.sequence:
         return ""
     if is_cut and any(epoch > reached.epoch for epoch in store.branches):

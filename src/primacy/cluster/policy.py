@@ -114,10 +114,8 @@ class Policy:
 
         This changes something only if acknowledgements must come from another location.
         """
-        same_site_nodes = {
-            node for node in self.ack_sites if shares_site(self.ack_sites, primary, node)
-        }
-        return replace(self, passive=self.passive | same_site_nodes) if same_site_nodes else self
+        near = {node for node in self.ack_sites if shares_site(self.ack_sites, primary, node)}
+        return replace(self, passive=self.passive | near) if near else self
 
     @property
     def ack_nodes(self) -> tuple[NodeId, ...]:
@@ -126,25 +124,25 @@ class Policy:
         Cascading replicas are included only if `acks` needs them. `never_promote` nodes are the
         last resort, since a write that only they have would block the election of any other node.
         """
-        active_nodes = tuple(node for node in self.data_nodes if node not in self.passive)
-        for omitted_nodes in (self.never_promote | self.upstreams.keys(), self.never_promote):
-            eligible_nodes = tuple(node for node in active_nodes if node not in omitted_nodes)
-            if len(eligible_nodes) > self.acks:
-                return eligible_nodes
-        return active_nodes
+        active = tuple(node for node in self.data_nodes if node not in self.passive)
+        for left_out in (self.never_promote | self.upstreams.keys(), self.never_promote):
+            able = tuple(node for node in active if node not in left_out)
+            if len(able) > self.acks:
+                return able
+        return active
 
     def weight(self, node: NodeId) -> int:
         """Rank a node among equally advanced ones: highest first, cascading and passive last."""
-        site_bonus = PREFERRED_SITE_WEIGHT if node in self.preferred else 0
-        penalty = 2 * PREFERRED_SITE_WEIGHT if node in self.upstreams or node in self.passive else 0
-        return site_bonus + self.priority.get(node, 0) - penalty
+        site = PREFERRED_SITE_WEIGHT if node in self.preferred else 0
+        below = 2 * PREFERRED_SITE_WEIGHT if node in self.upstreams or node in self.passive else 0
+        return site + self.priority.get(node, 0) - below
 
     @property
     def first_primary(self) -> NodeId:
         """The node that creates the database of a new cluster."""
-        promotable_nodes = [node for node in self.data_nodes if node not in self.never_promote]
+        able = [node for node in self.data_nodes if node not in self.never_promote]
         # Of several with the highest weight, `max` returns the one whose name sorts last.
-        return max(sorted(promotable_nodes, reverse=True), key=self.weight)
+        return max(sorted(able, reverse=True), key=self.weight)
 
     @property
     def weights(self) -> Mapping[NodeId, int]:
@@ -231,8 +229,8 @@ BACK_OFF_MAX_S = 60.0
 
 def back_off_s(recent_failover_count: int, *, free_count: int) -> float:
     """How long to wait before the next automatic failover; 0 up to `free_count` of them."""
-    excess_count = recent_failover_count - free_count
-    if excess_count < 0:
+    beyond = recent_failover_count - free_count
+    if beyond < 0:
         return 0.0
-    doubled_s: float = BACK_OFF_FIRST_S * 2.0 ** min(excess_count, DOUBLINGS_MAX)
-    return min(BACK_OFF_MAX_S, doubled_s)
+    doubled: float = BACK_OFF_FIRST_S * 2.0 ** min(beyond, DOUBLINGS_MAX)
+    return min(BACK_OFF_MAX_S, doubled)

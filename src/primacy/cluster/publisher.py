@@ -74,7 +74,7 @@ class Publisher:
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_WAITING_MAX)
         self._first_decided_s = 0.0
         """When the queue of decisions last became non-empty."""
-        self._last_published_number: int | None = None
+        self._number: int | None = None
         """The number of the last published decision, or None until it has been read from the store.
         """
         self._summaries = ("", "")
@@ -99,11 +99,11 @@ class Publisher:
         action. Otherwise hours of retries would overwrite the decisions that show the cause.
         """
         summary = action + "".join(letter for letter in reason if not letter.isdigit())
-        older_summary, last_summary = self._summaries
+        before, last = self._summaries
         # A retry is also compared with the last but one, since a wait may lie in between.
-        if summary == last_summary or (is_retry and summary == older_summary):
+        if summary == last or (is_retry and summary == before):
             return
-        self._summaries = (last_summary, summary)
+        self._summaries = (last, summary)
         if not self._decisions:
             self._first_decided_s = self._clock.now_s()
         self._decisions.append(
@@ -131,12 +131,12 @@ class Publisher:
         `is_urgent` says that a promotion or a similar change is waiting, so positions are published
         at once. `is_idle` allows longer pauses; its default, `bool`, always returns False.
         """
-        lag_meter = LagMeter()
-        last_status: NodeStatus | None = None
+        lag = LagMeter()
+        published: NodeStatus | None = None
         published_at_s = float("-inf")
         while True:
             view, activity = current()
-            lag_s, is_growing = lag_meter.measure(view, self._clock.now_s())
+            lag_s, is_growing = lag.measure(view, self._clock.now_s())
             status = msgspec.structs.replace(
                 status_of(view, activity), lag_s=lag_s, is_lag_growing=is_growing
             )
@@ -144,12 +144,12 @@ class Publisher:
             # While the database hangs, write in every round. `StoreStalls` learns from these writes
             # whether the store hangs too, in which case the database is not given up.
             is_probing = view.engine.state is ServerState.HUNG and view.store.level >= Level.V7
-            if is_probing or _is_due(status, last_status, age_s=age_s, is_urgent=is_urgent()):
+            if is_probing or _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:
                     sent_at_s = self._clock.now_s()
                     await self._write(status_txn(status, newly_reached(view)))
                     self.confirmed_at_s = sent_at_s
-                    last_status = status
+                    published = status
                     published_at_s = self._clock.now_s()
                 except PrimacyError as error:
                     self._events(Event("publish-failed", {"reason": error.what}))
@@ -157,10 +157,10 @@ class Publisher:
             if not is_urgent() or self._clock.now_s() - self._first_decided_s >= DECISIONS_HELD_S:
                 await self._publish_decisions()
             # While idle, sleep until the usual interval between two statuses has passed.
-            idle_pause_s = (
+            left_s = (
                 published_at_s + MEAN_INTERVAL_MIN_S - self._clock.now_s() if is_idle() else 0.0
             )
-            await self._pause(max(0.0 if is_probing else idle_pause_s, PUBLISH_AT_MOST_EVERY_S))
+            await self._pause(max(0.0 if is_probing else left_s, PUBLISH_AT_MOST_EVERY_S))
 
     async def _write(self, txn: Txn) -> None:
         self._stalls.note_write(self._clock.now_s())
@@ -179,20 +179,15 @@ class Publisher:
     async def _publish_decisions(self) -> None:
         while self._decisions:
             try:
-                if self._last_published_number is None:
-                    self._last_published_number = await self._last_number()
-                numbered_decisions = enumerate(
-                    islice(self._decisions, DECISIONS_PER_WRITE), self._last_published_number + 1
-                )
-                batch = [
-                    msgspec.structs.replace(each, number=number)
-                    for number, each in numbered_decisions
-                ]
+                if self._number is None:
+                    self._number = await self._last_number()
+                waiting = enumerate(islice(self._decisions, DECISIONS_PER_WRITE), self._number + 1)
+                batch = [msgspec.structs.replace(each, number=number) for number, each in waiting]
                 await self._write(decision_txn(*batch))
             except PrimacyError as error:
                 self._events(Event("publish-failed", {"reason": error.what}))
                 return
-            self._last_published_number += len(batch)
+            self._number += len(batch)
             for _ in batch:
                 self._decisions.popleft()
 
@@ -270,8 +265,8 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
 
 
 def _undismissed(view: View) -> list[DivergedRecord]:
-    own_records = (each for each in view.store.diverged.values() if each.node == view.node)
-    return [each for each in own_records if not each.dismissed_wall_s]
+    own = (each for each in view.store.diverged.values() if each.node == view.node)
+    return [each for each in own if not each.dismissed_wall_s]
 
 
 def _rounded_suspicion(view: View) -> dict[NodeId, float]:

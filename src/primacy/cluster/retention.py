@@ -78,23 +78,19 @@ def expired_records(
     items: Collection[KeyValue], view: View, policy: Policy
 ) -> tuple[list[KeyValue], Epoch]:
     """Return those of the items under `GROWING_PREFIXES` that may go, and the new horizon."""
-    kept_count = policy.epochs_kept
-    history = _sorted_under(HISTORY_PREFIX, items)
-    outcomes = sorted(_sorted_under(OUTCOMES_PREFIX, items), key=lambda each: each.mod)
-    causes = _sorted_under(CAUSES_PREFIX, items)
-    expired = [
-        *history[:-kept_count],
-        *outcomes[:-kept_count],
-        *causes[: -kept_count * CAUSES_PER_EPOCH],
-    ]
+    kept = policy.epochs_kept
+    history = _under(HISTORY_PREFIX, items)
+    outcomes = sorted(_under(OUTCOMES_PREFIX, items), key=lambda each: each.mod)
+    causes = _under(CAUSES_PREFIX, items)
+    expired = [*history[:-kept], *outcomes[:-kept], *causes[: -kept * CAUSES_PER_EPOCH]]
 
     horizon = view.store.forgotten.horizon
-    if len(history) >= kept_count:
-        oldest_kept_epoch = Epoch(int(history[-kept_count].key.removeprefix(HISTORY_PREFIX)))
-        dismissed_keys = set(_dismissed_keys(view, before=oldest_kept_epoch))
-        expired += [each for each in items if each.key in dismissed_keys]
-        if view.store.level >= Level.V9 and _have_all_reached(oldest_kept_epoch, view, policy):
-            horizon = max(horizon, oldest_kept_epoch)
+    if len(history) >= kept:
+        oldest = Epoch(int(history[-kept].key.removeprefix(HISTORY_PREFIX)))
+        dismissed = set(_dismissed_keys(view, before=oldest))
+        expired += [each for each in items if each.key in dismissed]
+        if view.store.level >= Level.V9 and _have_all_reached(oldest, view, policy):
+            horizon = max(horizon, oldest)
     return expired + _expired_branches(items, horizon, view.store, policy), horizon
 
 
@@ -103,16 +99,14 @@ def forget_txn(store: StoreView, expired: Collection[KeyValue], horizon: Epoch) 
     compares = [unchanged(each.key, each.mod) for each in expired]
     changes: list[Op] = [Delete(each.key) for each in expired]
     if store.level >= Level.V9:
-        history = [
-            decoded(HistoryRecord, each.value) for each in _sorted_under(HISTORY_PREFIX, expired)
-        ]
+        history = [decoded(HistoryRecord, each.value) for each in _under(HISTORY_PREFIX, expired)]
         forgotten = Forgotten(horizon=horizon, totals=store.forgotten.totals.including(history))
         compares.append(unchanged(FORGOTTEN_KEY, store.forgotten_mod))
         changes.append(Put(FORGOTTEN_KEY, encoded(forgotten)))
     return Txn(tuple(compares), tuple(changes))
 
 
-def _sorted_under(prefix: str, items: Collection[KeyValue]) -> list[KeyValue]:
+def _under(prefix: str, items: Collection[KeyValue]) -> list[KeyValue]:
     """Return the items under `prefix` by key, which is oldest first for keys with an epoch."""
     return sorted(
         (each for each in items if each.key.startswith(prefix)), key=lambda each: each.key
@@ -130,14 +124,13 @@ def _have_all_reached(epoch: Epoch, view: View, policy: Policy) -> bool:
     store = view.store
     if store.durability is None:
         return False
-    live_nodes = {
+    present = {
         node for node in policy.data_nodes if not is_silent(view, policy, node, unheard_s=math.inf)
     }
-    awaited_nodes = live_nodes | policy.delayed | _nodes_of_durability_record(store)
-    awaited_nodes.remove(store.durability.primary.node)  # Without replicas, it records no position.
+    awaited = present | policy.delayed | _nodes_of_durability_record(store)
+    awaited.remove(store.durability.primary.node)  # Without replicas, it records no position.
     return all(
-        node in store.reached and store.reached[node].position.epoch >= epoch
-        for node in awaited_nodes
+        node in store.reached and store.reached[node].position.epoch >= epoch for node in awaited
     )
 
 
@@ -154,10 +147,8 @@ def _expired_branches(
         if branch.node in policy.data_nodes
     }
     horizon_key = epoch_key(BRANCHES_PREFIX, horizon)
-    older_branches = (
-        each for each in _sorted_under(BRANCHES_PREFIX, items) if each.key < horizon_key
-    )
-    return [each for each in older_branches if each.key not in last_keys.values()]
+    older = (each for each in _under(BRANCHES_PREFIX, items) if each.key < horizon_key)
+    return [each for each in older if each.key not in last_keys.values()]
 
 
 def _dismissed_keys(view: View, *, before: Epoch) -> Iterator[str]:

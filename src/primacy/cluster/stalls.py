@@ -27,7 +27,6 @@ class StoreStalls:
     def __init__(self, lease_ttl_s: float) -> None:
         self._lease_ttl_s = lease_ttl_s
         self._waiting_since_s: float | None = None
-        """When the *open write*, one that has not committed yet, began to wait, or None."""
         self._periods: deque[tuple[float, float]] = deque(maxlen=STALLS_KEPT)
         """The start and the end of each recent stall, including its aftermath."""
 
@@ -60,40 +59,35 @@ class StoreStalls:
         if not periods:
             return view
 
-        def outside_stalls_s(age_s: float) -> float:
+        def counted_s(age_s: float) -> float:
             """Return how much of the last `age_s` seconds lies outside the stalls."""
-            checked_until_s = now_s - age_s
+            covered_s = now_s - age_s
             for start_s, end_s in periods:
-                age_s -= max(0.0, min(end_s, now_s) - max(start_s, checked_until_s))
-                checked_until_s = max(checked_until_s, end_s)
+                age_s -= max(0.0, min(end_s, now_s) - max(start_s, covered_s))
+                covered_s = max(covered_s, end_s)
             return age_s
 
         store, progress, disk = view.store, view.progress, view.host.disk
-        unfit_for_s = {node: outside_stalls_s(each) for node, each in store.unfit_for_s.items()}
+        unfit_for_s = {node: counted_s(each) for node, each in store.unfit_for_s.items()}
         store = replace(store, unfit_for_s=unfit_for_s)
         if store.primary is not None:  # An election should not wait longer for a dead host.
             # The failure detector has left out most of a stall already. It has counted only the
             # beginning and the aftermath, so no more than those is subtracted.
-            discount_max_s = STORE_PAUSE_MAX_S + self._lease_ttl_s
+            excess_s = STORE_PAUSE_MAX_S + self._lease_ttl_s
             silences = store.silent_for_s.items()
-            silent_for_s = {
-                node: max(outside_stalls_s(each), each - discount_max_s) for node, each in silences
-            }
+            silent_for_s = {node: max(counted_s(each), each - excess_s) for node, each in silences}
             store = replace(store, silent_for_s=silent_for_s)
         return replace(
             view,
-            state_for_s=outside_stalls_s(view.state_for_s),
-            error_for_s=outside_stalls_s(view.error_for_s),
-            blocked_for_s=outside_stalls_s(view.blocked_for_s),
-            waited_for_row_s=outside_stalls_s(view.waited_for_row_s),
-            host=replace(view.host, disk=replace(disk, stalled_s=outside_stalls_s(disk.stalled_s))),
+            state_for_s=counted_s(view.state_for_s),
+            error_for_s=counted_s(view.error_for_s),
+            blocked_for_s=counted_s(view.blocked_for_s),
+            waited_for_row_s=counted_s(view.waited_for_row_s),
+            host=replace(view.host, disk=replace(disk, stalled_s=counted_s(disk.stalled_s))),
             store=store,
             progress=replace(
                 progress,
-                heartbeat_age_s=outside_stalls_s(progress.heartbeat_age_s),
-                unmoved_for_s={
-                    node: outside_stalls_s(unmoved_s)
-                    for node, unmoved_s in progress.unmoved_for_s.items()
-                },
+                heartbeat_age_s=counted_s(progress.heartbeat_age_s),
+                unmoved_for_s={node: counted_s(s) for node, s in progress.unmoved_for_s.items()},
             ),
         )

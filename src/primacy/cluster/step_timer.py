@@ -20,9 +20,10 @@ class StepTimer:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._step_durations_s: dict[str, float] = {}
-        self._running_step: tuple[str, float] | None = None
-        """The name of the step that is running, and when it began."""
+        self._laps: dict[str, float] = {}
+        self._lap: tuple[str, float] | None = None
+        """The step that is running and when it began. `_laps` has the seconds of those that ended.
+        """
         self.kind = ""
         """The kind of the claim, such as "failover", or an empty string if there is none to report.
 
@@ -42,43 +43,35 @@ class StepTimer:
 
         Detection lasts until the next step begins, so it includes a pause of failovers.
         """
-        self._step_durations_s = {"detection": detection_s}
-        self._running_step = ("detection", self._clock.now_s())
+        self._laps = {"detection": detection_s}
+        self._lap = ("detection", self._clock.now_s())
 
     def adopt(self, store: StoreView, node: NodeId, epoch: Epoch) -> None:
         """Reconstruct from the store what is known about a claim that a previous agent made."""
         self.kind = _kind_of(store, node, epoch)
         self.unopened_epochs = 0
         self.reason = "recorded after an agent restart; the step times are unknown"
-        old_durability = store.durability
-        failover_request = store.failover
-        if (
-            old_durability is None
-            or old_durability.epoch == epoch
-            or old_durability.epoch < store.first_epoch
-        ):
+        before = store.durability
+        accepted = store.failover
+        if before is None or before.epoch == epoch or before.epoch < store.first_epoch:
             return  # The previous durability record is gone, so any possible loss is unknown.
-        self.accepted_loss = () if failover_request is None else failover_request.accept_loss
+        self.accepted_loss = () if accepted is None else accepted.accept_loss
         self.note_left_behind(store, node)
-        is_safe = (
-            old_durability.acks > 0
-            or old_durability.primary.node == node
-            or bool(self.accepted_loss)
-        )
-        self.may_lose = "" if is_safe else f"epoch {old_durability.epoch} had acks = 0"
+        is_safe = before.acks > 0 or before.primary.node == node or bool(self.accepted_loss)
+        self.may_lose = "" if is_safe else f"epoch {before.epoch} had acks = 0"
 
     def note_left_behind(self, store: StoreView, node: NodeId) -> None:
         """Compare `node` with the former primary, whose durability record is still in the store."""
-        former_primary = store.durability.primary.node if store.durability else node
+        former = store.durability.primary.node if store.durability else node
         self.left_behind = tuple(
-            each.what for each in left_behind(store.nodes, store.suspects, former_primary, node)
+            each.what for each in left_behind(store.nodes, store.suspects, former, node)
         )
-        self.own_slots = own_slots(store.nodes, former_primary, node)
+        self.own_slots = own_slots(store.nodes, former, node)
 
     def begin(self, step: str) -> None:
         now_s = self._clock.now_s()
-        self._end_step(now_s)
-        self._running_step = (step, now_s)
+        self._end_lap(now_s)
+        self._lap = (step, now_s)
 
     @contextmanager
     def measure(self, action: str) -> Iterator[None]:
@@ -90,7 +83,7 @@ class StepTimer:
 
     def history(self, epoch: Epoch, node: NodeId) -> HistoryRecord | None:
         """Return the history record and reset the timer. None if there is no claim to report."""
-        self._end_step(self._clock.now_s())
+        self._end_lap(self._clock.now_s())
         if not self.kind:
             return None
         record = HistoryRecord(
@@ -98,7 +91,7 @@ class StepTimer:
             node=node,
             kind=self.kind,
             reason=self.reason,
-            steps_s={step: round(taken_s, 4) for step, taken_s in self._step_durations_s.items()},
+            steps_s={step: round(taken_s, 4) for step, taken_s in self._laps.items()},
             wall_s=self._clock.wall_s(),
             accepted_loss=self.accepted_loss,
             may_have_lost=self.may_lose,
@@ -112,14 +105,14 @@ class StepTimer:
         self.may_lose = ""
         self.left_behind = self.own_slots = ()
         self.unopened_epochs = 0
-        self._step_durations_s = {}
+        self._laps = {}
         return record
 
-    def _end_step(self, now_s: float) -> None:
-        if self._running_step is not None:
-            step, began_s = self._running_step
-            self._step_durations_s[step] = self._step_durations_s.get(step, 0.0) + now_s - began_s
-            self._running_step = None
+    def _end_lap(self, now_s: float) -> None:
+        if self._lap is not None:
+            step, began_s = self._lap
+            self._laps[step] = self._laps.get(step, 0.0) + now_s - began_s
+            self._lap = None
 
 
 def recorded_kind(store: StoreView, kind: str) -> str:
@@ -137,7 +130,7 @@ def _kind_of(store: StoreView, node: NodeId, epoch: Epoch) -> str:
     request = store.switchover
     if request is not None and request.is_begun and request.target == node:
         return "switchover"
-    earlier_epochs = [branch_epoch for branch_epoch in store.branches if branch_epoch < epoch]
-    if not earlier_epochs:
+    earlier = [known for known in store.branches if known < epoch]
+    if not earlier:
         return claim_kind(store) if store.first_epoch else "bootstrap"
-    return "restart" if store.branches[max(earlier_epochs)].node == node else "failover"
+    return "restart" if store.branches[max(earlier)].node == node else "failover"

@@ -83,11 +83,11 @@ class _Marks:
 
     def ends_of_disputes(self, losers: Collection[Member]) -> list[Delete]:
         """Remove the marks of the nodes that differed only from copies now known to be wrong."""
-        wrong_nodes = {each.node for each in losers}
+        wrong = {each.node for each in losers}
         return [
             Delete(node_key(SUSPECTS_PREFIX, node))
             for node, mark in self.suspects.items()
-            if not mark.is_wrong and node not in wrong_nodes and wrong_nodes.issuperset(mark.others)
+            if not mark.is_wrong and node not in wrong and wrong.issuperset(mark.others)
         ]
 
 
@@ -111,16 +111,15 @@ async def mark_suspect(
         if member not in marks.members or (old_mark is not None and old_mark.is_wrong):
             return
         # These are the nodes with the data that clients have seen. `seen_on` itself comes first.
-        origin_side = origins(old_mark.seen_on, marks.suspects) if old_mark else []
+        side = origins(old_mark.seen_on, marks.suspects) if old_mark else []
         losers = [member]
-        leads_origin_side = origin_side[:1] == [member.node]
-        if detail.startswith(BY_OPERATOR) and leads_origin_side:
-            losers = [Member(node, marks.suspects[node].incarnation) for node in origin_side]
-        changes: list[Op] = [_put(_new_mark(each, cause, detail, (), wall_s)) for each in losers]
+        if detail.startswith(BY_OPERATOR) and side[:1] == [member.node]:
+            losers = [Member(node, marks.suspects[node].incarnation) for node in side]
+        changes: list[Op] = [_put(_mark(each, cause, detail, (), wall_s)) for each in losers]
         changes += marks.ends_of_disputes(losers)
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
-    raise _contention_error()
+    raise _contended()
 
 
 async def inherit_mark(store: Store, clone: Member) -> Revision:
@@ -134,13 +133,13 @@ async def inherit_mark(store: Store, clone: Member) -> Revision:
         if clone.node not in marks.copies:  # A restore in place has discarded the clone.
             return Revision(0)
         copy = msgspec.structs.replace(marks.copies[clone.node], awaits_mark=False)
-        new_marks = marks_after_clone(clone, copy.donor, marks.suspects)
+        changed = marks_after_clone(clone, copy.donor, marks.suspects)
         changes = [Put(node_key(COPIES_PREFIX, clone.node), encoded(copy))]
-        changes += [_put(each) for each in new_marks if _is_storable(each, level)]
+        changes += [_put(each) for each in changed if _is_storable(each, level)]
         result = await store.txn(Txn(marks.compares(marks.members), tuple(changes)))
         if result.is_success:
             return result.revision
-    raise _contention_error()
+    raise _contended()
 
 
 def _is_storable(mark: SuspectRecord, level: int) -> bool:
@@ -166,37 +165,37 @@ async def record_mismatch(
     level = await cluster_level(store)
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
-        current_groups = [marks.members.intersection(group) for group in groups]
+        present = [marks.members.intersection(group) for group in groups]
         judgement = judge_mismatch(
-            current_groups,
+            present,
             data_node_count=data_node_count,
             copies=marks.copies,
             suspects=marks.suspects,
             authors=await _authors(store, marks) if protects_authors else (),
         )
         changes: list[Op] = [
-            _put(_new_mark(each, "outvoted", detail, judgement.majority, wall_s))
+            _put(_mark(each, "outvoted", detail, judgement.majority, wall_s))
             for each in judgement.outvoted
         ]
         changes += marks.ends_of_disputes(judgement.outvoted)
-        for group in current_groups:
+        for group in present:
             others = [each for each in judgement.disputed if each not in group]
             if judgement.author is None:
                 changes += [
-                    _put(_new_mark(each, "disputed", detail, others, wall_s))
+                    _put(_mark(each, "disputed", detail, others, wall_s))
                     for each in judgement.disputed
                     if each in group and each.node not in marks.suspects
                 ]
             # The majority is against an author, so both sides are marked as disputed.
             elif judgement.author in group:
                 side = [each for each in judgement.disputed if each in group]
-                vote_marks = _marks_of_vote(judgement.author, side, others, detail, wall_s)
-                changes += [_put(each) for each in vote_marks if _is_storable(each, level)]
+                voted = _marks_of_vote(judgement.author, side, others, detail, wall_s)
+                changes += [_put(each) for each in voted if _is_storable(each, level)]
         if not changes or level < Level.V5:
             return judgement
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return judgement
-    raise _contention_error()
+    raise _contended()
 
 
 async def _authors(store: Store, marks: _Marks) -> list[Member]:
@@ -218,9 +217,7 @@ def _marks_of_vote(
     """
 
     def mark(member: Member, others: Sequence[Member]) -> SuspectRecord:
-        return _new_mark(
-            member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True
-        )
+        return _mark(member, "disputed", detail, others, wall_s, seen_on=author.node, is_vote=True)
 
     with_author = [on_side_of(mark(author, opponents), each) for each in side]
     return with_author + [mark(each, side) for each in opponents]
@@ -237,44 +234,33 @@ async def record_unreplicated(
         return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
-        origin_mark = marks.suspects.get(origin)
-        details = origin_mark.detail.split("; ") if origin_mark and origin_mark.is_origin else []
-        combined_detail = _join_details([*details, detail])
-        opposed_nodes = {node for node, each in marks.suspects.items() if not each.is_origin}
-        origin_side = {
-            copy for copy in marks.members if copy.node in {origin, *(set(equal) - opposed_nodes)}
-        }
+        earlier = marks.suspects.get(origin)
+        details = earlier.detail.split("; ") if earlier and earlier.is_origin else []
+        joined = _joined([*details, detail])
+        opposed = {node for node, each in marks.suspects.items() if not each.is_origin}
+        side = {it for it in marks.members if it.node in {origin, *(set(equal) - opposed)}}
         changes = []
         for member in sorted(marks.members, key=str):
             old_mark = marks.suspects.get(member.node)
             # Keep a mark that is already final, or that is on the seen side of another dispute.
-            is_in_other_dispute = old_mark is not None and origin not in (
-                old_mark.node,
-                old_mark.seen_on,
-            )
-            if old_mark and (old_mark.is_wrong or (old_mark.is_origin and is_in_other_dispute)):
+            is_elsewhere = old_mark is not None and origin not in (old_mark.node, old_mark.seen_on)
+            if old_mark and (old_mark.is_wrong or (old_mark.is_origin and is_elsewhere)):
                 continue
-            others = marks.members - origin_side if member in origin_side else origin_side
+            others = marks.members - side if member in side else side
             is_vote = old_mark is not None and old_mark.is_vote
-            mark = _new_mark(
-                member,
-                "disputed",
-                combined_detail,
-                others,
-                clock.wall_s(),
-                seen_on=origin,
-                is_vote=is_vote,
+            mark = _mark(
+                member, "disputed", joined, others, clock.wall_s(), seen_on=origin, is_vote=is_vote
             )
-            if member in origin_side and member.node != origin:
+            if member in side and member.node != origin:
                 mark = msgspec.structs.replace(mark, has_seen_data=True)
             if _is_storable(mark, level):
                 changes.append(_put(mark))
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
-    raise _contention_error()
+    raise _contended()
 
 
-def _join_details(details: Sequence[str]) -> str:
+def _joined(details: Sequence[str]) -> str:
     """Combine the first few distinct details into one text."""
     distinct = list(dict.fromkeys(details))
     more = "; and more" if len(distinct) > DETAILS_KEPT else ""
@@ -291,32 +277,26 @@ async def record_agreement(
     """
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
-        equal_members = marks.members.intersection(equal)
-        equal_nodes = {member.node for member in equal_members}
+        present = marks.members.intersection(equal)
+        nodes = {each.node for each in present}
         changes: list[Op] = []
-        for member in sorted(equal_members, key=str):
-            copy, mark = marks.copies.get(member.node), marks.suspects.get(member.node)
-            if (
-                copy
-                and copy.voter != member.incarnation
-                and earns_vote(member, equal_members, copy)
-            ):
-                copy_with_vote = msgspec.structs.replace(copy, voter=member.incarnation)
-                changes.append(Put(node_key(COPIES_PREFIX, member.node), encoded(copy_with_vote)))
-            # The comparison may have missed an unreplicated change that was made after its start.
-            if mark and mark.seen_on and mark.wall_s > started_at_s:
+        for each in sorted(present, key=str):
+            copy, suspect = marks.copies.get(each.node), marks.suspects.get(each.node)
+            if copy and copy.voter != each.incarnation and earns_vote(each, present, copy):
+                voting = msgspec.structs.replace(copy, voter=each.incarnation)
+                changes.append(Put(node_key(COPIES_PREFIX, each.node), encoded(voting)))
+            if suspect and suspect.seen_on and suspect.wall_s > started_at_s:
                 continue
-            # The dispute ends if every copy that this one was said to differ from is equal to it.
-            if mark and not mark.is_wrong and equal_nodes.issuperset(mark.others):
-                changes.append(Delete(node_key(SUSPECTS_PREFIX, member.node)))
+            if suspect and not suspect.is_wrong and nodes.issuperset(suspect.others):
+                changes.append(Delete(node_key(SUSPECTS_PREFIX, each.node)))
         if not changes:
             return
-        if (await store.txn(Txn(marks.compares(equal_members), tuple(changes)))).is_success:
+        if (await store.txn(Txn(marks.compares(present), tuple(changes)))).is_success:
             return
-    raise _contention_error()
+    raise _contended()
 
 
-def _new_mark(  # noqa: PLR0913 - the fields of the record.
+def _mark(  # noqa: PLR0913 - the fields of the record.
     member: Member,
     cause: Cause,
     detail: str,
@@ -343,25 +323,25 @@ def _put(mark: SuspectRecord) -> Put:
 
 
 async def _read_marks(store: Store) -> _Marks:
-    mark_items = (await store.range(SUSPECTS_PREFIX, is_prefix=True)).items
-    copy_items = (await store.range(COPIES_PREFIX, is_prefix=True)).items
+    suspects = (await store.range(SUSPECTS_PREFIX, is_prefix=True)).items
+    copies = (await store.range(COPIES_PREFIX, is_prefix=True)).items
     statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
     # A restore in place or an upgrade begins at `first_epoch`. Earlier clones no longer count.
     first_epoch, _ = await read(store, FIRST_EPOCH_KEY, int)
-    mark_records = [decoded(SuspectRecord, item.value) for item in mark_items]
-    copy_records = [decoded(CopyRecord, item.value) for item in copy_items]
+    marked = [decoded(SuspectRecord, item.value) for item in suspects]
+    cloned = [decoded(CopyRecord, item.value) for item in copies]
     return _Marks(
         members=frozenset(
             Member(each.node, each.incarnation) for each in statuses if each.incarnation
         ),
         suspects=current_suspects(
-            {each.node: each for each in mark_records},
+            {each.node: each for each in marked},
             {each.node: each.incarnation for each in statuses},
         ),
-        copies={each.node: each for each in copy_records if each.epoch >= (first_epoch or 0)},
-        mods={item.key: item.mod for item in (*mark_items, *copy_items)},
+        copies={each.node: each for each in cloned if each.epoch >= (first_epoch or 0)},
+        mods={item.key: item.mod for item in (*suspects, *copies)},
     )
 
 
-def _contention_error() -> Conflict:
+def _contended() -> Conflict:
     return Conflict("the marks on suspected nodes keep changing", hint="Try again.")

@@ -112,21 +112,21 @@ def claim_txn(
     """
     # The right to claim is the old primary's offer, or else a vacancy while there is no pause.
     if claim.handover_mod:
-        entitlement: tuple[Compare, ...] = (
+        right: tuple[Compare, ...] = (
             unchanged(PRIMARY_KEY, store.primary_mod),
             unchanged(HANDOVER_KEY, claim.handover_mod),
         )
     else:
-        entitlement = (absent(PRIMARY_KEY), absent(PAUSE_KEY))
+        right = (absent(PRIMARY_KEY), absent(PAUSE_KEY))
     if claim.accepted_loss:  # A withdrawn request must not allow a loss.
-        entitlement = (*entitlement, unchanged(FAILOVER_KEY, store.failover_mod))
+        right = (*right, unchanged(FAILOVER_KEY, store.failover_mod))
     record = PrimaryRecord(node=node, incarnation=incarnation, epoch=claim.epoch)
     return Txn(
         compares=(
             unchanged(EPOCH_KEY, store.epoch_mod),
             unchanged(DURABILITY_KEY, store.durability_mod),
             unchanged(POLICY_KEY, store.policy_mod),
-            *entitlement,
+            *right,
             *(unchanged(node_key(SEALS_PREFIX, each), mod) for each, mod in claim.compared_seals),
         ),
         then=(
@@ -145,9 +145,9 @@ def _heir(store: StoreView, claim: Claim, winner: Member) -> tuple[Op, ...]:
     """
     if store.durability is None or store.durability.acks == 0 or claim.accepted_loss:
         return ()
-    other_heirs = (each for each in store.durability.heirs if each.node != winner.node)
-    with_heir = msgspec.structs.replace(store.durability, heirs=(*other_heirs, winner))
-    return (Put(DURABILITY_KEY, encoded(with_heir)),)
+    others = (each for each in store.durability.heirs if each.node != winner.node)
+    named = msgspec.structs.replace(store.durability, heirs=(*others, winner))
+    return (Put(DURABILITY_KEY, encoded(named)),)
 
 
 def branch_txn(store: StoreView, branch: BranchRecord) -> Txn:
@@ -159,8 +159,8 @@ def branch_txn(store: StoreView, branch: BranchRecord) -> Txn:
 
 def swap_txn(store: StoreView, swap: Swap) -> Txn:
     """Replace the durability record, if it is unchanged and this node is still primary."""
-    old_record = store.durability
-    opens_epoch = old_record is None or old_record.epoch < swap.record.epoch
+    before = store.durability
+    opens = before is None or before.epoch < swap.record.epoch
     return Txn(
         compares=(
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -169,7 +169,7 @@ def swap_txn(store: StoreView, swap: Swap) -> Txn:
         ),
         then=(
             Put(DURABILITY_KEY, encoded(swap.record)),
-            *(_end_of_acceptance(store, swap) if opens_epoch else ()),
+            *(_end_of_acceptance(store, swap) if opens else ()),
         ),
     )
 
@@ -288,23 +288,21 @@ def end_task_txn(end: EndTask) -> Txn:
 def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
     """Record a completed promotion in the history, and end the switchover that caused it."""
     request = store.switchover
-    ending_ops: tuple[Op, ...] = ()
+    ended: tuple[Op, ...] = ()
     if request is not None and history.kind == "switchover":
-        left_behind_text = (
-            f"; left behind: {named(history.left_behind)}" if history.left_behind else ""
-        )
+        left = f"; left behind: {named(history.left_behind)}" if history.left_behind else ""
         outcome = RequestOutcome(
             request_id=request.request_id,
             is_done=True,
-            detail=f"{history.node} is primary of epoch {history.epoch}{left_behind_text}",
+            detail=f"{history.node} is primary of epoch {history.epoch}{left}",
         )
-        ending_ops = (
+        ended = (
             Delete(SWITCHOVER_KEY),
             Put(f"{OUTCOMES_PREFIX}{request.request_id}", encoded(outcome)),
         )
     return Txn(
         compares=(unchanged(PRIMARY_KEY, store.primary_mod),),
-        then=(Put(epoch_key(HISTORY_PREFIX, history.epoch), encoded(history)), *ending_ops),
+        then=(Put(epoch_key(HISTORY_PREFIX, history.epoch), encoded(history)), *ended),
     )
 
 

@@ -37,33 +37,33 @@ def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment
     """Return this node's upstream and the reason for choosing it."""
     if not policy.upstreams:
         return Attachment(node=view.node, upstream=record.node, reason="it leads")
-    eligible_nodes = ack_nodes(view, policy)
+    counted = ack_nodes(view, policy)
     replicas = [
         Replica(
             node=node,
-            serves=_can_be_upstream(view, policy, record, node),
-            is_member=node in eligible_nodes or _is_in_sync_set(view, node),
+            serves=_serves(view, policy, record, node),
+            is_member=node in counted or _is_named(view, node),
         )
         for node in policy.data_nodes
         if node != record.node
     ]
-    cascade_policy = TopologyPolicy(shape=Shape.CASCADE, preferred=policy.upstreams)
-    return topology.plan(record.node, replicas, cascade_policy)[view.node]
+    wanted = TopologyPolicy(shape=Shape.CASCADE, preferred=policy.upstreams)
+    return topology.plan(record.node, replicas, wanted)[view.node]
 
 
 def ack_nodes(view: View, policy: Policy) -> tuple[NodeId, ...]:
     """Return the nodes eligible for the sync set, adding cascading ones if too few are healthy."""
-    primary = view.store.primary
-    if primary is not None:
-        policy = policy.led_by(primary.node)
+    elected = view.store.primary
+    if elected is not None:
+        policy = policy.led_by(elected.node)
     if not policy.upstreams:
         return policy.ack_nodes
-    direct_replicas = [
+    usable = [
         node
         for node in policy.ack_nodes
-        if primary is not None and node != primary.node and _is_direct(view, policy, node)
+        if elected is not None and node != elected.node and _is_direct(view, policy, node)
     ]
-    if len(direct_replicas) >= policy.acks:
+    if len(usable) >= policy.acks:
         return policy.ack_nodes
     eligible = {
         *policy.ack_nodes,
@@ -97,23 +97,23 @@ def _is_about_to_stop(view: View, node: NodeId) -> bool:
 def _is_caught_up(view: View, policy: Policy, node: NodeId) -> bool:
     """Whether the node acknowledges, or has caught up far enough to join the sync set."""
     status = view.store.nodes[node]
-    primary = view.store.primary
-    primary_status = None if primary is None else view.store.nodes.get(primary.node)
-    if primary_status is None or (status.acknowledges and _is_in_sync_set(view, node)):
+    elected = view.store.primary
+    primary = None if elected is None else view.store.nodes.get(elected.node)
+    if primary is None or (status.acknowledges and _is_named(view, node)):
         return True
-    return primary_status.received.sequence - status.applied.sequence <= policy.join_lag_max
+    return primary.received.sequence - status.applied.sequence <= policy.join_lag_max
 
 
-def _is_in_sync_set(view: View, node: NodeId) -> bool:
+def _is_named(view: View, node: NodeId) -> bool:
     """Whether the durability record has the node's present data in the sync set."""
     status = view.store.nodes.get(node)
     durability = view.store.durability
-    reported_incarnation = None if status is None else status.incarnation
-    incarnation = view.incarnation if node == view.node else reported_incarnation
+    known = None if status is None else status.incarnation
+    incarnation = view.incarnation if node == view.node else known
     return durability is not None and durability.names(node, incarnation)
 
 
-def _can_be_upstream(view: View, policy: Policy, record: PrimaryRecord, node: NodeId) -> bool:
+def _serves(view: View, policy: Policy, record: PrimaryRecord, node: NodeId) -> bool:
     """Whether another replica could use `node` as its upstream now."""
     status = view.store.nodes.get(node)
     return (
@@ -145,9 +145,8 @@ class FailedUpstreams:
             self._unserved = None
             return
         if self._unserved is None or self._unserved[0] != upstream:
-            self._unserved = upstream, now_s  # An outage of this upstream begins.
-        _, since_s = self._unserved
-        patience_s = self._patience_s.get(upstream, UNSERVED_AFTER_S)
+            self._unserved = upstream, now_s
+        since_s, patience_s = self._unserved[1], self._patience_s.get(upstream, UNSERVED_AFTER_S)
         # It has already been counted as failed during this outage.
         has_failed = self._failed_at_s.get(upstream, -math.inf) >= since_s
         if has_failed or replication.is_purged or now_s - since_s >= patience_s:

@@ -136,15 +136,15 @@ class Records:
 
     def load(self, items: Iterable[KeyValue], revision: Revision, now_s: float) -> list[str]:
         """Replace the copy with a listing taken at `revision`. Return the unreadable keys."""
-        items_by_key = {item.key: item for item in items}
-        old_keys = [key for key in self._single if key not in items_by_key]
-        old_keys += [f"{SEALS_PREFIX}{node}" for node in self._seals]
-        old_keys += [f"{NODES_PREFIX}{node}" for node in self._nodes]
-        old_keys += [f"{TASKS_PREFIX}{node}" for node in self._tasks]
-        old_keys += self.growing.keys()
-        old_keys += self._damage.keys()
-        deletions = [Change(key, None) for key in old_keys if key not in items_by_key]
-        changes = [*deletions, *(Change(key, item) for key, item in items_by_key.items())]
+        listed = {item.key: item for item in items}
+        gone = [key for key in self._single if key not in listed]
+        gone += [f"{SEALS_PREFIX}{node}" for node in self._seals]
+        gone += [f"{NODES_PREFIX}{node}" for node in self._nodes]
+        gone += [f"{TASKS_PREFIX}{node}" for node in self._tasks]
+        gone += self.growing.keys()
+        gone += self._damage.keys()
+        missing = [Change(key, None) for key in gone if key not in listed]
+        changes = [*missing, *(Change(key, item) for key, item in listed.items())]
         unreadable = self.apply(changes, revision, now_s)
         self._claimed_at_s = -math.inf  # A listing does not say when the epoch was claimed.
         return unreadable
@@ -190,9 +190,9 @@ class Records:
                 self._switchover_since_s = now_s
         elif key.startswith(NODES_PREFIX):
             node = NodeId(key[len(NODES_PREFIX) :])
-            previous_status = self._nodes.get(node)
+            known = self._nodes.get(node)
             _put(self._nodes, node, after, lambda kv: decoded(NodeStatus, kv.value))
-            self._note_arrival(node, previous_status, now_s)
+            self._note_arrival(node, known, now_s)
         elif key.startswith(BRANCHES_PREFIX):
             epoch = Epoch(int(key[len(BRANCHES_PREFIX) :]))
             _put(self._branches, epoch, after, lambda kv: decoded(BranchRecord, kv.value))
@@ -209,7 +209,7 @@ class Records:
         if after is None:
             self._single.pop(key, None)
         else:
-            _, kind = SINGLE_KEYS[key]
+            kind = SINGLE_KEYS[key][1]
             self._single[key] = (msgspec.msgpack.decode(after.value, type=kind), after)
         if key == PRIMARY_KEY:
             if after is not None:
@@ -226,11 +226,11 @@ class Records:
         if key == DURABILITY_KEY:
             self._durability_since_s = now_s
 
-    def _note_arrival(self, node: NodeId, previous_status: NodeStatus | None, now_s: float) -> None:
+    def _note_arrival(self, node: NodeId, known: NodeStatus | None, now_s: float) -> None:
         status = self._nodes.get(node)
         if status is None:
             self._detector.forget(node)
-        elif status != previous_status:  # A reload repeats old statuses, which prove nothing.
+        elif status != known:  # A reload repeats old statuses, which prove nothing.
             self._detector.hear(node, now_s)
 
     def _note_fitness(self, now_s: float) -> None:
@@ -250,8 +250,8 @@ class Records:
                 self._unfit_since_s.setdefault(node, now_s)
 
     def _record(self, key: str) -> object | None:
-        record_and_item = self._single.get(key)
-        return record_and_item[0] if record_and_item else None
+        held = self._single.get(key)
+        return held[0] if held else None
 
     def _note_claim(self, now_s: float) -> None:
         """Note when the epoch changed, for the early acknowledgements of feature level 6."""
@@ -263,15 +263,15 @@ class Records:
         return PRIMARY_KEY in self._single
 
     def view(self, now_s: float, wall_s: float) -> StoreView:
-        _, primary_item = self._single.get(PRIMARY_KEY, (None, None))
-        _, epoch_item = self._single.get(EPOCH_KEY, (None, None))
-        _, switchover_item = self._single.get(SWITCHOVER_KEY, (None, None))
+        primary = self._single.get(PRIMARY_KEY)
+        counter = self._single.get(EPOCH_KEY)
+        switchover = self._single.get(SWITCHOVER_KEY)
         store = StoreView(
             **self._singleton_fields(),  # type: ignore[arg-type]  # SINGLE_KEYS has the types.
             revision=self.revision,
-            epoch_version=epoch_item.version if epoch_item else 0,
-            primary_lease=primary_item.lease if primary_item else 0,
-            switchover_lease=switchover_item.lease if switchover_item else 0,
+            epoch_version=counter[1].version if counter else 0,
+            primary_lease=primary[1].lease if primary else 0,
+            switchover_lease=switchover[1].lease if switchover else 0,
             vacant_for_s=0.0 if self._vacant_since_s is None else now_s - self._vacant_since_s,
             seals={node: note for node, (note, _) in self._seals.items()},
             seal_mods={node: mod for node, (_, mod) in self._seals.items()},
@@ -305,7 +305,7 @@ class Records:
         """Return the `StoreView` fields for the singleton keys: each record and its revision."""
         fields: dict[str, object] = {}
         for key, (record, item) in self._single.items():
-            name, _ = SINGLE_KEYS[key]
+            name = SINGLE_KEYS[key][0]
             fields[name] = record
             if key not in (PAUSE_KEY, FIRST_EPOCH_KEY, LEVEL_KEY, STOPPED_KEY):
                 fields[f"{name}_mod"] = item.mod
@@ -349,11 +349,11 @@ class ViewBuilder:
         self.transition: Transition | None = None
         """The change of the durability record that this primary has begun, if any."""
         self._opening_since_s: float | None = None
-        self._epoch_row_since_s: float | None = None
+        self._row_since_s: float | None = None
         """Since when this opening primary has had its epoch row recorded."""
         self._following = FollowingWatch()
         self._unexpected_since_s: float | None = None
-        self._disconnected_at_s: dict[str, float] = {}
+        self._cut_at_s: dict[str, float] = {}
         self.locked_out: set[str] = set()
         """The unexpected clients that the primary has reported and this server has locked out."""
         self._failed_upstreams = FailedUpstreams()
@@ -374,16 +374,14 @@ class ViewBuilder:
 
     def note_cut(self, clients: Iterable[str], now_s: float) -> None:
         """Record that `clients` were disconnected for acknowledging from outside the sync set."""
-        self._disconnected_at_s.update(dict.fromkeys(clients, now_s))
+        self._cut_at_s.update(dict.fromkeys(clients, now_s))
 
     def observe(self, observation: Observation, now_s: float) -> None:
         """Take a new observation of the database, and update since when each condition has held."""
         if observation.state is not self.engine.state:
             self._state_since_s = now_s
         self._error_since_s = _since(self._error_since_s, observation.replication.error, now_s)
-        previous = self.engine
-        # Commits are blocked only if none has been released since the last observation. If the
-        # engine cannot tell (None), a change of position is taken as such a release.
+        previous = self.engine  # If the position has advanced, a commit was acknowledged.
         if (has_moved := observation.sending.has_released(previous.sending)) is None:
             has_moved = observation.received != previous.received
         is_blocked = observation.sending.waiting_commits > 0 and not has_moved
@@ -414,8 +412,8 @@ class ViewBuilder:
         is_restarted = is_down or (damage.is_restarted and not is_serving)
         if is_restarted != damage.is_restarted:
             self.damage = replace(damage, is_restarted=is_restarted)
-        is_new_mismatch = seen.replication.mismatch != previous.replication.mismatch
-        if is_new_mismatch or (seen.replication.mismatch and seen.state is not previous.state):
+        is_new = seen.replication.mismatch != previous.replication.mismatch
+        if is_new or (seen.replication.mismatch and seen.state is not previous.state):
             self.damage = replace(self.damage, mismatch_by=seen.received)
         if _cannot_apply(seen, previous):
             self.damage = self.damage.with_unapplied(seen.applied, seen.received)
@@ -442,7 +440,7 @@ class ViewBuilder:
             self.locked_out &= set(primary_status.unexpected_clients if primary_status else ())
         opening_s = self._opening_for_s(store, now_s)
         has_row = self._opening_since_s is not None and store.epoch in store.branches
-        self._epoch_row_since_s = _since(self._epoch_row_since_s, has_row, now_s)
+        self._row_since_s = _since(self._row_since_s, has_row, now_s)
         is_primary = store.primary is not None and store.primary.node == self._node
         surplus = is_primary and unexpected_count(self.engine.sending, store, is_strict=True)
         self._unexpected_since_s = _since(self._unexpected_since_s, surplus, now_s)
@@ -464,12 +462,12 @@ class ViewBuilder:
             copied_for_s=_age_s(self._copied_at_s, now_s),
             error_for_s=_age_s(self._error_since_s, now_s),
             blocked_for_s=max(blocked_s, opening_s),
-            waited_for_row_s=_age_s(self._epoch_row_since_s, now_s),
+            waited_for_row_s=_age_s(self._row_since_s, now_s),
             missed_s=self._following.missed_s(store, self.engine, now_s),
             unexpected_for_s=_age_s(self._unexpected_since_s, now_s),
             unexpected_clients=tuple(
                 client
-                for client, at_s in sorted(self._disconnected_at_s.items())
+                for client, at_s in sorted(self._cut_at_s.items())
                 if now_s - at_s < ALARM_SHOWN_S
             ),
             passed_over=self._failed_upstreams.passed_over(store.nodes, now_s),
@@ -514,34 +512,17 @@ def _seal_with_mod(item: KeyValue) -> tuple[SealNote, Revision]:
     return decoded(SealNote, item.value), item.mod
 
 
-def _put(
-    records: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[KeyValue], V]
-) -> None:
+def _put(held: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[KeyValue], V]) -> None:
     """Store the decoded item under `key`, or remove the key if `after` is None."""
     if after is None:
-        records.pop(key, None)
+        held.pop(key, None)
     else:
-        records[key] = decode(after)
+        held[key] = decode(after)
 
 
 def _cannot_apply(seen: Observation, previous: Observation) -> bool:
-    """Whether an error holds the replica before a record that it has received.
-
-    An error that is explained by a purged log, a divergence or a full disk does not count.
-    """
-    replication, previous_replication = seen.replication, previous.replication
-    is_explained = (
-        replication.is_purged
-        or (replication.is_diverged and not replication.mismatch)
-        or seen.is_disk_full
-    )
-    is_stuck = (
-        replication.error == previous_replication.error
-        and seen.applied == previous.applied
-        and not replication.delay_s
-    )
-    return (
-        replication.error is not None
-        and not is_explained
-        and (is_stuck or not replication.is_applying)
-    )
+    """Whether an error holds the replica before a record that it has received."""
+    now, before = seen.replication, previous.replication
+    is_explained = now.is_purged or (now.is_diverged and not now.mismatch) or seen.is_disk_full
+    is_still = now.error == before.error and seen.applied == previous.applied and not now.delay_s
+    return now.error is not None and not is_explained and (is_still or not now.is_applying)

@@ -41,7 +41,7 @@ ON_EACH_HOST = (
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
 PRELOAD_KEY = f"postgresql.settings.{PRELOAD}"
-_LIBRARIES_PREFACE = f"only {', '.join(sorted(PRELOADABLE))} can be applied. Any other library "
+_OF_LIBRARIES = f"only {', '.join(sorted(PRELOADABLE))} can be applied. Any other library "
 _POOL_KEY = "innodb_buffer_pool_mb"
 _SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
 
@@ -98,8 +98,8 @@ def digest(text: str) -> str:
 
 def changes(before: Config, after: Config) -> list[Changed]:
     """Return the differences, sorted by key. Spelling out a default value is not a change."""
-    old = dict(_flat(_effective_tree(before)))
-    new = dict(_flat(_effective_tree(after)))
+    old = dict(_flat(_tree(before)))
+    new = dict(_flat(_tree(after)))
     return [
         Changed(key, old.get(key, ABSENT), new.get(key, ABSENT))
         for key in sorted({*old, *new})
@@ -132,7 +132,7 @@ def _why_refused(key: str, before: Config, after: Config) -> str:
             " `primacy node`"
         )
     if key == PRELOAD_KEY:
-        return _LIBRARIES_PREFACE + ON_EACH_HOST
+        return _OF_LIBRARIES + ON_EACH_HOST
     if ".settings." in key or key in _SERVER_PATHS:
         return ON_EACH_HOST
     if key.startswith("notify."):
@@ -159,7 +159,6 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         # The preloaded libraries may change if only those in `PRELOADABLE` are affected.
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
     ]
-    # In a key such as `mariadb.settings.init_file`, the third part is the server's variable.
     problems += [
         Problem(each.key, each.after, ON_EACH_HOST)
         for each in changes(before, after)
@@ -190,10 +189,10 @@ def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
     modes = get_args(Mode)
     old = before.tls.mode
     new = after.tls.mode
-    is_turned_on = old == "off" and new != "off"
     if abs(modes.index(old) - modes.index(new)) > 1:
         yield Problem("tls.mode", repr(new), f"change it one step at a time: {', '.join(modes)}")
-    elif is_turned_on and not any(
+    # TLS is being turned on.
+    elif old == "off" != new and not any(
         Path(tls.ca_file).exists() and Path(tls.cert_file).exists()
         for tls in map(after.node_tls, after.members)
     ):
@@ -236,7 +235,7 @@ def needs_server_restart(changed: list[Changed]) -> bool:
     )
 
 
-def _effective_tree(config: Config) -> Mapping[str, object]:
+def _tree(config: Config) -> Mapping[str, object]:
     tree = config.model_dump(mode="json")
     engine = config.cluster.engine
     is_automatic = config.cluster.cache_size == "automatic" and _POOL_KEY in tree.get(engine, ())

@@ -61,10 +61,10 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
     if why and config.data_nodes:
         yield Problem("durability.acks", repr(acks), why)
     if ack_on not in engine.ack_on:
-        supported = " or ".join(sorted(engine.ack_on))
-        rule = f"{name} supports {supported}; for other values: {engine.alternative}"
+        kept = " or ".join(sorted(engine.ack_on))
+        rule = f"{name} supports {kept}; for other values: {engine.alternative}"
         yield Problem("durability.ack_on", repr(ack_on), rule)
-    yield from _other_engine_problems(config)
+    yield from _foreign_problems(config)
     yield from _session_mode_problems(config)
 
 
@@ -77,7 +77,7 @@ def _session_mode_problems(config: Config) -> Iterator[Problem]:
     yield from config.postgresql.session_mode_problems()
 
 
-def _other_engine_problems(config: Config) -> Iterator[Problem]:
+def _foreign_problems(config: Config) -> Iterator[Problem]:
     """Reject the settings of other engines, which would otherwise be silently ignored."""
     engine = config.cluster.engine
     for keys in ENGINE_KEYS.values():
@@ -95,13 +95,13 @@ def _other_engine_problems(config: Config) -> Iterator[Problem]:
 
 def _address_problems(config: Config) -> Iterator[Problem]:
     """Reject a port that is used twice on a host, and listening beyond loopback without TLS."""
-    key_by_address: dict[tuple[str, int], str] = {}
+    taken: dict[tuple[str, int], str] = {}
     for name in config.members:
         node = config.nodes[name]
         host = "127.0.0.1" if node.host == "localhost" else node.host.lower()
         for key, port in config.ports(name).items():
             full_key = f"nodes.{name}.{key}"
-            other = key_by_address.setdefault((host, port), full_key)
+            other = taken.setdefault((host, port), full_key)
             if other != full_key:
                 yield Problem(full_key, str(port), f"{node.host}:{port} is already used by {other}")
     exposed = [str(name) for name in config.members if not is_loopback(config.nodes[name].host)]
@@ -137,10 +137,10 @@ def _node_problems(config: Config) -> Iterator[Problem]:
     yield from _voter_problems(config)
     yield from _site_problems(config)
     yield from _cascade_problems(config)
-    node_by_directory: dict[tuple[str, Path], str] = {}
+    taken: dict[tuple[str, Path], str] = {}
     for name in config.members:
         place = config.state_dir(name)
-        other = node_by_directory.setdefault((config.nodes[name].host, place), name)
+        other = taken.setdefault((config.nodes[name].host, place), name)
         if other != name:
             rule = f"{other} on the same host has the same directory"
             yield Problem(f"nodes.{name}.state_dir", repr(str(place)), rule)
@@ -161,9 +161,9 @@ def _site_problems(config: Config) -> Iterator[Problem]:
     if config.cluster.return_to_preferred and not preferred:
         yield Problem("cluster.return_to_preferred", "true", "needs a preferred_site")
     if preferred and not config.preferred_nodes:
-        promotable = [name for name in config.data_nodes if not config.nodes[name].never_promote]
-        sites = sorted({config.nodes[name].site for name in promotable} - {""})
-        rule = f"no node that may be primary has this site; sites: {', '.join(sites) or 'none'}"
+        able = [name for name in config.data_nodes if not config.nodes[name].never_promote]
+        known = sorted({config.nodes[name].site for name in able} - {""})
+        rule = f"no node that may be primary has this site; sites: {', '.join(known) or 'none'}"
         yield Problem("cluster.preferred_site", repr(preferred), rule)
 
 
@@ -220,17 +220,17 @@ def _limit_problems(config: Config) -> Iterator[Problem]:
 def warnings(config: Config) -> list[str]:
     """Return warnings about settings that are valid but risky."""
     voters = len(config.voters)
-    voter_warnings: list[str] = []
+    found: list[str] = []
     if voters < 3 and not config.store.url:
-        voter_warnings.append(
+        found.append(
             f"{voters} node(s): the cluster stops if one fails. Use three, or two and a witness."
         )
     elif voters % 2 == 0 and not config.store.url:
-        voter_warnings.append(
+        found.append(
             f"{voters} voters tolerate no more losses than {voters - 1}: use an odd number."
         )
     return [
-        *voter_warnings,
+        *found,
         *_durability_warnings(config),
         *region_warnings(config),
         *_port_warnings(config),
@@ -240,30 +240,30 @@ def warnings(config: Config) -> list[str]:
 def _durability_warnings(config: Config) -> Iterator[str]:
     if config.store.only:
         return
-    active_count = len(config.active_nodes)
+    data = len(config.active_nodes)
     acks = config.acks
     # Writes are blocked, and never continue asynchronously, if replicas are missing.
     is_strict = acks != 0 and config.durability.on_timeout == "block"
-    if note := layout_note(active_count, acks=acks, on_timeout=config.durability.on_timeout):
+    if note := layout_note(data, acks=acks, on_timeout=config.durability.on_timeout):
         yield f"{note}."
-    if is_strict and active_count > 2 and acks == active_count - 1:
+    if is_strict and data > 2 and acks == data - 1:
         yield (
-            f"acks = {acks} of {active_count - 1} replicas: while any one of them is down, writes"
-            " are blocked."
+            f"acks = {acks} of {data - 1} replicas: while any one of them is down, writes are"
+            " blocked."
         )
     promotable_count = sum(not config.nodes[name].never_promote for name in config.data_nodes)
     # Some nodes are `never_promote`, and a commit needs every one of the others.
-    if is_strict and active_count > promotable_count == acks + 1:
+    if is_strict and data > promotable_count == acks + 1:
         number = "two" if promotable_count == 2 else promotable_count
         yield (
             f"{number} nodes may be primary, and what a never_promote node holds does not count:"
             f" while one of the {number} is down, the others' writes are blocked."
         )
-    direct_count = len(direct_nodes(config))
-    if is_strict and config.upstreams and direct_count == acks + 1:
+    direct = len(direct_nodes(config))
+    if is_strict and config.upstreams and direct == acks + 1:
         yield (
-            f"{direct_count} nodes without an upstream and acks = {acks}: if one of them fails,"
-            " writes wait about a second until a cascading replica replaces it."
+            f"{direct} nodes without an upstream and acks = {acks}: if one of them fails, writes"
+            " wait about a second until a cascading replica replaces it."
         )
     if acks == 0:
         yield "acks = 0: a failover may lose acknowledged writes. They are counted and saved."
@@ -274,16 +274,14 @@ def _port_warnings(config: Config) -> Iterator[str]:
     if config.tls.mode == "require":
         return
     users_key = config.engine.users_key
-    exposed_nodes = [name for name in config.data_nodes if not is_loopback(config.nodes[name].host)]
-    if users_key and exposed_nodes and config.users_path is None:
-        where = ", ".join(exposed_nodes)
+    open_at = [name for name in config.data_nodes if not is_loopback(config.nodes[name].host)]
+    if users_key and open_at and config.users_path is None:
+        where = ", ".join(open_at)
         yield (f"no {users_key}: any client that can reach {where} can read and write all data.")
     if config.api.enabled and not config.api.token_file:
-        exposed_apis = sorted(
-            name for name in config.members if not _is_api_on_loopback(config, name)
-        )
-        if exposed_apis:
-            yield (f"no api.token_file: the HTTP API of {', '.join(exposed_apis)} is read-only.")
+        asked_at = sorted(name for name in config.members if not _is_api_on_loopback(config, name))
+        if asked_at:
+            yield (f"no api.token_file: the HTTP API of {', '.join(asked_at)} is read-only.")
     if any(not is_loopback(node.host) for node in config.nodes.values()):
         yield "insecure = true: traffic between hosts is not encrypted. Use a private network."
 

@@ -90,19 +90,17 @@ def _check_pair(one: Raft, other: Raft) -> None:
         return
     ours = one.log.slice(first, last)
     theirs = other.log.slice(first, last)
-    have_diverged = False
-    for our_entry, their_entry in zip(ours, theirs, strict=True):
-        where = f"{one.node}, {other.node} at {our_entry.index}"
-        if our_entry.term == their_entry.term:
-            _require(
-                "log-matching", not have_diverged and our_entry.data == their_entry.data, where
-            )
+    has_parted = False
+    for a, b in zip(ours, theirs, strict=True):
+        where = f"{one.node}, {other.node} at {a.index}"
+        if a.term == b.term:
+            _require("log-matching", not has_parted and a.data == b.data, where)
         else:
-            have_diverged = True
-            _require("state-machine-safety", our_entry.index > committed, where)
+            has_parted = True
+            _require("state-machine-safety", a.index > committed, where)
 
 
-class _ObservedMember:
+class _Watched:
     """The observed state of one member since it last started."""
 
     __slots__ = (
@@ -209,7 +207,7 @@ class RaftHistory:
         self._configurations: dict[tuple[int, int], tuple[int, Membership]] = {}
         """(index, term) -> the newest stored configuration up to that entry, and its index."""
         self._incarnations: dict[_Disk, str] = {}
-        self._watched: dict[NodeId, _ObservedMember] = {}
+        self._watched: dict[NodeId, _Watched] = {}
         self._leader_of: dict[int, NodeId] = {}
         self._vote_of: dict[tuple[int, NodeId], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}
@@ -227,24 +225,24 @@ class RaftHistory:
 
     def started(self, member: Raft) -> None:
         """Record a member's start, and check that it restored everything its disk confirmed."""
-        previous_run = self._watched.get(member.node)
-        self._watched[member.node] = _ObservedMember(member)
+        before = self._watched.get(member.node)
+        self._watched[member.node] = _Watched(member)
         name = "durable-before-acknowledged"
-        if previous_run is not None:
-            is_state_kept = previous_run.is_kept_by(member)
-            _require(name, is_state_kept, f"{member}: a term or a vote was lost from its disk")
+        if before is not None:
+            holds = before.is_kept_by(member)
+            _require(name, holds, f"{member}: a term or a vote was lost from its disk")
         entries = member.log.slice(member.log.base_index + 1, member.last_index)
         self._note_entries(member, entries)
         disk = _Disk()
-        previous_disk = self._disks.get(member.node)
+        earlier = self._disks.get(member.node)
         disk.snapshot = int(member.log.base_index)
         disk.put(entries)
         self._disks[member.node] = disk
         self._incarnations[disk] = member.incarnation
-        unanswered = [] if previous_run is None else previous_run.writes
-        lost_index = None if previous_disk is None else disk.lacks_after(previous_disk, unanswered)
-        detail = f"{member}: its disk lost {lost_index} after reporting it durable"
-        _require(name, lost_index is None, detail)
+        unanswered = [] if before is None else before.writes
+        lost = None if earlier is None else disk.lacks_after(earlier, unanswered)
+        detail = f"{member}: its disk lost {lost} after reporting it durable"
+        _require(name, lost is None, detail)
 
     def applied_term(self, index: LogIndex) -> Term:
         """Return the term of the entry that any member applied at `index`."""
@@ -253,9 +251,9 @@ class RaftHistory:
     def disk_replaced(self, node: NodeId) -> None:
         """Record that `node` has lost its disk and received a new one."""
         self._watched.pop(node, None)
-        old_disk = self._disks.pop(node, None)
-        if old_disk is not None:
-            self._replaced.append((node, old_disk))
+        gone = self._disks.pop(node, None)
+        if gone is not None:
+            self._replaced.append((node, gone))
 
     def observe(
         self,
@@ -277,18 +275,18 @@ class RaftHistory:
         elif isinstance(event, ReadIndex):
             self._reads[member.node, event.read_id] = self.commit_index
         if (member.term, member.voted_for) != (watched.term, watched.vote):
-            is_new_vote_allowed = member.term > watched.term or watched.vote is None
+            holds = member.term > watched.term or watched.vote is None
             detail = f"{member} voted for {watched.vote}, and now for {member.voted_for}"
-            _require("one-vote-per-term", is_new_vote_allowed, detail)
+            _require("one-vote-per-term", holds, detail)
             watched.term = int(member.term)
             watched.vote = member.voted_for
         for effect in effects:
             self._on_effect(member, watched, effect)
         if self._configurations:
             expected = self._configuration_of(member)
-            membership = member.membership
-            if (expected.is_stored or membership.is_stored) and membership != expected:
-                raise InvariantBroken("configuration-follows-log", f"{member} uses {membership}")
+            used = member.membership
+            if (expected.is_stored or used.is_stored) and used != expected:
+                raise InvariantBroken("configuration-follows-log", f"{member} uses {used}")
         if member.state is State.LEADER:
             self._on_leader(member, watched)
         if member.commit_index != watched.commit:
@@ -296,7 +294,7 @@ class RaftHistory:
         watched.was_leader = member.state is State.LEADER
         watched.last = member.last_index
 
-    def _on_effect(self, member: Raft, watched: _ObservedMember, effect: Effect[Message]) -> None:
+    def _on_effect(self, member: Raft, watched: _Watched, effect: Effect[Message]) -> None:
         match effect:
             case Send(to, message):
                 self._on_send(member, watched, to, message)
@@ -311,8 +309,8 @@ class RaftHistory:
             case Apply(entries):
                 self._on_apply(member, watched, entries)
             case Install(meta):
-                is_in_order = meta.index >= watched.applied
-                _require("apply-in-order", is_in_order, f"{member} installs {meta.index}")
+                holds = meta.index >= watched.applied
+                _require("apply-in-order", holds, f"{member} installs {meta.index}")
                 watched.applied = meta.index
             case ReadReady(read_id, index):
                 asked_at = self._reads.pop((member.node, read_id), 0)
@@ -320,9 +318,7 @@ class RaftHistory:
             case _:
                 pass
 
-    def _on_send(
-        self, member: Raft, watched: _ObservedMember, to: NodeId, message: Message
-    ) -> None:
+    def _on_send(self, member: Raft, watched: _Watched, to: NodeId, message: Message) -> None:
         """Check that an acknowledgement or a vote was on disk before it was sent."""
         name = "durable-before-acknowledged"
         node = member.node
@@ -337,25 +333,19 @@ class RaftHistory:
                     raise InvariantBroken(name, f"{member} acknowledges {index}")
         elif isinstance(message, VoteReply) and message.is_granted:
             self._vote(voter, message.term, to)
-            is_vote_durable = (watched.hard_term, watched.hard_vote) == (message.term, to)
-            _require(
-                name,
-                is_vote_durable or watched.hard_term > message.term,
-                f"{member} votes for {to}",
-            )
+            holds = (watched.hard_term, watched.hard_vote) == (message.term, to)
+            _require(name, holds or watched.hard_term > message.term, f"{member} votes for {to}")
         elif isinstance(message, VoteRequest):
             self._vote(voter, message.term, node)
-            is_vote_durable = (watched.hard_term, watched.hard_vote) == (message.term, node)
-            _require(
-                name, is_vote_durable or watched.hard_term > message.term, f"{member} campaigns"
-            )
+            holds = (watched.hard_term, watched.hard_vote) == (message.term, node)
+            _require(name, holds or watched.hard_term > message.term, f"{member} campaigns")
 
     def _vote(self, voter: NodeId, term: int, candidate: NodeId) -> None:
         """Record a vote, and check that the voter has given no other in this term."""
         first = self._vote_of.setdefault((term, voter), candidate)
         _require("one-vote-per-term", first == candidate, f"{voter}: {first}, {candidate}, {term}")
 
-    def _on_persisted(self, node: NodeId, watched: _ObservedMember, write_id: int) -> None:
+    def _on_persisted(self, node: NodeId, watched: _Watched, write_id: int) -> None:
         writes = watched.writes
         while writes and writes[0].write_id <= write_id:
             write = writes.pop(0)
@@ -391,10 +381,9 @@ class RaftHistory:
 
     def _configuration_of(self, member: Raft) -> Membership:
         end = (member.last_index, member.log.last_term)
-        _, membership = self._configurations.get(end, (0, self._initial))
-        return membership
+        return self._configurations.get(end, (0, self._initial))[1]
 
-    def _on_apply(self, member: Raft, watched: _ObservedMember, entries: Sequence[Entry]) -> None:
+    def _on_apply(self, member: Raft, watched: _Watched, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.index != watched.applied + 1:
                 detail = f"{member}: {entry.index} behind {watched.applied}"
@@ -409,21 +398,19 @@ class RaftHistory:
             detail = f"{member}: {last.index} is not on its disk"
             raise InvariantBroken("durable-before-applied", detail)
 
-    def _on_leader(self, member: Raft, watched: _ObservedMember) -> None:
+    def _on_leader(self, member: Raft, watched: _Watched) -> None:
         """Check that a new leader is the only one of its term, and has all committed entries."""
         if watched.led_term == member.term:
             return
         watched.led_term = member.term
-        first_leader = self._leader_of.setdefault(member.term, member.node)
-        _require("election-safety", first_leader == member.node, f"{first_leader}, {member}")
+        first = self._leader_of.setdefault(member.term, member.node)
+        _require("election-safety", first == member.node, f"{first}, {member}")
         for term, (index, entry_term) in self._committed.items():
             if term < member.term and index > member.log.base_index:
-                has_entry = member.log.term_at(index) == entry_term
-                _require(
-                    "leader-completeness", has_entry, f"{member} lacks {index} of {entry_term}"
-                )
+                holds = member.log.term_at(index) == entry_term
+                _require("leader-completeness", holds, f"{member} lacks {index} of {entry_term}")
 
-    def _on_commit(self, member: Raft, watched: _ObservedMember) -> None:
+    def _on_commit(self, member: Raft, watched: _Watched) -> None:
         """Check a new commit index.
 
         A follower must not be ahead of all leaders. A leader may commit only an entry of its own
@@ -445,14 +432,13 @@ class RaftHistory:
         if term != member.term:
             raise InvariantBroken("commit-by-own-term", f"{member}: {index} of term {term}")
         disks = (*self._disks.items(), *self._replaced)
-        membership = self._configuration_of(member)
+        group = self._configuration_of(member)
         holders = {
             node
             for node, disk in disks
-            if disk.holds(index, term)
-            and membership.is_voter(node, self._incarnations.get(disk, ""))
+            if disk.holds(index, term) and group.is_voter(node, self._incarnations.get(disk, ""))
         }
-        halves = [half for half in (membership.voters, membership.outgoing) if half]
+        halves = [half for half in (group.voters, group.outgoing) if half]
         if any(len(holders.intersection(half)) < majority_of(len(half)) for half in halves):
             raise InvariantBroken("commit-has-majority", f"{member}: {index} on {sorted(holders)}")
         self._committed[member.term] = (index, int(term))

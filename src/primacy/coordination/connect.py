@@ -33,7 +33,7 @@ async def open_store(
     url = parse_url(url) if isinstance(url, str) else url
     url.require_store()
     clock = clock or SystemClock()
-    await _resolve_hosts(url)
+    await _look_up(url)
     if url.scheme != EMBEDDED:
         async with _backend(url).open_store(url, clock) as store:
             yield store
@@ -53,13 +53,13 @@ async def open_locks(url: str | StoreUrl, kind: Kind = "locks") -> AsyncIterator
         async with open_store(url) as store:
             yield StoreLocks(store, SystemClock(), kind)
     else:
-        await _resolve_hosts(url)
+        await _look_up(url)
         async with _backend(url).open_locks(url, SystemClock()) as backend:
             yield backend
 
 
-async def _resolve_hosts(url: StoreUrl) -> None:
-    """Resolve the URL's host names in advance, since a request has too little time for that."""
+async def _look_up(url: StoreUrl) -> None:
+    """The time limits of requests leave no room for a first look-up."""
     hosts = (routed(each).host for each in url.servers)
     await wait_for_first(hosts, needs_majority=url.scheme == EMBEDDED)
 
@@ -73,15 +73,12 @@ def _import_thread_pools() -> None:
     try:
         importlib.import_module("concurrent.futures.thread")
     except RuntimeError:
-        threading_globals = vars(threading)
-        register, threading_globals["_register_atexit"] = (
-            threading_globals["_register_atexit"],
-            lambda hook: hook(),
-        )
+        names = vars(threading)
+        register, names["_register_atexit"] = names["_register_atexit"], lambda hook: hook()
         try:
             importlib.import_module("concurrent.futures.thread")
         finally:
-            threading_globals["_register_atexit"] = register
+            names["_register_atexit"] = register
 
 
 def _backend(url: StoreUrl) -> ModuleType:

@@ -56,9 +56,9 @@ class Contender:
                 result = await self._store.txn(txn)
             except OutcomeUnknown:
                 continue  # A retry either finds the key or creates it.
-            read_back = result.results[-1]
-            if isinstance(read_back, RangeResult) and read_back.items:
-                return read_back.items[0].create
+            found = result.results[-1]
+            if isinstance(found, RangeResult) and found.items:
+                return found.items[0].create
             raise InvariantBroken("a-put-is-read-back", f"{self.key} at {result.revision}")
 
     async def wait_turn(self, *, is_patient: bool = True) -> None:
@@ -75,19 +75,17 @@ class Contender:
     async def is_first(self) -> bool:
         """Read the queue. Raises `LeaseLost` if this contender's key is deleted."""
         self._predecessor = None
-        queue = await read_all(self._store, self._prefix)  # The first may be on the last page.
-        own_item = next((item for item in queue.items if item.key == self.key), None)
-        if own_item is None:
+        line = await read_all(self._store, self._prefix)  # The first may be on the last page.
+        own = next((item for item in line.items if item.key == self.key), None)
+        if own is None:
             raise LeaseLost(
                 f"{self.key} was deleted while waiting", hint="Take a new lease and try again."
             )
-        own_rank = _by_create(own_item)
-        earlier_items = [
-            item for item in _contenders(queue, self._prefix) if _by_create(item) < own_rank
-        ]
-        if earlier_items:
-            self._predecessor = max(earlier_items, key=_by_create).key, queue.revision
-        return not earlier_items
+        place = _by_create(own)
+        earlier = [item for item in _contenders(line, self._prefix) if _by_create(item) < place]
+        if earlier:
+            self._predecessor = max(earlier, key=_by_create).key, line.revision
+        return not earlier
 
     async def has_predecessor(self) -> bool:
         """Whether the predecessor that was last read is still there. This reads only its key."""
@@ -112,8 +110,8 @@ class Contender:
 
     async def leave(self, token: Revision) -> None:
         """Delete this contender's key, if it is still the one created at `token`."""
-        is_same_key = Compare(self.key, Field.CREATE, Test.EQUAL, token)
-        await self._store.txn(Txn((is_same_key,), (Delete(self.key),)))
+        mine = Compare(self.key, Field.CREATE, Test.EQUAL, token)
+        await self._store.txn(Txn((mine,), (Delete(self.key),)))
 
 
 async def first_in_line(store: Store, prefix: str) -> tuple[KeyValue | None, Revision]:
@@ -125,11 +123,11 @@ async def first_in_line(store: Store, prefix: str) -> tuple[KeyValue | None, Rev
 async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
     """Yield the current holder and then each new one. Brief holders may be skipped."""
     # The last result is kept in a tuple, since None is a result too: no holder.
-    last_yielded: tuple[KeyValue | None] | None = None
+    reported: tuple[KeyValue | None] | None = None
     while True:
         first, revision = await first_in_line(store, prefix)
-        if last_yielded != (first,):
-            last_yielded = (first,)
+        if reported != (first,):
+            reported = (first,)
             yield first
         try:
             async with store.watch(

@@ -29,19 +29,17 @@ def fence(connection: Any, name: str, token: int) -> None:
         raise Rejected("fence() needs a blocking connection", hint="Use primacy.connect().")
     # Drivers disagree about placeholders, so the statements contain only a digest and a number.
     key, token = hashlib.sha256(name.encode()).hexdigest(), operator.index(token)
-    driver_modules = " ".join(each.__module__ for each in type(connection).__mro__).lower()
-    is_mysql = "mysql" in driver_modules or "mariadb" in driver_modules
+    modules = " ".join(each.__module__ for each in type(connection).__mro__).lower()
+    is_mysql = "mysql" in modules or "mariadb" in modules
     upsert = "ON DUPLICATE KEY UPDATE" if is_mysql else "ON CONFLICT (name) DO UPDATE SET"
     with closing(connection.cursor()) as cursor:
         cursor.execute(
             f"INSERT INTO primacy_fences (name, token) VALUES ('{key}', {token}) {upsert} token ="
             f" CASE WHEN primacy_fences.token < {token} THEN {token} ELSE primacy_fences.token END"
         )
-        locking_clause = (
-            " FOR UPDATE" if is_mysql else ""
-        )  # InnoDB would otherwise read its snapshot.
+        current = " FOR UPDATE" if is_mysql else ""  # InnoDB would otherwise read its snapshot.
         cursor.execute(
-            f"SELECT 1 FROM primacy_fences WHERE name = '{key}' AND token = {token}{locking_clause}"
+            f"SELECT 1 FROM primacy_fences WHERE name = '{key}' AND token = {token}{current}"
         )
         is_highest = bool(cursor.fetchall())
     if not is_highest:

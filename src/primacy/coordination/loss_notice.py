@@ -49,7 +49,7 @@ class LossNotice:
         self._loop = loop
         self._loop_thread = threading.get_ident()
         self._delivered = Flag()
-        self._delivery_claim = new_mutex()
+        self._unclaimed = new_mutex()
         """Taken for good by the first thread that delivers the notice."""
         self._waiters: set[Flag] = set()
         if on_lost is None:
@@ -75,9 +75,9 @@ class LossNotice:
                 if (left_s := until_s - _CLOCK.now_s()) <= 0:
                     return False
                 look_s = INHERITED_LOOK_S if self.state.is_inherited else LOOK_S
-                # After a release, the deadline does not limit the wait.
-                has_deadline = self.state.is_held or self.state.lost_reason is not None
-                waiter.wait(min(left_s, look_s, self.state.left_s if has_deadline else math.inf))
+                # After a release, the deadline no longer limits the wait.
+                is_running = self.state.is_held or self.state.lost_reason is not None
+                waiter.wait(min(left_s, look_s, self.state.left_s if is_running else math.inf))
             finally:
                 self._waiters.discard(waiter)
 
@@ -89,11 +89,7 @@ class LossNotice:
     def deliver(self) -> None:
         """Call the callback now if the lease is lost, unless another thread has begun to."""
         reason = self.state.lost_reason
-        if (
-            reason is None
-            or self._on_lost is None
-            or not self._delivery_claim.acquire(blocking=False)
-        ):
+        if reason is None or self._on_lost is None or not self._unclaimed.acquire(blocking=False):
             return
         try:
             if asyncio.iscoroutine(result := self._on_lost(reason)):

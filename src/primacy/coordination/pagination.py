@@ -16,13 +16,13 @@ async def read_all(store: Store, prefix: str) -> RangeResult:
 
     A watch from the next revision delivers any change made while the later pages were read.
     """
-    first_page = await store.range(prefix, is_prefix=True)
-    items = list(first_page.items)
-    page = first_page
+    found = await store.range(prefix, is_prefix=True)
+    items = list(found.items)
+    page = found
     while page.is_cut:
         page = await read_page(store, prefix, after=items[-1].key)
         items += page.items
-    return RangeResult(tuple(items), first_page.revision)
+    return RangeResult(tuple(items), found.revision)
 
 
 async def read_snapshot(store: Store, prefix: str) -> RangeResult:
@@ -31,32 +31,31 @@ async def read_snapshot(store: Store, prefix: str) -> RangeResult:
     A watch supplies the changes that were made between the pages. If it stays silent, the keys are
     read again, and two equal readings are accepted.
     """
-    listing = await store.range(prefix, is_prefix=True)
-    if not listing.is_cut:
-        return listing
-    listing = await read_all(store, prefix)
+    found = await store.range(prefix, is_prefix=True)
+    if not found.is_cut:
+        return found
+    found = await read_all(store, prefix)
     while True:
         with suppress(TimeoutError):
-            return await _with_concurrent_changes(store, prefix, listing)
-        previous, listing = listing, await read_all(store, prefix)
-        if listing.items == previous.items:
-            return listing
+            return await _with_concurrent_changes(store, prefix, found)
+        before, found = found, await read_all(store, prefix)
+        if found.items == before.items:
+            return found
 
 
-async def _with_concurrent_changes(store: Store, prefix: str, listing: RangeResult) -> RangeResult:
-    """Apply the changes that were made while the pages of `listing` were read."""
-    revision = listing.revision
+async def _with_concurrent_changes(store: Store, prefix: str, found: RangeResult) -> RangeResult:
+    """Apply the changes that were made while the pages of `found` were read."""
+    revision = found.revision
     # Only the store's current revision is needed, so any key will do.
-    current_revision = (await store.range(prefix + "/")).revision
-    items: dict[str, KeyValue | None] = {item.key: item for item in listing.items}
+    end = (await store.range(prefix + "/")).revision
+    items: dict[str, KeyValue | None] = {item.key: item for item in found.items}
     async with store.watch(prefix, is_prefix=True, from_revision=Revision(revision + 1)) as batches:
-        while revision < current_revision:
+        while revision < end:
             async with asyncio.timeout(WATCH_SILENCE_S):
                 batch = await anext(batches)
             items.update((change.key, change.after) for change in batch.changes)
             revision = batch.revision
-    in_key_order = (items[key] for key in sorted(items))  # A deleted key has None.
-    return RangeResult(tuple(item for item in in_key_order if item), revision)
+    return RangeResult(tuple(item for key in sorted(items) if (item := items[key])), revision)
 
 
 async def read_page(

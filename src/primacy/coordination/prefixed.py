@@ -37,24 +37,17 @@ class PrefixedStore:
     async def range(
         self, key: str, *, is_prefix: bool = False, is_serializable: bool = False
     ) -> RangeResult:
-        page = await self._store.range(
+        found = await self._store.range(
             self._prefix + key, is_prefix=is_prefix, is_serializable=is_serializable
         )
-        return self._page_without_prefix(page)
+        return self._page(found)
 
     async def txn(self, txn: Txn) -> TxnResult:
         compares = tuple(replace(each, key=self._prefix + each.key) for each in txn.compares)
         result = await self._store.txn(
-            Txn(
-                compares,
-                tuple(map(self._op_with_prefix, txn.then)),
-                tuple(map(self._op_with_prefix, txn.otherwise)),
-            )
+            Txn(compares, tuple(map(self._op, txn.then)), tuple(map(self._op, txn.otherwise)))
         )
-        results = (
-            self._page_without_prefix(r) if isinstance(r, RangeResult) else r
-            for r in result.results
-        )
+        results = (self._page(r) if isinstance(r, RangeResult) else r for r in result.results)
         return replace(result, results=tuple(results))
 
     async def grant(self, ttl_s: float) -> Lease:
@@ -83,23 +76,20 @@ class PrefixedStore:
     async def _batches(self, inner: AsyncIterator[WatchBatch]) -> AsyncGenerator[WatchBatch, None]:
         async for batch in inner:
             changes = (
-                Change(
-                    each.key.removeprefix(self._prefix),
-                    each.after and self._item_without_prefix(each.after),
-                )
+                Change(each.key.removeprefix(self._prefix), each.after and self._item(each.after))
                 for each in batch.changes
             )
             yield WatchBatch(batch.revision, tuple(changes))
 
-    def _op_with_prefix(self, op: Op) -> Op:
+    def _op(self, op: Op) -> Op:
         if isinstance(op, Range) and op.after:
             op = replace(op, after=self._prefix + op.after)
         is_empty = not op.key and (isinstance(op, Put) or not op.is_prefix)
         # An empty key gets no prefix, so that the store refuses it as usual.
         return op if is_empty else replace(op, key=self._prefix + op.key)
 
-    def _page_without_prefix(self, page: RangeResult) -> RangeResult:
-        return replace(page, items=tuple(map(self._item_without_prefix, page.items)))
+    def _page(self, page: RangeResult) -> RangeResult:
+        return replace(page, items=tuple(map(self._item, page.items)))
 
-    def _item_without_prefix(self, item: KeyValue) -> KeyValue:
+    def _item(self, item: KeyValue) -> KeyValue:
         return replace(item, key=item.key.removeprefix(self._prefix))

@@ -48,11 +48,12 @@ SCHEMES: Mapping[str, Scheme] = {
 _URL = re.compile(r"([a-z-]+)://([^/?#\s]*)(/[^?#@\s]*)?(?:\?([^#\s]*))?")
 """Captures the scheme, the login with the hosts, the path and the query."""
 _HOST = re.compile(
-    r"(?:(?P<member>[a-z0-9-]+)=)?"
-    r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[A-Za-z0-9_.-]{1,255}))"
-    r"(?::(?P<port>[0-9]{1,5}))?"
+    r"(?:([a-z0-9-]+)=)?(?:\[([0-9a-fA-F:.]+)\]|([A-Za-z0-9_.-]{1,255}))(?::([0-9]{1,5}))?"
 )
-"""One host, such as `10.0.0.1`, `[::1]:2379` or `a=db1:7102`."""
+"""One host, such as `10.0.0.1`, `[::1]:2379` or `a=db1:7102`.
+
+The groups are the member's name, an IPv6 address, any other host, and the port.
+"""
 _FORM = "Write SCHEME://HOST:PORT,HOST:PORT/PATH, with special characters percent-encoded."
 
 
@@ -94,13 +95,10 @@ class StoreUrl:
     def require_store(self) -> float:
         """Return the default lease of a cluster, or raise `Rejected` for a lock-only backend."""
         if (lease_s := SCHEMES[self.scheme].cluster_lease_s) is None:
-            store_schemes = ", ".join(
-                name for name, each in SCHEMES.items() if each.cluster_lease_s
-            )
+            able = ", ".join(name for name, each in SCHEMES.items() if each.cluster_lease_s)
             raise Rejected(
                 f"{self.scheme}:// offers locks and elections, but no transactions or watches",
-                hint="Keys, `primacy cron`, recipes and database clusters need one of:"
-                f" {store_schemes}.",
+                hint=f"Keys, `primacy cron`, recipes and database clusters need one of: {able}.",
             )
         return lease_s
 
@@ -136,12 +134,12 @@ def parse_url(text: str) -> StoreUrl:
     """Parse a store URL, or raise `Rejected`."""
     if len(text) > URL_CHARACTERS_MAX:
         raise Rejected(f"the store URL has over {URL_CHARACTERS_MAX} characters", hint=_FORM)
-    match = _URL.fullmatch(text)
-    if match is None or not text.isprintable():
+    found = _URL.fullmatch(text)
+    if found is None or not text.isprintable():
         raise Rejected("the store URL is malformed", hint=_FORM)
-    name, authority, path, query = match.groups("")
-    if (without_s := name.removesuffix("s")) in SCHEMES and name not in SCHEMES:
-        raise Rejected(f"{name}:// is not a store URL", hint=f"Write {without_s}://HOST?tls=true.")
+    name, authority, path, query = found.groups("")
+    if (plain := name.removesuffix("s")) in SCHEMES and name not in SCHEMES:
+        raise Rejected(f"{name}:// is not a store URL", hint=f"Write {plain}://HOST?tls=true.")
     if name not in SCHEMES:
         raise Rejected(
             f"{name}:// is not a store URL",
@@ -175,15 +173,15 @@ def _members(scheme: str, text: str) -> dict[str, Address]:
     if not text and scheme == "kubernetes":
         return members  # The API server of the pod's own cluster.
     for each in text.split(","):
-        match = _HOST.fullmatch(each)
-        if match is None or not 0 < (port := int(match["port"] or SCHEMES[scheme].port)) < 65_536:
+        found = _HOST.fullmatch(each)
+        if found is None or not 0 < (port := int(found[4] or SCHEMES[scheme].port)) < 65_536:
             raise Rejected("the store URL has an invalid host or port", hint=_FORM)
-        address = Address(match["ipv6"] or match["host"], port)
-        members[match["member"] or str(address)] = address
+        address = Address(found[2] or found[3], port)
+        members[found[1] or str(address)] = address
     # A backend that offers only locks takes a single host.
-    hosts_max = HOSTS_MAX if SCHEMES[scheme].cluster_lease_s else 1
-    if len(members) > hosts_max:
-        raise Rejected(f"the {scheme}:// URL has too many hosts", hint=f"The limit is {hosts_max}.")
+    most = HOSTS_MAX if SCHEMES[scheme].cluster_lease_s else 1
+    if len(members) > most:
+        raise Rejected(f"the {scheme}:// URL has too many hosts", hint=f"The limit is {most}.")
     return members
 
 

@@ -89,15 +89,15 @@ def run_app_router(path: Path, *, is_json: bool) -> None:
     loops.run(until_signal(lambda: _run(router_file, network, events)))
 
 
-async def _run(router_file: RouterFile, network: Network, events: Sink) -> None:
-    peers = {node: Address(*address) for node, address in router_file.nodes.items()}
-    cluster = RemoteCluster(router_file.name, bytes.fromhex(router_file.key), peers, network)
+async def _run(own: RouterFile, network: Network, events: Sink) -> None:
+    peers = {node: Address(*address) for node, address in own.nodes.items()}
+    cluster = RemoteCluster(own.name, bytes.fromhex(own.key), peers, network)
     # For each node, the job for which it is reserved, if any. `_refresh` keeps this current.
     purposes: dict[NodeId, str] = {}
     await wait_for_first(each.host for each in peers.values())
     settings = await _refresh(cluster, purposes, events)
     router = Router(
-        _router_settings(router_file, settings, cluster, purposes, network),
+        _router_settings(own, settings, cluster, purposes, network),
         store=cast(Store, cluster),  # A router without a peer port uses no other methods.
         clock=SystemClock(),
         permits=LazyPage(None),  # This host has no database, and so no deadline page.
@@ -132,7 +132,7 @@ async def _refresh(
 
 
 def _router_settings(
-    router_file: RouterFile,
+    own: RouterFile,
     settings: ClusterSettings,
     cluster: RemoteCluster,
     purposes: dict[NodeId, str],
@@ -141,16 +141,14 @@ def _router_settings(
     engine = engine_named(settings.engine)
     adapter: EngineAdapter = resolve_name(engine.adapter)()  # It needs no driver here.
     # Allow three file descriptors for each connection.
-    connections_max = max(1, (allow_open_files(3 * CONNECTIONS_MAX) - SPARE_FILES) // 3)
-    limits = ListenerLimits(
-        connections_max=connections_max, advice="; raise its limit on open files"
-    )
+    possible = max(1, (allow_open_files(3 * CONNECTIONS_MAX) - SPARE_FILES) // 3)
+    limits = ListenerLimits(connections_max=possible, advice="; raise its limit on open files")
     return RouterSettings(
-        node=router_id(router_file.name),
+        node=router_id(own.name),
         databases={},
         peer_addresses=cluster.peers,
-        rw=Address(router_file.host, router_file.rw_port),
-        ro=Address(router_file.host, router_file.ro_port),
+        rw=Address(own.host, own.rw_port),
+        ro=Address(own.host, own.ro_port),
         peer=None,
         policy=RoutePolicy(
             ttl_s=settings.ttl_s,
@@ -167,8 +165,8 @@ def _router_settings(
         hold_s=settings.hold_s,
         session_type=resolve_name(engine.router_session),
         network=network,
-        secret=bytes.fromhex(router_file.key),
-        app_name=router_file.name,
-        limits=replace(limits, refusals_max=min(limits.refusals_max, connections_max)),
+        secret=bytes.fromhex(own.key),
+        app_name=own.name,
+        limits=replace(limits, refusals_max=min(limits.refusals_max, possible)),
         mode=resolve_name(engine.session_mode).for_application(cluster, settings),
     )

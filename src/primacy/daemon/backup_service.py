@@ -100,7 +100,7 @@ class _Node:
         adapter = backup_adapter(self._config.cluster.engine)
         self._source = adapter.backup_source(self._config, self._name)
         self._source.remove_leftovers()
-        self._status_times_s: dict[NodeId, float] = {}
+        self._reported_s: dict[NodeId, float] = {}
         self._jobs = Jobs(store, self._clock)
         self._is_released = False
         self._primary_clock = ReportedClock()
@@ -108,15 +108,15 @@ class _Node:
 
     async def repeat(self, duty: str, work: Callable[[], Awaitable[None]], every_s: float) -> None:
         """Call `work` again and again, and log each new error under the name of the duty."""
-        last_error = ""
+        reported = ""
         while True:
             try:
                 await work()
-                last_error = ""
+                reported = ""
             except (PrimacyError, OSError) as error:
-                if str(error) != last_error:
-                    last_error = str(error)
-                    self._parts.events(Event("backup-failed", {"task": duty, "reason": last_error}))
+                if str(error) != reported:
+                    reported = str(error)
+                    self._parts.events(Event("backup-failed", {"task": duty, "reason": reported}))
             await self._clock.sleep(every_s)
 
     async def attend(self, prefix: str, answer: Callable[[], Awaitable[None]]) -> None:
@@ -157,10 +157,10 @@ class _Node:
         A node that has failed leaves its last status behind, so only a changed one counts.
         """
         for name, status in statuses.items():
-            has_changed = self._status_times_s.get(name, status.wall_s) != status.wall_s
+            has_changed = self._reported_s.get(name, status.wall_s) != status.wall_s
             if has_changed and not status.is_read_only and name != self._name:
                 self._primary_clock.note(name, status.wall_s, self._statuses_asked_s)
-        self._status_times_s = {name: each.wall_s for name, each in statuses.items()}
+        self._reported_s = {name: each.wall_s for name, each in statuses.items()}
 
     async def turn_off(self) -> None:
         """Undo what an earlier configuration with backups left behind."""
@@ -196,10 +196,7 @@ class _Node:
         watch = ClockWatch(self._clock.now_s, self._primary_clock.take_offset_s(own_offset_s))
         archiver = Archiver(self._parts, self._store, election, watch)
         loop = asyncio.get_running_loop()
-        tasks = [
-            loop.create_task(archiver.run()),
-            loop.create_task(self._wait_for_end_of(election)),
-        ]
+        tasks = [loop.create_task(archiver.run()), loop.create_task(self._end_of(election))]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -215,18 +212,18 @@ class _Node:
         The result is the store's item with that record.
         """
         while True:
-            result = await self._store.range(PRIMARY_KEY)
-            awaited_key, within_s = PRIMARY_KEY, WATCH_S
-            for item in result.items:
+            found = await self._store.range(PRIMARY_KEY)
+            awaited, within_s = PRIMARY_KEY, WATCH_S
+            for item in found.items:
                 primary = decoded(PrimaryRecord, item.value)
                 if primary.node == self._name:
-                    durability, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
-                    if durability is not None and durability.epoch == primary.epoch:
+                    opened, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
+                    if opened is not None and opened.epoch == primary.epoch:
                         return item
-                    awaited_key, within_s = DURABILITY_KEY, POLL_S
-            await change_within(self._store, awaited_key, result.revision, within_s)
+                    awaited, within_s = DURABILITY_KEY, POLL_S
+            await change_within(self._store, awaited, found.revision, within_s)
 
-    async def _wait_for_end_of(self, election: KeyValue) -> None:
+    async def _end_of(self, election: KeyValue) -> None:
         """Return when the primary record has changed."""
         while True:
             try:

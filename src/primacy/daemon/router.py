@@ -117,12 +117,11 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     events = noting_failures(events if siblings.is_first else _own(events), run_dir, "router")
     parts = Components(config, path.absolute(), name, clock, events)
     if not siblings.is_first:
-        # Only the first process writes the pid file, so a sibling acts as if it had one.
-        _run_child(lambda: _serve_router(parts, shared, has_pid_file=True))
-    _declare_release(parts)
+        _run_child(lambda: _router(parts, shared, has_pid_file=True))  # The first writes that.
+    _declare(parts)
     with pid_file(router_pid_file(config, name), note=router_digest(config)) as is_written:
         try:
-            loops.run(until_signal(lambda: _serve_router(parts, shared, has_pid_file=is_written)))
+            loops.run(until_signal(lambda: _router(parts, shared, has_pid_file=is_written)))
         finally:
             siblings.end_children()
 
@@ -134,8 +133,8 @@ def process_count(config: Config, node: NodeId) -> int:
     recorded a level yet, and gets the usual default at once.
     """
     is_upgrading = FIRST_LEVEL < FeatureGate(config.state_dir(node)).level < Level.V8
-    default_count = max(1, min(usable_cores() // 2, DEFAULT_PROCESSES_MAX))
-    return config.router.processes or (1 if is_upgrading else default_count)
+    usual = max(1, min(usable_cores() // 2, DEFAULT_PROCESSES_MAX))
+    return config.router.processes or (1 if is_upgrading else usual)
 
 
 def _load_code(config: Config) -> None:
@@ -179,7 +178,7 @@ async def _end_with_child(parts: Components, index: int, pid: int) -> None:
     signal.raise_signal(signal.SIGTERM)  # Stop this process in the usual way.
 
 
-def _declare_release(parts: Components) -> None:
+def _declare(parts: Components) -> None:
     """Tell the agent which release this is. It must precede the pid file."""
     path = router_pid_file(parts.config, parts.node)
     note_release(path)
@@ -187,7 +186,7 @@ def _declare_release(parts: Components) -> None:
         declare_process(path, os.getpid())
 
 
-async def _serve_router(parts: Components, shared: _Shared, *, has_pid_file: bool) -> None:
+async def _router(parts: Components, shared: _Shared, *, has_pid_file: bool) -> None:
     """Run one process's router and its background tasks, until cancelled.
 
     Without `has_pid_file`, it keeps trying to write that file.
@@ -234,13 +233,13 @@ async def _serve_status(parts: Components, router: Router, index: int) -> None:
 async def _retry_pid_file(parts: Components) -> None:
     """Retry writing the pid file, by which the agent recognizes this router and its settings.
 
-    It also repeats `_declare_release` if that has failed.
+    It also repeats `_declare` if that has failed.
     """
     path = router_pid_file(parts.config, parts.node)
     while not write_pid_file(path, router_digest(parts.config)):
         await parts.clock.sleep(DISK_FULL_RETRY_S)
     if declared_level(path, os.getpid()) < NEWEST_LEVEL:
-        _declare_release(parts)
+        _declare(parts)
 
 
 def _limits(parts: Components) -> ListenerLimits:
@@ -249,23 +248,17 @@ def _limits(parts: Components) -> ListenerLimits:
     Excess clients then get an error, and cannot use up the descriptors needed to reach the store.
     """
     configured = parts.config.router.max_connections
-    desired_max = configured or CONNECTIONS_MAX
-    defaults = ListenerLimits()
+    wanted = configured or CONNECTIONS_MAX
+    usual = ListenerLimits()
     # `refusals_max` limits the excess clients that are connected only to be sent their error.
-    free_files = (
-        allow_open_files(2 * desired_max + defaults.refusals_max + ROUTER_FILES) - ROUTER_FILES
-    )
-    connections_max = min(desired_max, max(1, free_files // 2))
-    if connections_max < (configured or WARN_BELOW_CONNECTIONS):
-        parts.events(
-            Event("router-narrow", {"connections": connections_max, "configured": configured})
-        )
-    cause = "router.max_connections" if connections_max == configured else "its limit on open files"
+    files = allow_open_files(2 * wanted + usual.refusals_max + ROUTER_FILES) - ROUTER_FILES
+    possible = min(wanted, max(1, files // 2))
+    if possible < (configured or WARN_BELOW_CONNECTIONS):
+        parts.events(Event("router-narrow", {"connections": possible, "configured": configured}))
+    cause = "router.max_connections" if possible == configured else "its limit on open files"
     return ListenerLimits(
-        connections_max=connections_max,
-        refusals_max=min(
-            defaults.refusals_max, max(free_files - 2 * connections_max, ROUTER_FILES // 2)
-        ),
+        connections_max=possible,
+        refusals_max=min(usual.refusals_max, max(files - 2 * possible, ROUTER_FILES // 2)),
         advice=f"; raise {cause}",
     )
 
@@ -273,8 +266,8 @@ def _limits(parts: Components) -> ListenerLimits:
 def _router_of(parts: Components, store: Store, limits: ListenerLimits, shared: _Shared) -> Router:
     config, mode = parts.config, shared.mode
     node = parts.node
-    own_node = config.node(node)
-    capabilities = config.engine.capabilities
+    own = config.node(node)
+    engine = config.engine.capabilities
     if mode is not None:
         mode.record_unreplicated = partial(record_unreplicated, store, parts.clock, node)
     settings = RouterSettings(
@@ -283,13 +276,13 @@ def _router_of(parts: Components, store: Store, limits: ListenerLimits, shared: 
         peer_addresses=NodeMap(config, lambda each: each.peer_router),
         network=config.network(node),
         secret=config.secret(),
-        rw=own_node.rw,
-        ro=own_node.ro,
-        peer=own_node.peer_router,
+        rw=own.rw,
+        ro=own.ro,
+        peer=own.peer_router,
         policy=route_policy(config),
         encode_refusal=adapter_for(config).encode_refusal,
         session_type=resolve_name(config.engine.router_session),
-        send_proxy_header=capabilities.accepts_proxy_header,
+        send_proxy_header=engine.accepts_proxy_header,
         hold_s=config.router.hold_s,
         limits=limits,
         allowed=AllowedClients(config.state_dir(node) / FILE_NAME, config.router.allow),

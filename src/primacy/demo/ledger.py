@@ -59,9 +59,9 @@ class LedgerFile:
             with self._path.open("rb") as file:
                 file.seek(self._read_bytes)
                 text = file.read()
-            complete_lines = text[: text.rfind(b"\n") + 1]
-            self._read_bytes += len(complete_lines)
-            self._lines += _parsed(complete_lines)
+            whole = text[: text.rfind(b"\n") + 1]
+            self._read_bytes += len(whole)
+            self._lines += _parsed(whole)
         return self._lines
 
 
@@ -81,11 +81,11 @@ def outage(lines: Iterable[LedgerLine], *, from_s: float, until_s: float) -> tup
     The search runs from the last such write before `from_s` to the first after `until_s`.
     """
     acked = sorted(line.acked_s for line in lines if line.endpoint == RW_ENDPOINT)
-    before = [acked_s for acked_s in acked if acked_s <= from_s][-1:]
-    after = [acked_s for acked_s in acked if acked_s >= until_s][:1]
-    inside = [acked_s for acked_s in acked if from_s < acked_s < until_s]
-    times_s = [*(before or [from_s]), *inside, *after]
-    gaps = [(later - earlier, earlier) for earlier, later in pairwise(times_s)]
+    before = [at for at in acked if at <= from_s][-1:]
+    after = [at for at in acked if at >= until_s][:1]
+    inside = [at for at in acked if from_s < at < until_s]
+    marks = [*(before or [from_s]), *inside, *after]
+    gaps = [(later - earlier, earlier) for earlier, later in pairwise(marks)]
     return max(gaps, default=(until_s - from_s, from_s))
 
 
@@ -107,15 +107,13 @@ def settle(
     moments = [each.since_s for each in owners_by_time]
 
     def is_late(line: LedgerLine) -> bool:
-        count_at_sending = bisect_left(moments, line.sent_s)
+        newest = bisect_left(moments, line.sent_s)
         # Skip writes from before the first primary record, and from before this fault.
-        if count_at_sending == 0 or line.acked_s < from_s:
+        if newest == 0 or line.acked_s < from_s:
             return False
-        count_at_answer = bisect_left(moments, line.acked_s)
+        later = bisect_left(moments, line.acked_s)
         # These are the primary at the time of sending, and those elected before the answer.
-        return line.node not in {
-            each.node for each in owners_by_time[count_at_sending - 1 : count_at_answer]
-        }
+        return line.node not in {each.node for each in owners_by_time[newest - 1 : later]}
 
     late = [line for line in lines if is_late(line)]
     outage_s, outage_from_s = outage(lines, from_s=from_s, until_s=until_s)

@@ -128,7 +128,7 @@ class Demo:
         self._began_s = self._clock.now_s()
         self._results: list[FaultResult] = []
         # The network, if it is one that faults can partition.
-        self._cuttable_network: CuttableNetwork | None = None
+        self._cut: CuttableNetwork | None = None
 
     async def run(self, root: Path) -> int:
         for fault, why in self._plan.skipped.items():
@@ -151,17 +151,15 @@ class Demo:
         """Yield a network that can be partitioned if a fault needs one, and otherwise loopback."""
         network: Network = Loopback()
         if self._has_regions:
-            network = self._cuttable_network = relay = RelayNetwork(
-                list(regions.SITES), random.Random()
-            )
+            network = self._cut = relay = RelayNetwork(list(regions.SITES), random.Random())
             self._narrate("demo", regions.delay_links(relay))
         elif self._plan.needs(NETWORK) and self._options.store:
-            network = self._cuttable_network = StoreRelayNetwork(NODES, self._options.store)
+            network = self._cut = StoreRelayNetwork(NODES, self._options.store)
         elif self._plan.needs(NETWORK):
             network, notice = partitionable_network(
                 NODES, random.Random(), is_relayed=self._options.is_relayed
             )
-            self._cuttable_network = network
+            self._cut = network
             if notice:
                 self._narrate("demo", notice)
         try:
@@ -248,7 +246,7 @@ class Demo:
                 clock=self._clock,
                 rng=self._rng,
                 narrate=self._narrate,
-                cut=self._cuttable_network,
+                cut=self._cut,
                 disk=disk,
                 promote_laggard=self._options.promote_laggard,
             )
@@ -305,12 +303,12 @@ class Demo:
         """Print the rows that only some nodes have, with the clients that wrote them."""
         rows = {node: await asyncio.to_thread(database.rows, node) for node in observer.nodes}
         everywhere = set.intersection(*rows.values())
-        for node, node_rows in rows.items():
-            extra_rows = sorted(node_rows - everywhere)[:DIFFERENCES_SHOWN]
+        for node, held in rows.items():
+            only = sorted(held - everywhere)[:DIFFERENCES_SHOWN]
             # A row's ID has the client's number above its 40 lowest bits, which count its rows.
-            shown = ", ".join(f"{row >> 40}:{row & (1 << 40) - 1}" for row in extra_rows)
+            shown = ", ".join(f"{row >> 40}:{row & (1 << 40) - 1}" for row in only)
             self._narrate(
-                node, f"{len(node_rows)} rows; missing elsewhere (client:row): {shown or 'none'}"
+                node, f"{len(held)} rows; missing elsewhere (client:row): {shown or 'none'}"
             )
 
     # ---- the report

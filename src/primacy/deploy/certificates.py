@@ -60,12 +60,12 @@ def is_due(chain: Chain, trusted: Chain, authority: Authority) -> bool:
         return False
     if leaf.issuer not in {each.subject for each in trusted}:
         return True
-    expiry = datetime.fromtimestamp(valid_until_s(chain, trusted), UTC)
-    has_short_lifetime = leaf.not_valid_after_utc - leaf.not_valid_before_utc == EARLIER_LIFETIME
-    expires_soon = expiry < datetime.now(UTC) + RENEW_BEFORE
+    end = datetime.fromtimestamp(valid_until_s(chain, trusted), UTC)
+    is_earlier = leaf.not_valid_after_utc - leaf.not_valid_before_utc == EARLIER_LIFETIME
+    is_ending = end < datetime.now(UTC) + RENEW_BEFORE
     # Clients may not trust a new CA yet, so only an expiry justifies the change to it.
-    return expiry < ca.not_valid_after_utc and (
-        expires_soon or (has_short_lifetime and leaf.issuer == ca.subject)
+    return end < ca.not_valid_after_utc and (
+        is_ending or (is_earlier and leaf.issuer == ca.subject)
     )
 
 
@@ -113,13 +113,10 @@ class Renewal:
 
         Nothing is renewed from such a directory, since that could bring back a retired CA.
         """
-        hosts_cas = {each for chain in self._trusted_by.values() for each in chain}
+        theirs = {each for chain in self._trusted_by.values() for each in chain}
         return any(
-            all(
-                unknown_ca.not_valid_before_utc >= each.not_valid_before_utc
-                for each in self._trusted
-            )
-            for unknown_ca in hosts_cas.difference(self._trusted)
+            all(unknown.not_valid_before_utc >= each.not_valid_before_utc for each in self._trusted)
+            for unknown in theirs.difference(self._trusted)
         )
 
     def check(self) -> None:
@@ -174,9 +171,9 @@ class Renewal:
         """Whether the host has yet to trust this directory's CA, and knows no newer one."""
         if self._authority is None or self.is_outdated or host not in self._chains:
             return False
-        ca, host_cas = self._authority.certificate, self._trusted_by[host]
-        is_newest = all(each.not_valid_before_utc <= ca.not_valid_before_utc for each in host_cas)
-        return is_newest and ca not in host_cas
+        ca, theirs = self._authority.certificate, self._trusted_by[host]
+        is_newest = all(each.not_valid_before_utc <= ca.not_valid_before_utc for each in theirs)
+        return is_newest and ca not in theirs
 
     def _due_on(self, host: str) -> list[str]:
         """Return the host's nodes whose certificates are due and can be renewed from here."""
@@ -189,10 +186,10 @@ class Renewal:
         return [node for node in chains if is_due(chains[node], self._trusted, authority)]
 
     async def _trust(self, authority: Authority, host: str) -> None:
-        config, host_cas = self._on_host[host], self._trusted_by[host]
+        config, theirs = self._on_host[host], self._trusted_by[host]
         self._hosts[host].show("trusting the new CA")
         # A host whose CA file is lost gets all the CAs of this directory.
-        trusted = [*host_cas, authority.certificate] if host_cas else self._trusted
+        trusted = [*theirs, authority.certificate] if theirs else self._trusted
         await self._write(host, config.directory / config.tls.ca_file, chain_pem(trusted))
 
     async def _renew(self, authority: Authority, host: str) -> None:

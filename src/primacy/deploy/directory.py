@@ -141,25 +141,25 @@ class _Fetch:
             if not is_wanted or (file := await self._read(f"{SPARE}/{name}")) is None:
                 continue
             content, mode, modified_s = file
-            local_path = self._ours.with_name(name)
-            if not local_path.exists() or local_path.stat().st_mtime < modified_s:
+            own = self._ours.with_name(name)
+            if not own.exists() or own.stat().st_mtime < modified_s:
                 self._write(name, content, mode, modified_s)
 
     async def _check_cluster(self, config: Config) -> None:
         """Refuse a host of another cluster, or one with an older list of nodes."""
         path = self._theirs.parent / config.cluster.secret_file
-        host_secret_digest = await self._session.call(remote_files.secret_digest, path=str(path))
-        if remote_files.secret_digest(path=str(config.secret_path)) not in ("", host_secret_digest):
+        theirs = await self._session.call(remote_files.secret_digest, path=str(path))
+        if remote_files.secret_digest(path=str(config.secret_path)) not in ("", theirs):
             raise Rejected(
                 f"{config.directory} belongs to another cluster than that host",
                 hint="Use an empty directory.",
             )
-        ours = parsed(read_text(self._ours), config.directory)[0] if self._ours.exists() else None
-        if ours is not None and ours.cluster.nodes_version > config.cluster.nodes_version:
+        own = parsed(read_text(self._ours), config.directory)[0] if self._ours.exists() else None
+        if own is not None and own.cluster.nodes_version > config.cluster.nodes_version:
             raise Unavailable(
                 "its list of nodes is older than the one here", hint="Name another host."
             )
-        _check_key_paths(config, ours)
+        _check_key_paths(config, own)
 
     async def _note_logins(self, config: Config, login: Login, *, is_first: bool) -> None:
         """Note the login that worked. In a new directory, its user applies to all hosts."""
@@ -248,12 +248,12 @@ async def send_files(
 
 async def send_new_files(before: Config, after: Config, show: Callable[[str], None]) -> None:
     """Copy the files that only `after` names to the hosts that answer, for `config apply`."""
-    old_paths = {Path(each.name) for each in named_files(before)}
+    known = {Path(each.name) for each in named_files(before)}
     names = [
         each.name
         for each in named_files(after)
         if each.is_portable
-        and Path(each.name) not in old_paths
+        and Path(each.name) not in known
         and (after.directory / each.name).is_file()
     ]
     if not names:
@@ -264,12 +264,10 @@ async def send_new_files(before: Config, after: Config, show: Callable[[str], No
         async def send(host: str) -> None:
             session, directory = hosts[host], directories[host]
             # If this directory is outdated, the host may already use a file of that name.
-            names_in_use = await session.call(
-                remote.mentioned, directory=str(directory), names=names
-            )
-            if new_names := [name for name in names if name not in names_in_use]:
-                session.show(f"copying {', '.join(new_names)}")
-                await send_files(after, new_names, session, directory)
+            used = await session.call(remote.mentioned, directory=str(directory), names=names)
+            if new := [name for name in names if name not in used]:
+                session.show(f"copying {', '.join(new)}")
+                await send_files(after, new, session, directory)
 
         await on_all(directories, send)
     for each in failures:

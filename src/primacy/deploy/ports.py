@@ -25,12 +25,12 @@ from primacy.net.names import is_literal
 
 async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) -> list[Obstacle]:
     """Listen on the ports of the nodes that do not run yet, and connect to them."""
-    idle_nodes = {host: _idle_nodes(goal, host, host_facts) for host, host_facts in facts.items()}
+    idle = {host: _idle_nodes(goal, host, own) for host, own in facts.items()}
     live_peers = [
         goal.config.node(node).peer
-        for host in idle_nodes
+        for host in idle
         for node in goal.nodes_on(host)
-        if node not in idle_nodes[host]
+        if node not in idle[host]
     ]
     # The addresses at which the other hosts should reach the temporary listeners.
     targets: list[Address] = []
@@ -47,26 +47,18 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         return dict(zip(addresses, errors, strict=True))
 
     async def listen(host: str) -> None:
-        addresses = listeners(goal, idle_nodes[host])
+        addresses = listeners(goal, idle[host])
         errors = await probe(host, remote.listen, list(addresses))
         obstacles.extend(_port_obstacles(host, errors))
-        targets.extend(
-            public for bound_to, public in addresses.items() if public and not errors[bound_to]
-        )
+        targets.extend(to for own, to in addresses.items() if to and not errors[own])
         # A node that listens on its host's name is unreachable if that resolves to loopback.
-        by_name = [
-            bound_to
-            for bound_to, public in addresses.items()
-            if bound_to == public and not is_literal(bound_to.host)
-        ]
-        if by_name:
-            loopbacks = await probe(host, remote.loopback, by_name)
-            if loopback := loopbacks[by_name[0]]:
-                own_loopback[host] = loopback
+        by_name = [own for own, to in addresses.items() if own == to and not is_literal(own.host)]
+        if by_name and (bound := (await probe(host, remote.loopback, by_name))[by_name[0]]):
+            own_loopback[host] = bound
 
     async def connect(host: str) -> None:
         others = [
-            each for each in targets + (live_peers if idle_nodes[host] else []) if each.host != host
+            each for each in targets + (live_peers if idle[host] else []) if each.host != host
         ]
         errors = await probe(host, remote.connect, others)
         # A node that is just starting, or has an external store, refuses this connection.
@@ -74,7 +66,7 @@ async def check_network(goal: Goal, hosts: Hosts, facts: Mapping[str, Facts]) ->
         obstacles.extend(_route_obstacles(host, errors, own_loopback))
 
     for step in (listen, connect, partial(probe, operation=remote.listen, addresses=())):
-        if failures := await on_each(idle_nodes, step):
+        if failures := await on_each(idle, step):
             return obstacles + failures
     return obstacles
 

@@ -76,13 +76,9 @@ def running_release(config: Config) -> Release:
         distribution = metadata.distribution("primacy")
     except metadata.PackageNotFoundError:
         raise Rejected("this primacy is not an installed package", hint=install_hint("")) from None
-    possible_extras = {
-        config.cluster.engine,
-        config.store.service,
-        "etcd" if config.etcd.enabled else "",
-    }
+    wanted = {config.cluster.engine, config.store.service, "etcd" if config.etcd.enabled else ""}
     extras = tuple(
-        sorted(possible_extras.intersection(distribution.metadata.get_all("Provides-Extra") or ()))
+        sorted(wanted.intersection(distribution.metadata.get_all("Provides-Extra") or ()))
     )
     pins: dict[str, str] = {}
     _pin(distribution, extras, pins, seen=set())
@@ -148,15 +144,11 @@ def untested_note(pins: Mapping[str, str]) -> str:
     tested: dict[str, list[str]] = {}
     for name, version in re.findall(r"^([\w.-]+)==(\S+)", CONSTRAINTS.read_text(), re.MULTILINE):
         tested.setdefault(name, []).append(version)
-    untested_names = [
-        name for name in sorted(pins.keys() & tested) if pins[name] not in tested[name]
-    ]
-    if not untested_names:
+    others = [name for name in sorted(pins.keys() & tested) if pins[name] not in tested[name]]
+    if not others:
         return ""
-    listed = "".join(
-        f"  {name} {pins[name]} (tested: {tested[name][-1]})\n" for name in untested_names
-    )
-    command = install_command("--constraint", str(CONSTRAINTS), *untested_names)
+    listed = "".join(f"  {name} {pins[name]} (tested: {tested[name][-1]})\n" for name in others)
+    command = install_command("--constraint", str(CONSTRAINTS), *others)
     return (
         "the hosts get this machine's versions of primacy's dependencies, and these differ from the"
         f" tested ones:\n{listed}To use the tested versions, run: {command}"

@@ -107,10 +107,8 @@ def survey(
     """Return the fields of `facts.Facts`. `nodes` has paths relative to the configuration file."""
     has_systemd = Path("/run/systemd/system").is_dir()
     services = dict(_services()) if has_systemd else {}
-    own_services = [
-        services[name] for node in nodes if (name := f"primacy-{cluster}-{node}") in services
-    ]
-    path = Path(own_services[0]["config"] if own_services else config)
+    own = [services[name] for node in nodes if (name := f"primacy-{cluster}-{node}") in services]
+    path = Path(own[0]["config"] if own else config)
     target, has_release = _place_for(release)
     return {
         "has_systemd": has_systemd,
@@ -168,7 +166,7 @@ def _services() -> Iterator[tuple[str, dict[str, Any]]]:
         if "--launcher" in words:
             installation = _installation(words[0])
             is_crashing = installation is None and _keeps_restarting(unit.stem)
-            states = _unit_property("ActiveState", unit.stem)
+            states = _shown("ActiveState", unit.stem)
             yield (
                 unit.stem,
                 {
@@ -181,7 +179,7 @@ def _services() -> Iterator[tuple[str, dict[str, Any]]]:
             )
 
 
-def _unit_property(name: str, service: str) -> list[str]:
+def _shown(name: str, service: str) -> list[str]:
     """Return the systemd property `name` of the agent's unit and of the guard's."""
     return run("systemctl", "show", f"-p{name}", "--value", *_units(service)).split()
 
@@ -192,9 +190,9 @@ def _keeps_restarting(service: str) -> bool:
     Their state does not show that, since a unit counts as active until its program has failed
     again.
     """
-    before = _unit_property("MainPID", service)
+    before = _shown("MainPID", service)
     threading.Event().wait(CRASHES_WITHIN_S)  # This only sleeps.
-    return _unit_property("MainPID", service) != before
+    return _shown("MainPID", service) != before
 
 
 def _start_command(unit: Path) -> list[str]:
@@ -415,8 +413,7 @@ def _remove_unused_releases() -> None:
 
 def start(*, python: str, config: str, node: str, service: str) -> None:
     """Write the node's units for an installation, and start them."""
-    # Stop the units if they exist and name another interpreter. The first unit is the agent's, and
-    # the first word of its command is the interpreter.
+    # Stop the units if they exist and name another interpreter.
     if _start_command(UNIT_DIR / _units(service)[0])[:1] not in ([], [python]):
         run("systemctl", "stop", *_units(service))
     run(python, "-I", "-m", "primacy.cli.main", "service", "install", "-c", config, "-n", node)
@@ -425,16 +422,16 @@ def start(*, python: str, config: str, node: str, service: str) -> None:
         LINK.unlink(missing_ok=True)
         LINK.symlink_to(program)
         run("sync", LINK.parent)
-    states = zip(_units(service), _unit_property("ActiveState", service), strict=True)
+    states = zip(_units(service), _shown("ActiveState", service), strict=True)
     if idle := [unit for unit, state in states if state != "active"]:
         run("systemctl", "restart", *idle)  # Unlike a start, this ends the pause after a failure.
 
 
 def switch(*, python: str, config: str, node: str, service: str) -> None:
     """Restart all processes of a node from another installation, and note the one it had."""
-    previous_python = _start_command(UNIT_DIR / _units(service)[0])[0]
-    if previous_python != python and _installation(previous_python):
-        write(_previous_file(service), previous_python, is_public=True)
+    before = _start_command(UNIT_DIR / _units(service)[0])[0]
+    if before != python and _installation(before):
+        write(_previous_file(service), before, is_public=True)
     start(python=python, config=config, node=node, service=service)
 
 
@@ -447,9 +444,9 @@ def remove_program() -> None:
     """Remove the installations, including one by hand, but nothing else that is stored there."""
     if LINK.is_symlink() and LINK.readlink().is_relative_to(PROGRAM_DIR):
         LINK.unlink()
-    venv_names = ("pyvenv.cfg", "lib64", "lib", "include", "bin")
-    is_installed_by_hand = (PROGRAM_DIR / "bin/primacy").exists()
-    run("rm", "-rf", *(PROGRAM_DIR / name for name in venv_names if is_installed_by_hand), RELEASES)
+    by_hand = ("pyvenv.cfg", "lib64", "lib", "include", "bin")
+    has_one = (PROGRAM_DIR / "bin/primacy").exists()
+    run("rm", "-rf", *(PROGRAM_DIR / name for name in by_hand if has_one), RELEASES)
     with suppress(OSError):
         PROGRAM_DIR.rmdir()
 
@@ -531,14 +528,14 @@ def main() -> None:
         try:
             with open(os.open(LOCK, os.O_RDONLY | os.O_CREAT, 0o600)) as lock:  # noqa: PTH123 - a descriptor.
                 if operation in LOCKED:
-                    _take_lock(lock.fileno())
+                    _take(lock.fileno())
                 send(result=operation(**request))
         except (Failure, OSError, subprocess.TimeoutExpired) as error:
             send(error=str(error))
             return
 
 
-def _take_lock(lock: int) -> None:
+def _take(lock: int) -> None:
     """Wait for the host's lock. Child processes inherit it, and hold it if this process dies."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -53,7 +53,5 @@ class Outcome:
     @property
     def warnings(self) -> list[str]:
         """The problems that are left to the administrator, each with its remedy."""
-        problems = [
-            f"{each.message}. {each.remedy}" for each in self.status.findings if each.is_problem
-        ]
+        problems = [f"{e.message}. {e.remedy}" for e in self.status.findings if e.is_problem]
         return problems + ([OUTDATED_NOTE] if self.is_directory_outdated else [])

@@ -134,28 +134,27 @@ class Deployment:
                 "--reset-password needs the user of `primacy init --user`, and a plain deployment",
                 hint="Use `primacy user set` on SQLite, and ALTER USER on other engines.",
             )
-        affected_hosts = filter(self._goal.wanted_on, self._plans)
+        wanted = filter(self._goal.wanted_on, self._plans)
         steps = {
-            host: self._renewal.steps(host) + self._plans[host].steps(self._goal)
-            for host in affected_hosts
+            host: self._renewal.steps(host) + self._plans[host].steps(self._goal) for host in wanted
         }
         return steps | {host: ["install Python", "check again"] for host in self._without_python}
 
     async def _check_files(self) -> None:
         """Read the hosts' certificates, and note the files that differ from those here."""
-        configured_hosts = [host for host, each in self._plans.items() if not each.bundles]
-        await on_all(configured_hosts, lambda host: self._renewal.read(host, self._directory(host)))
+        equipped = [host for host, each in self._plans.items() if not each.bundles]
+        await on_all(equipped, lambda host: self._renewal.read(host, self._directory(host)))
         if self._renewal.is_outdated:
             self.notes.append(OUTDATED_NOTE)
         self._renewal.check()
         for file in self._goal.named_files:
             if hosts := [host for host, each in self._plans.items() if file in each.files.kept]:
                 self.notes.append(kept_note(file, hosts))
-        other_hosts = plan.with_other_file(self._goal, self._facts)
-        if other_hosts := [host for host in other_hosts if not self._plans[host].sections]:
+        others = plan.with_other_file(self._goal, self._facts)
+        if others := [host for host in others if not self._plans[host].sections]:
             self.notes.append(
-                f"the configuration file on {', '.join(other_hosts)} differs from this one, and is"
-                f" kept. {OTHER_FILE}"
+                f"the configuration file on {', '.join(others)} differs from this one, and is kept."
+                f" {OTHER_FILE}"
             )
 
     def _directory(self, host: str) -> Path:
@@ -179,9 +178,9 @@ class Deployment:
         # A repeated check needs new sessions, since Python may have been installed meanwhile.
         await self.aclose()
         self._facts, self._without_python = {}, []
-        logins, given_version = self._hosts.logins, self._options.version
+        logins, given = self._hosts.logins, self._options.version
         failures = await on_each(logins, self._survey)
-        version = given_version if given_version.series else version_of_data(self._facts)
+        version = given if given.series else version_of_data(self._facts)
         needs = server_of(self._config).needs_for(self._config, version)
         self._goal = replace(self._goal, needs=needs)
         failures += await on_each(list(self._facts), look_for_server)
@@ -214,7 +213,6 @@ class Deployment:
             await self._set_up()
         if self._goal.only:
             await on_each(self._plans, self._leave_spare_files)
-        # A change of nodes ends here, and so does a rollback that has no node to switch.
         if self._goal.only or not (self._goal.mode == "deploy" or self._switches):
             return None
         await self._switch_nodes()
@@ -269,9 +267,9 @@ class Deployment:
         tried, so the passwords here may be outdated and do not replace those on the host.
         """
         files = {LOGINS_NAME: encode_logins(self._hosts.logins)}
-        existing_names = self._facts[host].spare_files if self._goal.only else ()
+        kept = self._facts[host].spare_files if self._goal.only else ()
         for user, password in self._users.items():
-            if user not in refused and (name := f"{user}.password") not in existing_names:
+            if user not in refused and (name := f"{user}.password") not in kept:
                 files[name] = f"{password}\n".encode()
         directory = str(self._directory(host) / SPARE)
         await self._hosts[host].upload(remote_files.replace, files, directory=directory, public=[])
@@ -279,11 +277,11 @@ class Deployment:
     async def _install_packages(self) -> None:
         """Install Python and then the missing packages, checking the hosts again after each."""
 
-        async def install_python(host: str) -> None:
+        async def python(host: str) -> None:
             self._hosts[host].show("installing Python")
             await self._hosts[host].install_python()
 
-        async def install_packages(host: str) -> None:
+        async def packages(host: str) -> None:
             names = self._plans[host].packages
             unit = self._goal.server_units[0] if set(names) & set(self._goal.needs.packages) else ""
             self._hosts[host].show(f"installing {', '.join(names)}")
@@ -298,10 +296,10 @@ class Deployment:
                 raise Unavailable(error.what, hint=hint if unit else error.hint) from error
 
         if self._without_python:
-            await on_all(self._without_python, install_python)
+            await on_all(self._without_python, python)
             await self.check("Only Python was installed")
         if hosts := [host for host, each in self._plans.items() if each.packages]:
-            await on_all(hosts, install_packages)
+            await on_all(hosts, packages)
             await self.check("Only packages were installed")
 
     async def _set_up(self) -> None:
@@ -424,16 +422,16 @@ class Deployment:
     async def _preflight(self, host: str) -> list[Obstacle]:
         """Ask the new installation whether it can run the nodes."""
         facts, host_plan = self._facts[host], self._plans[host]
-        new_nodes = [
+        new = [
             node for node in host_plan.starts if self._goal.service_name(node) not in facts.services
         ]
         text = self._goal.text if host_plan.bundles and self._goal.only else facts.config_text
         remedy = "Correct this on the host, or in the configuration file."
         return [
             Obstacle(host, f"{node} cannot run: {problem}", remedy)
-            for node in (*new_nodes, *host_plan.switches)
+            for node in (*new, *host_plan.switches)
             for problem in await self._task(
-                host, tasks.check, text=text or self._goal.text, node=node, is_new=node in new_nodes
+                host, tasks.check, text=text or self._goal.text, node=node, is_new=node in new
             )
         ]
 
@@ -473,12 +471,10 @@ class Deployment:
         return msgspec.convert(answer, ClusterAnswer)
 
     async def _switch_nodes(self) -> None:
-        remaining_nodes = self._switches
-        while remaining_nodes:
-            node = plan.next_to_switch(
-                list(remaining_nodes), await self._status(until_healthy=False)
-            )
-            host = remaining_nodes.pop(node)
+        left = self._switches
+        while left:
+            node = plan.next_to_switch(list(left), await self._status(until_healthy=False))
+            host = left.pop(node)
             target = self._plans[host].switches[node]
             self._hosts[host].show(f"changing {node} to release {target.release}")
             try:

@@ -23,17 +23,17 @@ from primacy.operations.config_sync import parsed
 async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) -> Facts:
     """Collect a host's facts, except those of `with_server`. `release` names the installation."""
     # Paths stay relative, because the host's configuration may be in another directory.
-    relative_config = goal.config.model_copy(update={"directory": Path()})
+    relative = goal.config.model_copy(update={"directory": Path()})
     fields = await session.call(
         remote.survey,
         config=str(HOST_DIRECTORY / CONFIG_NAME),
-        cluster=relative_config.cluster.name,
-        secret_file=relative_config.cluster.secret_file,
+        cluster=relative.cluster.name,
+        secret_file=relative.cluster.secret_file,
         release=release,
         nodes={
             node: {
-                "state_dir": str(relative_config.state_dir(node)),
-                "cert_file": relative_config.node_tls(node).cert_file,
+                "state_dir": str(relative.state_dir(node)),
+                "cert_file": relative.node_tls(node).cert_file,
             }
             for node in goal.nodes_on(host)
         },
@@ -48,10 +48,10 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
     fields["spare_files"] = await session.call(remote_files.names_in, directory=spare)
     clock = SystemClock()
     sent_s = clock.wall_s()
-    host_time_s = await session.call(remote.clock)
+    there_s = await session.call(remote.clock)
     # Assume that the host has read its clock halfway through the round trip.
     error_s = (clock.wall_s() - sent_s) / 2
-    fields |= {"clock_offset_s": host_time_s - sent_s - error_s, "clock_error_s": error_s}
+    fields |= {"clock_offset_s": there_s - sent_s - error_s, "clock_error_s": error_s}
     return with_lost_config(goal, msgspec.convert(fields, Facts))
 
 
@@ -98,8 +98,6 @@ def local_files(goal: Goal, directory: Path, config_name: str) -> dict[str, File
 
 def version_of_data(facts: Mapping[str, Facts]) -> ServerVersion:
     """Return the major version that most nodes' data has. It is empty if no host tells."""
-    disks = [
-        disk for host_facts in facts.values() for disk in host_facts.disks.values() if disk.series
-    ]
+    disks = [disk for own in facts.values() for disk in own.disks.values() if disk.series]
     versions = [ServerVersion(disk.series, disk.bin_dir) for disk in disks]
     return statistics.mode(versions or [ServerVersion()])

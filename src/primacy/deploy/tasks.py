@@ -135,7 +135,7 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
     """Return the answer of `primacy status`, once there is one or once the nodes are well."""
     clock = SystemClock()
     began_s = clock.now_s()
-    answers: list[ClusterAnswer] = []  # It holds only the latest answer.
+    answers: list[ClusterAnswer] = []
 
     async def obstacle() -> str:
         answer = await _status(load(Path(config)))
@@ -146,12 +146,8 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
             if member.excluded_reason and clock.now_s() - began_s > EXCLUDED_FOR_S:
                 raise Rejected(f"{member.node} may not vote", hint=f"{member.excluded_reason}.")
         # Replaced data is kept for as long as the operator likes.
-        kept_data_messages = {diverged_line(each) for each in answer.diverged if each.why_replaced}
-        problems = (
-            finding
-            for finding in answer.findings
-            if finding.is_problem and finding.message not in kept_data_messages
-        )
+        kept = {diverged_line(each) for each in answer.diverged if each.why_replaced}
+        problems = (it for it in answer.findings if it.is_problem and it.message not in kept)
         return "; ".join(
             f"{each.message} ({each.remedy})" for each in problems if each.name != LEFT_TO_CLUSTER
         )
@@ -178,7 +174,7 @@ async def switch(  # noqa: PLR0913 - all are keywords.
     """
     loaded = load(Path(config))
     async with _control(loaded) as context:
-        since = 0  # The store's revision once the node is reachable again, or 0 before that.
+        since = 0
 
         async def obstacle() -> str:
             nonlocal since
@@ -263,17 +259,15 @@ async def create_user(*, config: str, primary: str, user: str, password: str, re
 
 async def log_in(*, config: str, node: str, user: str, password: str) -> str:
     """Log in through this host's router, as an application would. Returns why that failed."""
-    host_config = load(Path(config))
-    own_node = host_config.node(node)
-    own_node = own_node.model_copy(
-        update={"host": host_config.network(node).local(own_node.rw).host}
-    )
-    tls = host_config.tls.model_copy(update={"ca_file": host_config.node_tls(node).ca_file})
-    url = server_of(host_config).plain_url(
-        host_config.model_copy(update={"nodes": {node: own_node}, "tls": tls}), user
+    loaded = load(Path(config))
+    own = loaded.node(node)
+    own = own.model_copy(update={"host": loaded.network(node).local(own.rw).host})
+    tls = loaded.tls.model_copy(update={"ca_file": loaded.node_tls(node).ca_file})
+    url = server_of(loaded).plain_url(
+        loaded.model_copy(update={"nodes": {node: own}, "tls": tls}), user
     )
     # Behind NAT, the certificate may not name the address on which the router listens.
-    url = url.replace("verify-full", "verify-ca") if own_node.listen else url
+    url = url.replace("verify-full", "verify-ca") if own.listen else url
     clock = SystemClock()
     deadline_s = clock.now_s() + LOGIN_FOR_S
     while True:

@@ -36,7 +36,7 @@ LEGACY_TRANSACTION_CONTROL = -1
 
 _LIMITS = (8 << 20, 1 << 20, 2000, 1000, 500, 250_000_000, 1000, 0, 10_000, 32_766, 1000, 0)
 """The server's fixed limits, indexed by the `SQLITE_LIMIT_*` constants."""
-_ANY_COUNT_HINT = "Use -1 for any number."
+_ANY = "Use -1 for any number."
 
 
 class ConnectionAttributes:
@@ -113,7 +113,7 @@ class ConnectionAttributes:
         count = int(operator.index(count))
         # -1 means any number of arguments.
         if not -1 <= count <= FUNCTION_ARGUMENTS_MAX:
-            raise InvalidFunction(f"a function cannot have {count} arguments", hint=_ANY_COUNT_HINT)
+            raise InvalidFunction(f"a function cannot have {count} arguments", hint=_ANY)
         if len(name.encode()) > NAME_CHARS_MAX:
             raise InvalidFunction("the name is too long", hint=f"Use up to {NAME_CHARS_MAX} bytes.")
         declaration = Function(name, count, kind, is_deterministic)
@@ -274,15 +274,15 @@ class CursorAttributes:
     def lastrowid(self) -> int | None:
         return self._sql_results.lastrowid
 
-    def _take_rows(self, first: Row, rows: list[Any], size: int) -> None:
-        """Add `first` and the rows that arrived with it to `rows`, until that has `size`.
+    def _take_rows(self, first: Row, found: list[Any], size: int) -> None:
+        """Add `first` and the rows that arrived with it to `found`, until that has `size`.
 
         A negative `size` is never reached, and so takes them all.
         """
-        rows.append(self._made_row(first))
+        found.append(self._made_row(first))
         arrived = self._sql_results.rows
-        while arrived and len(rows) != size:
-            rows.append(self._made_row(arrived.popleft()))
+        while arrived and len(found) != size:
+            found.append(self._made_row(arrived.popleft()))
 
     def _made_row(self, row: Row) -> Any:
         """Apply the converters, the text factory and the row factory to a row from the server.
@@ -290,20 +290,16 @@ class CursorAttributes:
         What depends only on the columns is computed once for each result.
         """
         values: tuple[Any, ...] = row  # Any: what the text factory makes.
-        text_factory = self.connection.text_factory
-        detect_types = self.connection.detect_types
+        text = self.connection.text_factory
+        detect = self.connection.detect_types
         factory = self.row_factory
-        if detect_types or text_factory is not str:
-            converted_columns, converters = self._column_converters
-            if converted_columns is not (columns := self._sql_results.columns):
+        if detect or text is not str:
+            if self._column_converters[0] is not (columns := self._sql_results.columns):
                 typed = zip(columns or (), self.column_types, strict=True)
-                converters = [converter_for(*each, detect_types) for each in typed]
-                self._column_converters = columns, converters
-            if text_factory is not str or any(converters):
-                pairs = zip(row, converters, strict=True)
-                values = tuple(
-                    [convert(value, converter, text_factory) for value, converter in pairs]
-                )
+                self._column_converters = columns, [converter_for(*each, detect) for each in typed]
+            if text is not str or any(self._column_converters[1]):
+                pairs = zip(row, self._column_converters[1], strict=True)
+                values = tuple([convert(value, converter, text) for value, converter in pairs])
         if factory is None:
             return values
         columns, made_for, stand_in = self._described_as

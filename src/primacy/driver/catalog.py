@@ -37,14 +37,14 @@ def without_own_tables(sql: str) -> str:
     """The query that runs instead of `sql`, or "" if it needs no change."""
     if not _MENTION.search(sql):
         return ""
-    hidden_patterns = [pattern for text, pattern in _HIDDEN.items() if text not in sql]
+    hidden = [pattern for text, pattern in _HIDDEN.items() if text not in sql]
     # A condition in which `{0}` stands for the column with the table's name.
-    visible = " AND ".join(f"{{0}} NOT GLOB '{pattern}'" for pattern in hidden_patterns)
+    visible = " AND ".join(f"{{0}} NOT GLOB '{pattern}'" for pattern in hidden)
     start = blanks_end(sql)
     if listing := _TABLE_LIST.fullmatch(sql, start):
         only_main = " AND schema = 'main'" if listing[1] else ""
         return f"SELECT * FROM pragma_table_list WHERE {visible.format('name')}{only_main}"
-    if not (hidden_patterns and is_query(sql)) or first_word(sql) == "EXPLAIN":
+    if not (hidden and is_query(sql)) or first_word(sql) == "EXPLAIN":
         return ""
     tokens = list(_TOKENS.finditer(sql))
     names = {each["name"].lower() for each in tokens if each["name"]}
@@ -57,21 +57,19 @@ def without_own_tables(sql: str) -> str:
         return ""
     if not names:
         return ""
-    expressions = ", ".join(
-        _filtered_table(name, visible, has_rowid=has_rowid) for name in sorted(names)
-    )
+    shadows = ", ".join(_shadow(name, visible, has_rowid=has_rowid) for name in sorted(names))
     # Remove `main.` and `()` around the names, so that they refer to the new expressions.
     query = _TOKENS.sub(
         lambda each: each["table"] if (each["name"] or "").lower() in names else each[0],
         sql[start:],
     )
-    return with_table_expressions(query, expressions)
+    return with_table_expressions(query, shadows)
 
 
 def with_table_expressions(query: str, expressions: str) -> str:
     """Add common table expressions before the query's own. It must have no leading blanks."""
-    if with_keyword := _WITH.match(query):
-        return f"{with_keyword[0]} {expressions},{query[with_keyword.end() :]}"
+    if found := _WITH.match(query):
+        return f"{found[0]} {expressions},{query[found.end() :]}"
     return f"WITH {expressions} {query}"
 
 
@@ -81,7 +79,7 @@ def names_own_table(parameters: Parameters) -> bool:
     return any(isinstance(each, str) and each.startswith(tuple(_HIDDEN)) for each in values)
 
 
-def _filtered_table(name: str, visible: str, *, has_rowid: bool) -> str:
+def _shadow(name: str, visible: str, *, has_rowid: bool) -> str:
     """Return the common table expression that takes the place of the schema table `name`."""
     columns = "*, rowid AS rowid" if has_rowid else "*"
     table = "name" if name == "pragma_table_list" else "tbl_name"

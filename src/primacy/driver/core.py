@@ -86,7 +86,7 @@ RETRY_PAUSE_S = 0.02
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
 
 # The values that these pragmas always have on a server of release 0.1.0.
-_FLAGS_OF_FIRST_RELEASE = {
+_RELEASED_FLAGS = {
     "foreign_keys": 1,
     "legacy_alter_table": 0,
     "query_only": 0,
@@ -124,7 +124,7 @@ class Core:
         self.target = target
         self._now_s = now_s
         # Finds a server and logs in.
-        self._connector = Connector(target, now_s=now_s, nonce=nonce)
+        self._joiner = Connector(target, now_s=now_s, nonce=nonce)
         self._channel: Channel | None = None
         # Moves a busy session to a direct connection that bypasses the router.
         self._shortcut = Shortcut(Channel(now_s), target, now_s)
@@ -147,7 +147,7 @@ class Core:
         """The transaction ended against the caller's will. Nothing may continue it."""
         self.abort_count = 0
         self._abort_reason = ""
-        self._is_abort_unreported = False
+        self._is_cut_short = False
         """The transaction was aborted by an interruption, and the caller has not been told yet."""
         # The error of a COMMIT with an unknown outcome, which a repeated commit raises again.
         self._unknown_commit: OutcomeUnknown | None = None
@@ -216,32 +216,32 @@ class Core:
         self.access = Access.WRITE
         self._abort(error.what if isinstance(error, Error) else "")
         # Any other exception, such as KeyboardInterrupt, does not tell the caller of the abort.
-        self._is_abort_unreported = not isinstance(error, Error)
+        self._is_cut_short = not isinstance(error, Error)
 
-    def _run_with_key(self, request: RunRequest) -> Steps[Done]:
+    def _run_with_key(self, asked: RunRequest) -> Steps[Done]:
         """Once a response has been lost, a later `Unavailable` no longer means "not applied".
 
         Such an error is raised as `OutcomeUnknown` instead.
         """
-        lost_attempts: list[Lost] = []
+        lost: list[Lost] = []
         try:
-            return (yield from self._run(request, lost_attempts))
+            return (yield from self._run(asked, lost))
         except Unavailable as error:
-            if not lost_attempts:
+            if not lost:
                 raise
             raise OutcomeUnknown(
-                f"the answer was lost: {lost_attempts[-1]}; then: {error.what}",
+                f"the answer was lost: {lost[-1]}; then: {error.what}",
                 hint="Send it again with the same key.",
             ) from error
 
     def report_abort(self) -> None:
         """Raise if the transaction was rolled back and the caller has not been told."""
-        if self._is_abort_unreported:
+        if self._is_cut_short:
             self.check_not_aborted()
 
     def forget_abort(self) -> None:
         """The caller starts the transaction again, or gives it up."""
-        self.is_aborted = self._is_abort_unreported = False
+        self.is_aborted = self._is_cut_short = False
         self._unknown_commit = None
 
     def end(self, *, is_commit: bool) -> Steps[Done | None]:
@@ -269,9 +269,7 @@ class Core:
             return None
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         try:
-            answer = yield from self._exchange(
-                channel, End(self._next_number(), is_commit), deadline_s
-            )
+            answer = yield from self._exchange(channel, End(self._number(), is_commit), deadline_s)
         except Lost as lost:
             yield from self._drop(resets=True)
             if not is_commit:
@@ -294,9 +292,7 @@ class Core:
             raise rows_lost("its connection was lost")
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         try:
-            answer = yield from self._exchange(
-                channel, Fetch(self._next_number(), cursor), deadline_s
-            )
+            answer = yield from self._exchange(channel, Fetch(self._number(), cursor), deadline_s)
         except Lost as lost:
             was_in_transaction = self.is_in_transaction and not self.is_deferred
             yield from self._drop()
@@ -317,7 +313,7 @@ class Core:
                 cursor, deadline_s=self._now_s() + self.target.timeout_s
             )
         except Lost:
-            self._is_abort_unreported = self.is_in_transaction
+            self._is_cut_short = self.is_in_transaction
             yield from self._drop()  # Closing the connection discards the cursor too.
 
     def see(self, token: str) -> None:
@@ -334,38 +330,27 @@ class Core:
             f"another {who} is using this connection", hint=f"Open a connection for each {who}."
         )
 
-    def _run(self, request: RunRequest, lost_attempts: list[Lost]) -> Steps[Done]:
-        """Send a request, retrying if that is safe. Adds lost responses to `lost_attempts`.
-
-        Each attempt connects if necessary, gives a new server the connection's state, settles any
-        abandoned writes, and sends the request. It is repeated after a lost connection as the
-        module's table says, and after the answer that the server is not the primary.
-        """
-        self._admit(request)
+    def _run(self, asked: RunRequest, lost_attempts: list[Lost]) -> Steps[Done]:
+        """Send a request, retrying if that is safe. Adds lost responses to `lost_attempts`."""
+        self._admit(asked)
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
-        is_outside_transaction = not self.is_in_transaction
-        may_retry = is_outside_transaction and (
-            request.is_read or request.begin is not _NONE or bool(request.key)
-        )
+        is_first = not self.is_in_transaction
+        may_retry = is_first and (asked.is_read or asked.begin is not _NONE or bool(asked.key))
         while True:
             try:
                 channel = self._channel or (yield from self._connected(deadline_s))
                 if self._state_generation != self.generation:
                     yield from self._restore_state(channel, deadline_s)
-                must_settle = is_outside_transaction and self.abandoned.must_settle
+                must_settle = is_first and self.abandoned.must_settle
                 refusal = (yield from self._settle(channel, deadline_s)) if must_settle else None
                 answer = refusal or (
-                    yield from self._exchange(
-                        channel, self._request(request, deadline_s), deadline_s
-                    )
+                    yield from self._exchange(channel, self._request(asked, deadline_s), deadline_s)
                 )
             except Lost as lost:
                 yield from self._drop(resets=True)
-                if not is_outside_transaction:
+                if not is_first:
                     raise _transaction_lost(lost) from lost
-                may_retry = may_retry or all(
-                    is_repeatable_pragma(s.sql) for s in request.statements
-                )
+                may_retry = may_retry or all(is_repeatable_pragma(s.sql) for s in asked.statements)
                 if not (may_retry or isinstance(lost, NotSent)):
                     raise OutcomeUnknown(
                         f"the answer was lost: {lost}", hint=self.abandoned.hint
@@ -381,7 +366,7 @@ class Core:
                 return answer
             has_primary_moved = (
                 answer.branch is Branch.NOT_PRIMARY
-                and is_outside_transaction
+                and is_first
                 and self.target.wanted is Wanted.PRIMARY
             )
             deadline_s = channel.extended(deadline_s)
@@ -391,16 +376,16 @@ class Core:
             yield from self._drop()
             yield Pause(RETRY_PAUSE_S)
 
-    def _admit(self, request: RunRequest) -> None:
+    def _admit(self, asked: RunRequest) -> None:
         """After an abort, allow only what cannot be the rest of the lost transaction."""
         self.check_open()
         if self.is_aborted:
             # A request with a key is a transaction of its own, and a read cannot commit anything.
-            is_harmless = request.key or (request.is_read and self.access is Access.WRITE)
-            if self._is_abort_unreported or not is_harmless:
+            is_harmless = asked.key or (asked.is_read and self.access is Access.WRITE)
+            if self._is_cut_short or not is_harmless:
                 self.check_not_aborted()
-        if request.begin is not _NONE:
-            self.access = request.begin
+        if asked.begin is not _NONE:
+            self.access = asked.begin
         self._unknown_commit = None
 
     def _settle(self, channel: Channel, deadline_s: float) -> Steps[Failure | None]:
@@ -408,9 +393,7 @@ class Core:
 
         def ask(sessions: list[bytes]) -> Steps[Done | Failure]:
             within_ms = max(0, int(1000 * SERVER_SHARE * (deadline_s - self._now_s())))
-            return self._exchange(
-                channel, Settle(self._next_number(), sessions, within_ms), deadline_s
-            )
+            return self._exchange(channel, Settle(self._number(), sessions, within_ms), deadline_s)
 
         self.is_beyond_token = True  # Another connection of the pool may have settled them.
         try:
@@ -431,16 +414,14 @@ class Core:
                 hint="Finish upgrading the cluster.",
             )
         if self.state.pragmas:  # Release 0.1.0 would ignore them, so ask before running anything.
-            probe = Run(
-                self._next_number(), [Statement("SELECT 1", [])], is_read=True, state=self.state
-            )
+            probe = Run(self._number(), [Statement("SELECT 1", [])], is_read=True, state=self.state)
             try:
                 answer = yield from self._exchange(channel, probe, deadline_s)
             except Lost as lost:
                 raise NotSent(str(lost)) from lost
             if answer.state is None and any(
                 self.state.pragmas.get(name, value) != value
-                for name, value in _FLAGS_OF_FIRST_RELEASE.items()
+                for name, value in _RELEASED_FLAGS.items()
             ):
                 raise Unavailable(
                     "the server runs an older release, which lacks this connection's pragmas",
@@ -448,28 +429,28 @@ class Core:
                 )
             self._state_generation = self.generation
 
-    def _request(self, request: RunRequest, deadline_s: float) -> Run:
+    def _request(self, asked: RunRequest, deadline_s: float) -> Run:
         callbacks = self.callbacks
-        if request.cancel_at_s is not None:
-            callbacks.begin_until(request.functions, request.cancel_at_s)
-        elif request.functions or callbacks.is_needed or callbacks.progress_handler is not None:
-            is_visible = bool(request.statements) and not request.is_internal
-            callbacks.begin(request.functions, reports_progress=is_visible)
+        if asked.cancel_at_s is not None:
+            callbacks.begin_until(asked.functions, asked.cancel_at_s)
+        elif asked.functions or callbacks.is_needed or callbacks.progress_handler is not None:
+            is_visible = bool(asked.statements) and not asked.is_internal
+            callbacks.begin(asked.functions, reports_progress=is_visible)
         self._last_number += 1
         left_s = deadline_s - self._now_s()
         run = Run(
             self._last_number,
-            list(request.statements),
-            request.begin,
-            request.is_read,
+            list(asked.statements),
+            asked.begin,
+            asked.is_read,
             self.newest_token(),
             self.target.fresh_ms,
             int(1000 * SERVER_SHARE * left_s) if left_s > 0 else 0,
-            request.key,
+            asked.key,
             None if self._state_generation == self.generation else self.state,
-            request.describe,
-            request.is_deferred,
-            self._declarations(request) if request.functions else (),
+            asked.describe,
+            asked.is_deferred,
+            self._declarations(asked) if asked.functions else (),
             self.target.is_patient,
         )
         excess = excess_of(run)
@@ -477,9 +458,9 @@ class Core:
             raise DataError(excess, hint=SMALLER_PARTS)
         return run
 
-    def _declarations(self, request: RunRequest) -> tuple[Function, ...]:
+    def _declarations(self, asked: RunRequest) -> tuple[Function, ...]:
         """The functions to declare. An older server would silently use its own LIKE or REGEXP."""
-        declarations = tuple(each.declaration for each in request.functions)
+        declarations = tuple(each.declaration for each in asked.functions)
         if any(each.name in OPERATORS for each in declarations):
             self.require_private_state("a program's own LIKE or REGEXP")
         return declarations
@@ -539,8 +520,8 @@ class Core:
     def _give_up(self, request: Request) -> None:
         """The caller was interrupted while it waited for the response."""
         self.abandoned.note(request, self.greeting, is_in_transaction=self.is_in_transaction)
-        self._is_abort_unreported = self.is_in_transaction and not isinstance(request, End)
-        self._forget_channel()  # A response may still arrive, so the connection cannot be reused.
+        self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
+        self._forget()  # A response may still arrive, so the connection cannot be reused.
         # After an interrupted COMMIT or ROLLBACK, no rest of the transaction can follow.
         self.is_aborted &= not isinstance(request, End)
         if isinstance(request, End) and request.is_commit:
@@ -552,7 +533,7 @@ class Core:
         if self._channel is None:
             leader, self._leader = self._leader, ""
             until_s = min(deadline_s, self._now_s() + self.target.connect_timeout_s)
-            self._channel = yield from self._connector.join(deadline_s=until_s, leader=leader)
+            self._channel = yield from self._joiner.join(deadline_s=until_s, leader=leader)
             self._channel.patience_s = self.target.timeout_s
             self.generation += 1
             self.cluster = self._channel.greeting.cluster if self._channel.greeting else ""
@@ -562,10 +543,10 @@ class Core:
     def _drop(self, *, resets: bool = False) -> Steps[None]:
         """Close the connection, which aborts any transaction. `resets` discards unsent data."""
         if self._channel is not None:
-            self._forget_channel()
+            self._forget()
             yield Close(resets)
 
-    def _forget_channel(self) -> None:
+    def _forget(self) -> None:
         """Give up the channel without closing it, and abort any open transaction."""
         self._channel = None
         if self.is_in_transaction:
@@ -577,20 +558,20 @@ class Core:
         self.is_in_transaction = False
         if self.is_deferred:
             self.deferred_loss_count += 1
-            self._is_abort_unreported = False
+            self._is_cut_short = False
             return
         self.is_aborted = True
         self.abort_count += 1
         self._abort_reason = reason.removeprefix(f"{ROLLED_BACK}: ")
 
-    def _next_number(self) -> int:
+    def _number(self) -> int:
         self._last_number += 1
         return self._last_number
 
     def check_not_aborted(self) -> None:
         """Keep the rest of a rolled-back transaction from committing on its own."""
-        was_unreported, self._is_abort_unreported = self._is_abort_unreported, False
-        if was_unreported:
+        was_cut, self._is_cut_short = self._is_cut_short, False
+        if was_cut:
             raise Unavailable(
                 "the transaction was rolled back: a call in it was interrupted",
                 hint=FROM_THE_BEGINNING,

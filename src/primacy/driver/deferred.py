@@ -55,7 +55,7 @@ CHECK_S = 0.5
 
 _BUSY_SNAPSHOT = 517
 """The result code SQLITE_BUSY_SNAPSHOT."""
-_LIST_OBJECTS = RunRequest(
+_OBJECTS = RunRequest(
     [Statement("SELECT group_concat(type || ' ' || name) FROM sqlite_schema", [[]])], is_read=True
 )
 
@@ -71,14 +71,14 @@ class DeferredTransaction:
         `savepoints` is the session's list of open savepoints, which the first write creates.
         """
         self.is_outdated = False
-        """Whether something that it has read has changed, so that it cannot write any more."""
+        """Something that it has read has changed, so it cannot write any more."""
         self.is_implicit = access is Access.NONE
         self.reads = ReadSet()
         self._core = core
         self._now_s = now_s
         self._savepoints = savepoints
-        self._asked_access = access
-        self._valid_access = Access.NONE
+        self._access = access
+        self._held = Access.NONE
         """The kind of the server's transaction, once the reads are known to hold in it."""
         self._generation = core.generation
         self._commit_count: int | None = None
@@ -94,9 +94,9 @@ class DeferredTransaction:
             core.trace(request.statements)
         trace, core.trace = core.trace, None
         try:
-            if self._asked_access is Access.READ or not may_write(request):
+            if self._access is Access.READ or not may_write(request):
                 return (yield from self._read(request))
-            if may_change_nothing(request) and (done := (yield from self._skip_if_no_op(request))):
+            if may_change_nothing(request) and (done := (yield from self._skip_if_idle(request))):
                 return done
             return (yield from self._write(request))
         finally:
@@ -123,14 +123,12 @@ class DeferredTransaction:
             attempts_left -= 1
             loss_count = core.deferred_loss_count
             if not core.is_in_transaction:
-                self._valid_access = Access.NONE
+                self._held = Access.NONE
             try:
                 return (yield from attempt())
             except (Unavailable, Conflict) as error:
                 if error.what == LOCK_RELEASED:
-                    self._valid_access = (
-                        Access.NONE if self._valid_access is Access.NONE else Access.READ
-                    )
+                    self._held = Access.NONE if self._held is Access.NONE else Access.READ
                 # The transaction was not lost during this attempt, or the error is SQLite's own.
                 elif core.deferred_loss_count == loss_count or error.sqlite_errorcode:
                     raise
@@ -140,7 +138,7 @@ class DeferredTransaction:
     def _read(self, request: RunRequest) -> Steps[Done]:
         return self._retry(partial(self._try_read, request))
 
-    def _skip_if_no_op(self, request: RunRequest) -> Steps[Done | None]:
+    def _skip_if_idle(self, request: RunRequest) -> Steps[Done | None]:
         """Answer a statement such as CREATE TABLE IF NOT EXISTS as a read, if it has no effect.
 
         Its outcome then depends only on which objects exist, so that list joins the read set.
@@ -156,10 +154,10 @@ class DeferredTransaction:
         except (StatementRefused, DataError):
             return None  # Running it gives the right error.
         # A Transaction opcode whose operand P2 is not 0 begins a write.
-        if plan.cursor or any(op == "Transaction" and p2 for _, op, _, p2, *_ in plan.rows):
+        if plan.cursor or any(row[1] == "Transaction" and row[3] for row in plan.rows):
             return None
         generation, count = self._generation, self._commit_count
-        done = yield from self._read(_LIST_OBJECTS)
+        done = yield from self._read(_OBJECTS)
         # The plan and the list of objects must come from the same state of the database.
         is_same_data = (generation, count) == (self._generation, self._commit_count)
         return replace(done, columns=None, rows=[], types=None) if is_same_data else None
@@ -173,10 +171,10 @@ class DeferredTransaction:
         begin = Access.NONE
         if self.reads.is_empty and not core.is_in_transaction:
             # Taking the lock now ensures that a later write succeeds.
-            locks = self._asked_access is Access.WRITE and not core.state.pragmas.get("query_only")
-            begin = self._valid_access = Access.WRITE if locks else Access.READ
+            locks = self._access is Access.WRITE and not core.state.pragmas.get("query_only")
+            begin = self._held = Access.WRITE if locks else Access.READ
             self._commit_count = None
-        elif self._valid_access is Access.NONE and not (yield from self._acquire(Access.READ)):
+        elif self._held is Access.NONE and not (yield from self._acquire(Access.READ)):
             reason = "what it had read has changed"
             if self.reads.is_over_limit:
                 reason = "it has run too many queries to check them again"
@@ -209,10 +207,10 @@ class DeferredTransaction:
         """Take the write lock, create the open savepoints, and run the first write."""
         core = self._core
         if self.reads.is_empty and not (core.is_in_transaction or self._savepoints):
-            self._valid_access = Access.WRITE
+            self._held = Access.WRITE
             return (yield from core.run(replace(request, begin=Access.WRITE)))
-        if self._valid_access is not Access.WRITE and not (yield from self._acquire(Access.WRITE)):
-            raise self._outdated_write_error()
+        if self._held is not Access.WRITE and not (yield from self._acquire(Access.WRITE)):
+            raise self._locked()
         for name in self._savepoints:
             savepoint = Statement(f"SAVEPOINT {quoted_name(name.decode())}", [[]])
             yield from core.run(RunRequest([savepoint]))
@@ -226,7 +224,7 @@ class DeferredTransaction:
         transaction is aborted, unless the statement was merely invalid.
         """
         core = self._core
-        if core.is_in_transaction and self._valid_access is Access.WRITE:
+        if core.is_in_transaction and self._held is Access.WRITE:
             is_refused = isinstance(error, Error) and not isinstance(error, IntegrityError)
             if self.is_implicit and is_refused:
                 yield from self._release_lock()
@@ -242,17 +240,17 @@ class DeferredTransaction:
         core = self._core
         if self.is_outdated:
             return False
-        keeps_snapshot = self._valid_access is Access.READ and self._commit_count is not None
+        keeps_snapshot = self._held is Access.READ and self._commit_count is not None
         if not keeps_snapshot:
             yield from self._end_on_server()
         # A request without statements only begins the transaction.
         done = yield from core.run(RunRequest((), access, is_read=True, is_deferred=True))
-        self._valid_access = Access.NONE
+        self._held = Access.NONE
         # The count is exact only while the write lock is held.
         is_comparable = access is Access.WRITE and self._generation == core.generation
         is_unchanged = done.commit_count is not None and done.commit_count == self._commit_count
         if (is_comparable and is_unchanged) or (yield from self._check_reads(access)):
-            self._valid_access = access
+            self._held = access
             self._generation, self._commit_count = core.generation, done.commit_count
             return True
         self.is_outdated = True
@@ -274,19 +272,19 @@ class DeferredTransaction:
 
     def _release_lock(self) -> Steps[None]:
         """Continue on a snapshot, which is the earlier one if the server has kept that."""
-        self._valid_access = Access.NONE
+        self._held = Access.NONE
         if self._core.is_in_transaction:
             try:
                 yield from self._core.run(RunRequest((), Access.READ, is_deferred=True))
-                self._valid_access = Access.READ
+                self._held = Access.READ
             except OperationalError:
                 yield from self._end_on_server()
 
     def _end_on_server(self) -> Steps[None]:
-        self._valid_access = Access.NONE
+        self._held = Access.NONE
         yield from self._core.end(is_commit=False)
 
-    def _outdated_write_error(self) -> Error:
+    def _locked(self) -> Error:
         """The error for an outdated write: `Conflict`, or `Unavailable` after a reconnection."""
         is_same_server = self._generation == self._core.generation
         kind, hint = (

@@ -128,7 +128,7 @@ class ChangeFeed:
         skip = 0 if self.position == OLDEST else parse_position(self.position).delivered
         for page in self._pages():
             for piece in page.pieces:
-                for change in self._selected_changes(piece, skip):
+                for change in self._wanted(piece, skip):
                     if previous is not None:
                         yield previous
                     previous = change
@@ -139,12 +139,11 @@ class ChangeFeed:
             if previous is None:
                 self.position = page.position
 
-    def _selected_changes(self, piece: Piece, skip: int) -> Iterator[Change]:
+    def _wanted(self, piece: Piece, skip: int) -> Iterator[Change]:
         """Yield the piece's changes after the first `skip`, filtered by table, with positions."""
         for count, change in enumerate(changes_in(piece.payload), 1):
             name = change.table
-            is_selected = not self._tables or name is None or name.lower() in self._tables
-            if count > skip and is_selected:
+            if count > skip and (not self._tables or name is None or name.lower() in self._tables):
                 yield replace(
                     change,
                     position=f"{piece.position}+{count}",
@@ -225,14 +224,11 @@ def ask_feed(connection: Connection, request: Request) -> Page | Batch | Blocked
     page = _ANSWERS.decode(answer)
     if not isinstance(page, Gap):
         return page
-    recopy_hint = "Copy the data again and continue from the position of the copy."
+    again = "Copy the data again and continue from the position of the copy."
     if page.is_purged:
-        raise PositionPurged(
-            page.what, hint=f"{recopy_hint} To keep more, raise sqlite.log_keep_mb."
-        )
+        raise PositionPurged(page.what, hint=f"{again} To keep more, raise sqlite.log_keep_mb.")
     raise PositionLost(
-        page.what,
-        hint=f"It is from another cluster, or was lost in a failover or restore. {recopy_hint}",
+        page.what, hint=f"It is from another cluster, or was lost in a failover or restore. {again}"
     )
 
 
@@ -261,8 +257,8 @@ def _row_change(table: TableMap, row: images.Row) -> Change:
     values = row.values if isinstance(row, images.Insert) else row.old or ()
     image = dict(zip(names, values, strict=True))
     # The key's column numbers: the primary key, or a column that is the rowid, or none.
-    key_columns = table.primary or table.key or (() if table.alias is None else (table.alias,))
-    key = {names[at]: values[at] for at in key_columns} or {"rowid": row.rowid}
+    columns = table.primary or table.key or (() if table.alias is None else (table.alias,))
+    key = {names[at]: values[at] for at in columns} or {"rowid": row.rowid}
     match row:
         case images.Insert():
             return Change("insert", table.name, key, None, image)
@@ -270,7 +266,7 @@ def _row_change(table: TableMap, row: images.Row) -> Change:
             return Change("delete", table.name, key, image, None)
         case images.Update():
             changed = {names[at]: value for at, value in zip(row.columns, row.values, strict=True)}
-            if not key_columns and row.rowid_new != row.rowid:
+            if not columns and row.rowid_new != row.rowid:
                 changed["rowid"] = row.rowid_new
             return Change("update", table.name, key, image, image | changed)
         case _:

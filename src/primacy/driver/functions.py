@@ -63,11 +63,10 @@ LISTING_KEPT_S = 60.0
 _EQUIVALENT_MODULES = ("django.db.backends.sqlite3.", "sqlalchemy.dialects.sqlite.")
 _INLINED = {"coalesce", "ifnull", "iif", "if", "likely", "unlikely", "likelihood", "count", "like"}
 """SQLite can compile these into instructions that do not name them."""
-_WORDS_WITHOUT_PLAN = ("", "PRAGMA", "EXPLAIN", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK")
+_HAS_NO_PLAN = ("", "PRAGMA", "EXPLAIN", "VACUUM", "SAVEPOINT", "RELEASE", "ROLLBACK")
 _MISSING = re.compile(r"(?:(?:no such|unknown) (function|collation) ?\w*:|unsafe use of) ([^\s(]+)")
 """SQLite's errors for a function or collation that it lacks or may not use there."""
 _CALL = re.compile(r"(\w+|->>?)\((-?\d+)\)")
-"""A function as EXPLAIN shows it, with its number of arguments: `lower(1)`."""
 # The columns `opcode` and `p4` of EXPLAIN.
 _OPCODE, _OPERAND = 1, 5
 
@@ -120,7 +119,7 @@ class ClientFunctions:
         self._registered: dict[tuple[Kind, str, int], _Registration] = {}
         self._shadowing: list[_Registration] | None = []
         """The shadowing registrations, or None if they have to be determined again."""
-        self._non_shadowing: list[ClientFunction] = []
+        self._distinct: list[ClientFunction] = []
         """The functions whose names the server does not have."""
         self._has_integer_floor = False
         """Whether `math.floor` is registered as `floor`. See `with_integer_floor`."""
@@ -146,11 +145,11 @@ class ClientFunctions:
         registration = _Registration("collation", folded(name), -1)
         self._register(registration, is_wanted=code is not None and not _is_equivalent(code))
 
-    def _register(self, registration: _Registration, *, is_wanted: bool) -> None:
+    def _register(self, own: _Registration, *, is_wanted: bool) -> None:
         """Add the registration or, if it is not wanted, remove an earlier one that it replaces."""
-        key = (registration.kind, registration.name, registration.argument_count)
+        key = (own.kind, own.name, own.argument_count)
         if is_wanted:
-            self._registered[key] = registration
+            self._registered[key] = own
         if is_wanted or self._registered.pop(key, None) is not None:
             self._shadowing = None
 
@@ -186,9 +185,9 @@ class ClientFunctions:
     def _explain_missing(self, error: StatementRefused) -> None:
         """Raise a clearer error if what the server lacks is registered in this program."""
         if missing := _MISSING.search(error.what):
-            key = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
+            name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
             for each in self._registered.values():
-                if (each.kind, each.name) == key:
+                if (each.kind, each.name) == name:
                     raise each.refusal(self._core) from error
 
     def _with_functions(self, request: RunRequest, shadowing: list[_Registration]) -> RunRequest:
@@ -197,7 +196,7 @@ class ClientFunctions:
         text = folded("\n".join([each.sql for each in statements]))
         functions = [
             each
-            for each in self._non_shadowing
+            for each in self._distinct
             if self._core.state.temporary or _is_called(each.declaration.name, text)
         ]
         for entry in shadowing:
@@ -205,10 +204,7 @@ class ClientFunctions:
                 continue
             if entry.name not in OPERATORS and _is_called(entry.name, text):
                 # Its calls are renamed. `OPERATORS`, such as LIKE, cannot be, and keep their names.
-                statements = [
-                    Statement(_with_alias(statement.sql, entry), statement.rows)
-                    for statement in statements
-                ]
+                statements = [Statement(_with_alias(s.sql, entry), s.rows) for s in statements]
                 functions.append(entry.alias)
             elif any(uses_function(each.sql, entry.name) for each in statements):
                 functions.append(entry.function)
@@ -245,18 +241,18 @@ class ClientFunctions:
         return replace(request, statements=statements)
 
     def _find_shadowing(self) -> Steps[list[_Registration]]:
-        """Return the shadowing registrations, and set `_non_shadowing`.
+        """Return the shadowing registrations, and set `_distinct`.
 
         One that the server's configuration has too is in neither list, so the server's is used.
         """
         listing = yield from self._listing()
-        shadowing, non_shadowing = [], []
+        shadowing, distinct = [], []
         for each in list(self._registered.values()):
             if (each.kind, each.name) not in listing:
-                non_shadowing += [each.function] if each.function else []
+                distinct += [each.function] if each.function else []
             elif not (yield from self._is_on_server(each)):
                 shadowing.append(each)
-        self._non_shadowing = non_shadowing
+        self._distinct = distinct
         return shadowing
 
     def _listing(self) -> Steps[frozenset[Row]]:
@@ -272,11 +268,11 @@ class ClientFunctions:
             _LISTINGS[cluster] = self._now_s(), listing
         return listing
 
-    def _is_on_server(self, registration: _Registration) -> Steps[bool]:
+    def _is_on_server(self, own: _Registration) -> Steps[bool]:
         """Whether it is in the server's configuration."""
         with suppress(StatementRefused):  # Release 0.3.0 cannot be asked.
             sql = "SELECT primacy_is_configured(?, ?)"
-            return bool((yield from self._ask(sql, [registration.kind, registration.name]))[0][0])
+            return bool((yield from self._ask(sql, [own.kind, own.name]))[0][0])
         return False
 
     def _check(
@@ -286,23 +282,20 @@ class ClientFunctions:
         shadowing: list[_Registration],
     ) -> Steps[None]:
         """Refuse a statement that would use a built-in that the application has replaced."""
-        if first_word(statement.sql) in _WORDS_WITHOUT_PLAN or not statement.rows:
+        if first_word(statement.sql) in _HAS_NO_PLAN or not statement.rows:
             return
         usual_plan = yield from self._plan(statement, functions)
-        for entry in shadowing:
-            if entry.function in functions:
+        for each in shadowing:
+            if each.function in functions:
                 continue
             plan = usual_plan
-            if entry.name == "like" and entry.function and plan:  # An index can replace the call.
+            if each.name == "like" and each.function and plan:  # An index can replace the call.
                 plan = plan + (
-                    (yield from self._plan(statement, (*functions, entry.function))) or []
+                    (yield from self._plan(statement, (*functions, each.function))) or []
                 )
-            # The text decides only if there is no plan, or if a plan may not show the function.
-            is_named = (plan is None or entry.name in _INLINED) and _is_in_text(
-                entry, statement.sql
-            )
-            if is_named or _is_in_plan(entry, plan or []):
-                raise entry.refusal(self._core, is_built_in=True)
+            is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
+            if is_named or _is_in_plan(each, plan or []):
+                raise each.refusal(self._core, is_built_in=True)
 
     def _plan(
         self, statement: Statement, functions: tuple[ClientFunction, ...]
@@ -323,13 +316,13 @@ class ClientFunctions:
     ) -> Steps[list[Row]]:
         """Run a query of the driver's own, and return all its rows."""
         core = self._core
-        request = RunRequest(
+        asked = RunRequest(
             [Statement(sql, [parameters or []])],
             is_read=True,
             is_internal=True,
             functions=functions,
         )
-        done = yield from self._send(request)
+        done = yield from self._send(asked)
         rows = list(done.rows)
         while done.cursor:
             done = yield from core.fetch(done.cursor, generation=core.generation)
@@ -347,11 +340,11 @@ def _is_called(name: str, text: str) -> bool:
     return name in text and re.search(rf"""{re.escape(name)}["`\]]?\s*[(/-]""", text) is not None
 
 
-def _is_in_text(entry: _Registration, sql: str) -> bool:
+def _is_named(own: _Registration, sql: str) -> bool:
     """Whether the statement's own text uses the function or collation."""
-    if entry.kind == "function" and entry.name not in ("glob", "match", *OPERATORS):
-        return any(entry.matches(call) for call in calls_in(sql))
-    return any(each.kind != "string" and name_of(each) == entry.name for each in code_tokens(sql))
+    if own.kind == "function" and own.name not in ("glob", "match", *OPERATORS):
+        return any(own.matches(call) for call in calls_in(sql))
+    return any(each.kind != "string" and name_of(each) == own.name for each in code_tokens(sql))
 
 
 def _as_written(column: str, sql: str) -> str:
@@ -369,11 +362,11 @@ def _creates_from_query(sql: str) -> bool:
     return words[:1] == ["CREATE"] and "TABLE" in words[:3] and {"AS", "SELECT"} <= set(words)
 
 
-def _with_alias(sql: str, entry: _Registration) -> str:
+def _with_alias(sql: str, own: _Registration) -> str:
     """Rename the calls of a function, unless the statement's text would be stored."""
     if first_word(sql) not in {*READS, *CHANGES_ROWS, "WITH"} and not _creates_from_query(sql):
         return sql
-    calls = [call for call in calls_in(sql) if entry.matches(call)]
+    calls = [call for call in calls_in(sql) if own.matches(call)]
     _check_no_reference(sql, calls)
     names = [call.token for call in calls]
     for start in sorted((each.start + (each.kind == "quoted") for each in names), reverse=True):
@@ -394,7 +387,7 @@ def _check_no_reference(sql: str, calls: list[FunctionCall]) -> None:
             )
 
 
-def _is_in_plan(entry: _Registration, plan: list[Row]) -> bool:
+def _is_in_plan(own: _Registration, plan: list[Row]) -> bool:
     """Whether the program uses the function or collation.
 
     EXPLAIN shows a function as `lower(1)`, a collation as `NOCASE-8`, and the collations of a key
@@ -402,14 +395,14 @@ def _is_in_plan(entry: _Registration, plan: list[Row]) -> bool:
     """
     for row in plan:
         opcode, operand = str(row[_OPCODE]), str(row[_OPERAND] or "").lower()
-        if entry.kind == "collation":
+        if own.kind == "collation":
             is_key = operand.startswith("k(") or operand.endswith("-8")
             names = {"binary" if each == "b" else each for each in re.findall(r"\w+", operand)}
-            if is_key and not opcode.startswith("String") and entry.name in names:
+            if is_key and not opcode.startswith("String") and own.name in names:
                 return True
         elif "Func" in opcode or opcode.startswith("Agg"):
             name, count = call.groups() if (call := _CALL.fullmatch(operand)) else ("", "0")
-            if name == entry.name and (entry.argument_count in (-1, int(count)) or int(count) < 0):
+            if name == own.name and (own.argument_count in (-1, int(count)) or int(count) < 0):
                 return True
     return False
 

@@ -52,7 +52,7 @@ class Connector:
         self._last_good: Address | None = None
         self._untrusted: Untrusted | None = None
         """The last refusal of a certificate, which explains the error if no server is found."""
-        self._selector = HostSelector(target.hosts)
+        self._finder = HostSelector(target.hosts)
 
     def join(self, *, deadline_s: float, leader: str = "") -> Steps[Channel]:
         """Try hosts until one accepts the login.
@@ -61,27 +61,25 @@ class Connector:
         primary is wanted. Raises `Unavailable` at the deadline. A permanent refusal is raised
         immediately.
         """
-        self._selector = HostSelector(self._target.hosts, last_good=self._last_good)
+        self._finder = HostSelector(self._target.hosts, last_good=self._last_good)
         self._untrusted = None
         self._hint(leader)
         requires_replica = True  # In the first round, the primary is no substitute for a replica.
         attempts = 0
         while True:
-            candidate = self._selector.next()
-            if self._now_s() + candidate.pause_s >= deadline_s:
+            step = self._finder.next()
+            if self._now_s() + step.pause_s >= deadline_s:
                 raise Unavailable(
-                    f"no {self._wanted_server} was found in time: {self._selector.why()}",
+                    f"no {self._wanted_server} was found in time: {self._finder.why()}",
                     hint=self._advice,
                 )
-            if candidate.pause_s:
-                yield Pause(candidate.pause_s)
-            result = yield from self._try_host(
-                candidate.host, deadline_s, requires_replica=requires_replica
-            )
+            if step.pause_s:
+                yield Pause(step.pause_s)
+            result = yield from self._try(step.host, deadline_s, requires_replica=requires_replica)
             if isinstance(result, Channel):
-                self._last_good = candidate.host
+                self._last_good = step.host
                 return result
-            self._selector.failed(candidate.host, result)
+            self._finder.failed(step.host, result)
             attempts += 1
             requires_replica = attempts < len(self._target.hosts)
 
@@ -98,9 +96,9 @@ class Connector:
     def _hint(self, leader: str) -> None:
         address = address_of(leader) if leader else None
         if address is not None and self._target.wanted is Wanted.PRIMARY:
-            self._selector.hint(address)
+            self._finder.hint(address)
 
-    def _try_host(
+    def _try(
         self, host: Address, deadline_s: float, *, requires_replica: bool
     ) -> Steps[Channel | str]:
         """Return a logged-in channel, or the reason why this host cannot be used."""
@@ -116,7 +114,7 @@ class Connector:
                 yield from _start_tls(greeting, self._target.tls, within_s)
                 channel = Channel(self._now_s)  # Nothing received before the handshake is trusted.
                 greeting = yield from channel.expect(Greeting, deadline_s=until_s)
-            reason = self._why_unsuitable(greeting, requires_replica=requires_replica)
+            reason = self._not_wanted(greeting, requires_replica=requires_replica)
             if not reason and isinstance(greeting, Greeting):
                 reason = yield from self._log_in(channel, greeting, deadline_s=until_s)
         except (OSError, Lost) as error:
@@ -131,7 +129,7 @@ class Connector:
             return reason
         return channel
 
-    def _why_unsuitable(self, greeting: Greeting | Failure, *, requires_replica: bool) -> str:
+    def _not_wanted(self, greeting: Greeting | Failure, *, requires_replica: bool) -> str:
         """Return why this server is unsuitable, or "" if it is suitable."""
         if isinstance(greeting, Failure) and greeting.branch is Branch.REJECTED:
             raise raised_by(greeting)

@@ -47,7 +47,7 @@ CATCH_UP_PAUSE_S = 0.003
 CATCH_UP_EVERY_S = 0.5
 HURRY_EVERY_S = 0.2
 
-_instances: "weakref.WeakSet[LocalReads]" = weakref.WeakSet()
+_all: "weakref.WeakSet[LocalReads]" = weakref.WeakSet()
 
 
 class LocalReads:
@@ -70,33 +70,28 @@ class LocalReads:
         self._lock = threading.Lock()
         self._resources = ExitStack()
         self._reader: QuickReader | None = None
-        self._mapped_status: mmap.mmap | bytes = b""
-        self._status_bytes = b""
-        """The status file's bytes at the last check."""
+        self._map: mmap.mmap | bytes = b""
+        self._seen = b""
+        """The status file's bytes at the last check, and `_token` the connection's token then."""
         self._token = ""
-        """The connection's token at the last successful check."""
         self._generation = 0
-        self._usable_until_s = -math.inf
-        """When the last successful check expires."""
-        self._next_reopen_s = self._next_catch_up_s = self._next_hurry_s = -math.inf
+        self._until_s = self._reopen_s = self._catch_up_s = self._hurry_s = -math.inf
+        """When the last check expires, and the earliest times to repeat the other three actions."""
         self._misses = 0
         self._check_directory()
-        _instances.add(self)
+        _all.add(self)
 
     def read(self, results: Results, sql: str, parameters: Parameters) -> bool:
         """Fill `results`, or return False if the server has to answer."""
         with self._lock:
-            is_same = (
-                self._mapped_status[:] == self._status_bytes and self._core.token is self._token
-            )
-            is_last_check_valid = is_same and monotonic() < self._usable_until_s
-            if not (is_last_check_valid or self._is_usable()):
+            is_same = self._map[:] == self._seen and self._core.token is self._token
+            if not ((is_same and monotonic() < self._until_s) or self._is_usable()):
                 return False
             if (reader := self._reader) is None or (rows := reader.rows(sql, parameters)) is None:
                 return False
             # The status has changed during the query. Only a new generation invalidates the rows.
-            if self._mapped_status[:] != self._status_bytes:
-                status = decode_status(self._mapped_status[:])
+            if self._map[:] != self._seen:
+                status = decode_status(self._map[:])
                 if status is None or status.generation != self._generation:
                     return False
             # The token is raised only when a server is next asked, which saves a query here.
@@ -115,9 +110,9 @@ class LocalReads:
         """
         if not is_read:
             self._misses = 0
-        if self._misses < CATCH_UP_AFTER_READS or monotonic() < self._next_catch_up_s:
+        if self._misses < CATCH_UP_AFTER_READS or monotonic() < self._catch_up_s:
             return False
-        self._next_catch_up_s = monotonic() + CATCH_UP_EVERY_S
+        self._catch_up_s = monotonic() + CATCH_UP_EVERY_S
         for _ in range(CATCH_UP_PAUSES):
             yield Pause(CATCH_UP_PAUSE_S)
             with self._lock:
@@ -128,8 +123,8 @@ class LocalReads:
     def close(self) -> None:
         """Close the files. The next read may open them again."""
         self._reader = None
-        self._mapped_status = b""
-        self._usable_until_s = -math.inf
+        self._map = b""
+        self._until_s = -math.inf
         self._misses = 0
         self._resources.close()
 
@@ -139,21 +134,21 @@ class LocalReads:
             LocalReads.is_forbidden = True
             self._lock = threading.Lock()
             self._reader = None
-            self._usable_until_s = -math.inf
+            self._until_s = -math.inf
         else:
             self.close()
 
     def _is_usable(self) -> bool:
         """Whether the file is fresh enough, and contains all that the connection has seen.
 
-        A positive answer holds until `_usable_until_s`, unless the status or the token changes.
+        A positive answer holds until `_until_s`, while the status and the token stay the same.
         """
         now_s = monotonic()
-        self._usable_until_s = -math.inf
+        self._until_s = -math.inf
         if self._reader is None and not self._open(now_s):
             return False
-        self._status_bytes = self._mapped_status[:]
-        if (status := decode_status(self._status_bytes)) is None:
+        self._seen = self._map[:]
+        if (status := decode_status(self._seen)) is None:
             return False
         until_s = status.as_of_s + self._stale_after_s
         if status.generation != self._generation or now_s >= until_s:
@@ -171,14 +166,14 @@ class LocalReads:
                 self._misses += 1
                 return False
         self._token = self._core.token
-        self._usable_until_s = until_s
+        self._until_s = until_s
         self._misses = 0
         return True
 
     def _hurry_replica(self, now_s: float) -> None:
         """A replica applies records in batches, unless it knows that a reader needs them sooner."""
-        if now_s >= self._next_hurry_s:
-            self._next_hurry_s = now_s + HURRY_EVERY_S
+        if now_s >= self._hurry_s:
+            self._hurry_s = now_s + HURRY_EVERY_S
             with suppress(OSError):
                 os.utime(self._directory / WAITING_FILE)
 
@@ -197,13 +192,13 @@ class LocalReads:
 
     def _open(self, now_s: float) -> bool:
         """Open the status and the database. Returns False if they cannot be used at present."""
-        if now_s < self._next_reopen_s or self.is_forbidden:
+        if now_s < self._reopen_s or self.is_forbidden:
             return False
         import apsw  # Only local reads need SQLite in the client.
 
         from primacy.engines.sqlite.quick_reads import QuickReader
 
-        self._next_reopen_s = now_s + REOPEN_EVERY_S
+        self._reopen_s = now_s + REOPEN_EVERY_S
         path = self._directory / STATUS_FILE
         try:
             with ExitStack() as stack, path.open("rb") as file:
@@ -224,7 +219,7 @@ class LocalReads:
                 self._reader = QuickReader(
                     connection, budget_s=BUDGET_S, value_bytes_max=64 << 10, values_max=4000
                 )
-                self._mapped_status = mapped
+                self._map = mapped
                 self._generation = status.generation
                 self._resources = stack.pop_all()
         except (OSError, ValueError, apsw.Error):
@@ -251,7 +246,7 @@ class LocalReads:
 
 
 def _after_fork() -> None:
-    for each in _instances:
+    for each in _all:
         each.after_fork()
 
 

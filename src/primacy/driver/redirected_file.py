@@ -87,11 +87,10 @@ class RedirectedFile:
                 if query and self._vacuum_into is not None:
                     return self._write_copy(statement, query, self._vacuum_into)
             if "database_list" in text:
-                statements = [
-                    Statement(with_path(each.sql, self._path), each.rows)
-                    for each in request.statements
+                named = [
+                    Statement(with_path(s.sql, self._path), s.rows) for s in request.statements
                 ]
-                return self._send(replace(request, statements=statements))
+                return self._send(replace(request, statements=named))
         return self._send(request)
 
     def _write_copy(

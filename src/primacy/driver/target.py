@@ -85,7 +85,7 @@ def target_of(url: str, **options: object) -> Target:
         rf"(?:sqlite\+)?{SCHEME}://([^/?#]+)([^?#@]*)(?:\?([^#]*))?(?:#[^@]*)?", url
     )
     if url_parts is None or _AT_IN_OPTION_NAME.search(url_parts[3] or ""):
-        raise _url_error(f"this is not a valid {SCHEME}:// URL")
+        raise _bad(f"this is not a valid {SCHEME}:// URL")
     authority, path, query = url_parts.groups("")
     login, _, host_list = authority.rpartition("@")
     user, _, password = login.partition(":")
@@ -105,20 +105,20 @@ def target_of(url: str, **options: object) -> Target:
         settings.pop("target", None)
     settings.update(options)
     # The option `hosts` has replaced the parsed list, to which it is meant to add.
-    if isinstance(further_hosts := settings["hosts"], str):
+    if isinstance(more := settings["hosts"], str):
         settings["hosts"] = tuple(
-            _address(each) for each in f"{host_list},{further_hosts}".split(",") if each
+            _address(each) for each in f"{host_list},{more}".split(",") if each
         )
     for name in ("timeout", "uri", "cached_statements", "check_same_thread"):
         settings.pop(name, None)  # Arguments of `sqlite3.connect` that concern only local files.
-    return _validated_target(settings)
+    return _checked(settings)
 
 
-def _validated_target(options: dict[str, object]) -> Target:
+def _checked(options: dict[str, object]) -> Target:
     option_names = set(Target.__dataclass_fields__) - {"is_patient"} | {"target"}
     unknown = sorted(set(options) - option_names)
     if unknown:
-        raise _url_error(
+        raise _bad(
             f"unknown options: {', '.join(unknown)}",
             f"The options are {', '.join(sorted(option_names - {'wanted'}))}.",
         )
@@ -126,27 +126,25 @@ def _validated_target(options: dict[str, object]) -> Target:
         options["wanted"] = options.pop("target")
     hosts = options["hosts"]
     if not isinstance(hosts, tuple) or not 1 <= len(hosts) <= HOSTS_MAX:
-        raise _url_error(f"between 1 and {HOSTS_MAX} hosts must be named")
+        raise _bad(f"between 1 and {HOSTS_MAX} hosts must be named")
     wanted = options.get("wanted", Wanted.PRIMARY)
     try:
         chosen = Wanted(wanted)
     except ValueError as error:
         names = ", ".join(each.value for each in Wanted)
-        raise _url_error(f"target = {wanted!r}", f"Use one of {names}.") from error
+        raise _bad(f"target = {wanted!r}", f"Use one of {names}.") from error
     fresh_ms = options.get("fresh_ms")
     tls = {key: str(options.get(key) or "") for key in option_names if key.startswith("tls_")}
     if not tls["tls_ca"] and any(options.get(key) is not None for key in tls):
-        raise _url_error(
-            "TLS needs the option tls_ca", "Set it to the path of the cluster's ca.crt."
-        )
+        raise _bad("TLS needs the option tls_ca", "Set it to the path of the cluster's ca.crt.")
     return Target(
         hosts=hosts,
         database=str(options["database"]),
         user=str(options["user"]),
         password=str(options["password"]),
         wanted=chosen,
-        direct=_boolean(options, "direct"),
-        foreign_keys=_boolean(options, "foreign_keys"),
+        direct=_switch(options, "direct"),
+        foreign_keys=_switch(options, "foreign_keys"),
         local=str(options.get("local") or ""),
         tls_ca=tls["tls_ca"],
         tls_cert=tls["tls_cert"],
@@ -165,16 +163,16 @@ def _seconds(options: dict[str, object], key: str, default: float) -> float:
     except ValueError:
         seconds = -1.0
     if not 0 < seconds <= 86_400:
-        raise _url_error(
+        raise _bad(
             f"{key} = {options.get(key)!r}", "Use a number of seconds above 0 and at most 86400."
         )
     return seconds
 
 
-def _boolean(options: dict[str, object], key: str) -> bool:
+def _switch(options: dict[str, object], key: str) -> bool:
     word = str(options.get(key, True)).lower()
     if word not in ("true", "on", "1", "false", "off", "0"):
-        raise _url_error(f"{key} = {options[key]!r}", "Use true or false.")
+        raise _bad(f"{key} = {options[key]!r}", "Use true or false.")
     return word in ("true", "on", "1")
 
 
@@ -184,22 +182,22 @@ def _milliseconds(value: object) -> int:
     except ValueError:
         milliseconds = -1
     if milliseconds < 0:
-        raise _url_error(f"fresh_ms = {value!r}", "Use a number of milliseconds, 0 or more.")
+        raise _bad(f"fresh_ms = {value!r}", "Use a number of milliseconds, 0 or more.")
     return milliseconds
 
 
 def _address(text: str) -> Address:
     if text.startswith("["):
-        host, bracket, port = text[1:].partition("]")
+        host, end, port = text[1:].partition("]")
         # Without the closing bracket, the invalid port "?" makes the check below fail.
-        port = port.removeprefix(":") if bracket else "?"
+        port = port.removeprefix(":") if end else "?"
     # An IPv6 address without brackets can have no port.
     elif text.count(":") > 1:
         host, port = text, ""
     else:
         host, _, port = text.partition(":")
-    if not host or (port and not (port.isdecimal() and 0 < int(port) < 65536)):
-        raise _url_error("an address in the URL is not HOST or HOST:PORT")
+    if not host or not (port.isdecimal() or not port) or not 0 < int(port or 1) < 65536:
+        raise _bad("an address in the URL is not HOST or HOST:PORT")
     return Address(host, int(port or DEFAULT_PORT))
 
 
@@ -211,5 +209,5 @@ def address_of(text: str) -> Address | None:
         return None
 
 
-def _url_error(what: str, hint: str = URL_HINT) -> InterfaceError:
+def _bad(what: str, hint: str = URL_HINT) -> InterfaceError:
     return InterfaceError(what, hint=hint)

@@ -77,17 +77,15 @@ async def clone_listener(
         finally:
             writer.close()
 
-    def on_connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = start_task(events, serve(reader, writer))
         serving.add(task)
         task.add_done_callback(serving.discard)
 
-    def make_protocol() -> asyncio.Protocol:
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), on_connected)
+    def accept() -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), begin)
 
-    listener = await network.listen(
-        address, make_protocol, name="clone", admit=admit, events=events
-    )
+    listener = await network.listen(address, accept, name="clone", admit=admit, events=events)
     try:
         yield
     finally:

@@ -27,7 +27,6 @@ GUARD_SILENT = Finding(
 )
 
 Silent = Callable[[ServerState, str], Observation]
-"""Builds the observation of a server that does not answer, given its state and the reason."""
 
 
 async def probe_server(  # noqa: PLR0913 - all but two are keywords.
@@ -67,26 +66,24 @@ async def probe_server(  # noqa: PLR0913 - all but two are keywords.
         findings = (*hung.findings, GUARD_SILENT)
         return replace(hung, is_overloaded=is_busy, is_guard_silent=True, findings=findings)
     try:
-        observation = await observe()
+        seen = await observe()
     except PrimacyError as error:
         if not process.is_alive():
             return silent(ServerState.STOPPED, process.exit_error() or "the server has just ended")
         if is_starting() or process.is_starting:
-            observation = silent(ServerState.STOPPED, "the server is starting")
+            seen = silent(ServerState.STOPPED, "the server is starting")
             progress = process.start_findings(watching.clock.now_s())
-            return replace(observation, findings=(*observation.findings, *progress))
+            return replace(seen, findings=(*seen.findings, *progress))
         watching.missed()
         if not watching.is_overloaded and (guarded := process.guarded) is not None:
             pid = guarded.database.name.pid
             watching.is_overloaded = await asyncio.to_thread(lacks_processors, pid)
-        observation = replace(
-            silent(ServerState.HUNG, error.what), is_overloaded=watching.is_overloaded
-        )
+        seen = replace(silent(ServerState.HUNG, error.what), is_overloaded=watching.is_overloaded)
     else:
         watching.note_answer()
         process.answered()
     is_guard_silent = guarded is not None and guarded.silent_s() >= GUARD_NAMED_AFTER_S
-    if observation.state is ServerState.HUNG and is_guard_silent:
-        detail = f"{GUARD_SILENT.message}, and {observation.detail}"
-        return replace(observation, detail=detail, is_guard_silent=True)
-    return observation
+    if seen.state is ServerState.HUNG and is_guard_silent:
+        detail = f"{GUARD_SILENT.message}, and {seen.detail}"
+        return replace(seen, detail=detail, is_guard_silent=True)
+    return seen

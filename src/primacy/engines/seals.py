@@ -105,11 +105,9 @@ class Seals:
         notes = self.notes
         # `led_from` is the sequence of this node's own epoch row. The published position is void if
         # it lies in that epoch, and the log still has everything before the row.
-        has_cut_led_epoch = (
-            notes.is_cut and notes.led_from > 0 and notes.published.epoch == notes.led_epoch
-        )
-        keeps_earlier_epochs = has_cut_led_epoch and end.sequence >= notes.led_from - 1
-        return min(end, notes.published) if keeps_earlier_epochs else notes.published
+        is_own = notes.is_cut and notes.led_from > 0 and notes.published.epoch == notes.led_epoch
+        is_void = is_own and end.sequence >= notes.led_from - 1
+        return min(end, notes.published) if is_void else notes.published
 
     # -- following
 

@@ -56,13 +56,13 @@ class ServerTlsFiles:
 
     def is_loaded(self) -> bool:
         """Whether the server has loaded the current files, or uses no copy."""
-        return not self.pem.exists() or self._loaded_digest() == _digest(self._contents())
+        return not self.pem.exists() or self._loaded() == _digest(self._contents())
 
     async def keep_current(
         self, reload: Callable[[], Awaitable[object]] | None, clock: Clock, events: Sink
     ) -> None:
         """Copy changed files and call `reload`, until cancelled. A failed reload is repeated."""
-        last_error = ""
+        reported = ""
         while True:
             try:
                 if digest := await asyncio.to_thread(self._install_unloaded):
@@ -70,17 +70,17 @@ class ServerTlsFiles:
                         await reload()
                     await asyncio.to_thread(self.ca.with_name("loaded").write_text, digest)
             except (OSError, PrimacyError) as error:
-                if str(error) != last_error:
-                    last_error = str(error)
-                    events(Event("tls-reload-failed", {"reason": last_error}))
+                if str(error) != reported:
+                    reported = str(error)
+                    events(Event("tls-reload-failed", {"reason": reported}))
             await clock.sleep(CHECK_EVERY_S)
 
     def _install_unloaded(self) -> str:
         """Update the copy, and return its digest, or "" if the server has already loaded it."""
         digest = self.install()
-        return "" if digest == self._loaded_digest() else digest
+        return "" if digest == self._loaded() else digest
 
-    def _loaded_digest(self) -> str:
+    def _loaded(self) -> str:
         path = self.ca.with_name("loaded")
         return path.read_text() if path.exists() else ""
 
@@ -88,10 +88,8 @@ class ServerTlsFiles:
         source = self.source
         if not self.needs_node_key and Path(source.database.cert_file).exists():
             source = source.database
-        certificate_and_key = (
-            Path(each).read_bytes() for each in (source.cert_file, source.key_file) if each
-        )
-        return Path(source.ca_file).read_bytes(), b"\n".join(certificate_and_key)
+        own = (Path(each).read_bytes() for each in (source.cert_file, source.key_file) if each)
+        return Path(source.ca_file).read_bytes(), b"\n".join(own)
 
 
 def _digest(contents: tuple[bytes, bytes]) -> str:

@@ -45,8 +45,8 @@ LEVEL_OPTION = f"-Xprimacy_level={int(NEWEST_LEVEL)}"
 def stable_address(config: "Config", *, is_read: bool = False, port: str = "") -> Address:
     """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     ports = served_ports("primacy.local.forwarder", config.directory / PORTS_FILE, len(PORTS))
-    port = port or ("ro" if is_read else "rw")
-    return Address(LOOPBACK, ports[PORTS.index(port)])
+    # As an index, `is_read` chooses between the first two ports.
+    return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
 def replace_outdated(config: "Config") -> None:
@@ -68,9 +68,9 @@ def served_ports(module: str, path: Path, count: int) -> list[int]:
     """
     from primacy.local.processes import processes_under
 
-    with PortBlocks(random.Random(), claimant=path) as blocks:
+    with PortBlocks(random.Random(), claimant=path) as free:
         if not path.exists():
-            replace_file(path, [json.dumps(blocks.take(count)).encode()])
+            replace_file(path, [json.dumps(free.take(count)).encode()])
         ports: list[int] = json.loads(path.read_text())
         if not processes_under(path):
             _start(module, path, ports)
@@ -122,11 +122,11 @@ async def _forward(
 def _routers(directory: Path, port: str) -> list[Address]:
     from primacy.config import CONFIG_NAME
 
-    unreachable_file = directory / UNREACHABLE_FILE
-    unreachable = unreachable_file.read_text().split() if unreachable_file.exists() else []
+    listed = directory / UNREACHABLE_FILE
+    skipped = listed.read_text().split() if listed.exists() else []
     path = directory / CONFIG_NAME
     nodes = _loaded(path, path.read_bytes()).nodes
-    return [getattr(node, port) for name, node in nodes.items() if name not in unreachable]
+    return [getattr(node, port) for name, node in nodes.items() if name not in skipped]
 
 
 @lru_cache(maxsize=1)

@@ -45,7 +45,7 @@ class ClusterObserver:
         self._records = Records(NodeId(""), clock.now_s())
         self._changed = asyncio.Event()
         self.nodes = tuple(name for name, node in cluster.nodes.items() if not node.is_witness)
-        self._direct_nodes = [name for name in self.nodes if not cluster.nodes[name].upstream]
+        self._counted = [name for name in self.nodes if not cluster.nodes[name].upstream]
         """The nodes that belong in the sync set or are primary: all but cascading replicas."""
         addresses = {name: node.address("store_port") for name, node in cluster.nodes.items()}
         self._client = StoreClient(addresses, clock, random.Random())
@@ -62,12 +62,12 @@ class ClusterObserver:
         async with external_store(config) if config.store.url else self._client as self.store:
             while True:
                 try:
-                    listing = await read_all(self.store, PREFIX)
-                    self._records.load(listing.items, listing.revision, self._clock.now_s())
+                    found = await read_all(self.store, PREFIX)
+                    self._records.load(found.items, found.revision, self._clock.now_s())
                     self._note_primary(self.view().primary)
                     self._changed.set()
                     async with self.store.watch(
-                        PREFIX, is_prefix=True, from_revision=Revision(listing.revision + 1)
+                        PREFIX, is_prefix=True, from_revision=Revision(found.revision + 1)
                     ) as batches:
                         async for batch in batches:
                             self._apply(batch.changes, batch.revision)
@@ -128,9 +128,7 @@ class ClusterObserver:
         """
         view = self.view()
         acks = view.durability.acks if view.durability else 0
-        return health_problems(
-            view, self.nodes, self._direct_nodes if acks else (), self._ack_sites
-        )
+        return health_problems(view, self.nodes, self._counted if acks else (), self._ack_sites)
 
     def lag(self) -> int:
         """Return how far the slowest replica has yet to apply, in the engine's position unit."""

@@ -33,15 +33,15 @@ def node_parts(state_dir: Path, node: str) -> dict[str, ProcessName]:
     """Return those of the node's agent, router, guard and database that are running."""
     parts = {}
     for part, command in (("agent", "run"), ("router", "router")):
-        process = read_pid_file(state_dir / "run" / f"{part}.pid", _matcher(command, node))
-        if process is not None:
-            parts[part] = ProcessName(process.pid, process.started)
+        found = read_pid_file(state_dir / "run" / f"{part}.pid", _runs(command, node))
+        if found is not None:
+            parts[part] = ProcessName(found.pid, found.started)
     try:
         raw = (state_dir / "guard" / "guard.json").read_bytes()
         status = msgspec.json.decode(raw, type=_GuardStatus)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
         return parts
-    if is_running(status.guard) and _is_daemon_using(arguments_of(status.guard.pid), state_dir):
+    if is_running(status.guard) and _is_ours(arguments_of(status.guard.pid), state_dir):
         parts["guard"] = status.guard
         if is_running(status.database):
             parts["database"] = status.database
@@ -55,23 +55,23 @@ def node_processes(state_dir: Path, node: str, config: Path) -> list[ProcessName
         # An agent or router names the configuration and the node. The other processes name a path
         # in the state directory.
         is_named = {str(config), "--node", node} <= {*arguments}
-        return _is_daemon_using(arguments, config if is_named else state_dir)
+        return _is_ours(arguments, config if is_named else state_dir)
 
     return _families([*node_parts(state_dir, node).values(), *find_processes(belongs)])
 
 
 def processes_under(directory: Path) -> list[ProcessName]:
     """Return the primacy daemons that were started with a path in `directory`, and children."""
-    return _families(find_processes(lambda arguments: _is_daemon_using(arguments, directory)))
+    return _families(find_processes(lambda arguments: _is_ours(arguments, directory)))
 
 
-def _matcher(command: str, node: str) -> Callable[[list[str]], bool]:
+def _runs(command: str, node: str) -> Callable[[list[str]], bool]:
     """Return a test for the arguments of `primacy COMMAND` for this node."""
     spellings = {node, f"--node={node}", f"-n{node}"}
     return lambda arguments: command in arguments and not spellings.isdisjoint(arguments)
 
 
-def _is_daemon_using(arguments: list[str], path: Path) -> bool:
+def _is_ours(arguments: list[str], path: Path) -> bool:
     """Whether this is a primacy daemon using `path`, as opposed to a user's command or editor."""
     if "-m" not in arguments[:-2]:
         return False
@@ -86,11 +86,11 @@ def _is_daemon_using(arguments: list[str], path: Path) -> bool:
 
 def _families(leaders: Iterable[ProcessName]) -> list[ProcessName]:
     """Return the processes with their sessions and descendants, in order, except this one."""
-    processes: dict[ProcessName, None] = {}
+    found: dict[ProcessName, None] = {}
     for leader in leaders:
-        if leader not in processes:
-            processes |= dict.fromkeys([leader, *family(leader)])
-    return [each for each in processes if each.pid != os.getpid()]
+        if leader not in found:
+            found |= dict.fromkeys([leader, *family(leader)])
+    return [each for each in found if each.pid != os.getpid()]
 
 
 def is_running(process: ProcessName) -> bool:
@@ -113,7 +113,7 @@ async def terminate(processes: list[ProcessName], clock: Clock, within_s: float)
     """Ask the processes to exit, and wait until they have or the time is up."""
     send(processes, signal.SIGTERM)
     send(processes, signal.SIGCONT)  # A suspended process would not act on SIGTERM.
-    await _wait_for_exit(processes, clock, clock.now_s() + within_s)
+    await _exited(processes, clock, clock.now_s() + within_s)
 
 
 async def kill_all(find: Callable[[], list[ProcessName]], clock: Clock) -> None:
@@ -126,17 +126,17 @@ async def kill_all(find: Callable[[], list[ProcessName]], clock: Clock) -> None:
                 hint="Check whether a service manager restarts them or a disk is hanging.",
             )
         kill_together(processes.copy)
-        await _wait_for_exit(processes, clock, deadline_s)
+        await _exited(processes, clock, deadline_s)
 
 
-async def _wait_for_exit(processes: list[ProcessName], clock: Clock, deadline_s: float) -> None:
+async def _exited(processes: list[ProcessName], clock: Clock, deadline_s: float) -> None:
     while any(map(is_running, processes)) and clock.now_s() < deadline_s:
         await clock.sleep(POLL_S)
 
 
 async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> None:
     """Shut a node down cleanly. The agent goes first, or it would restart the others."""
-    initial_processes = node_processes(state_dir, node, config)
+    before = node_processes(state_dir, node, config)
     for part in ("agent", "router", "database"):
         if part == "database":
             await shut_down_postgresql(state_dir, clock)
@@ -144,8 +144,7 @@ async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> N
         if process := node_parts(state_dir, node).get(part):
             await terminate([process], clock, EXIT_WITHIN_S)
     await kill_all(
-        lambda: [*filter(is_running, initial_processes), *node_processes(state_dir, node, config)],
-        clock,
+        lambda: [*filter(is_running, before), *node_processes(state_dir, node, config)], clock
     )
 
 

@@ -29,12 +29,10 @@ async def prepare_epoch(
     # Only the nodes of a linked site have this file.
     if not (state_dir / BLOCKED_FILE).exists():
         return
-    durability, _ = await read(store, DURABILITY_KEY, DurabilityRecord)
+    before, _ = await read(store, DURABILITY_KEY, DurabilityRecord)
     # Writes may be lost if another node was primary without waiting for replicas, or if an operator
     # has requested this failover.
-    was_asynchronous = (
-        durability is not None and durability.acks == 0 and durability.primary.node != node
-    )
+    was_asynchronous = before is not None and before.acks == 0 and before.primary.node != node
     if was_asynchronous or (await store.range(FAILOVER_KEY)).items:
         await store.txn(Txn(then=(Put(LOSS_KEY, encoded(epoch)),)))
     lineage = await current_lineage(store, cluster_id)

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, NamedTuple
+from typing import IO
 
 from primacy.clock import Clock
 from primacy.driver.connection import Connection
@@ -67,13 +67,6 @@ def state_of(site: Site, what: str = "this site") -> SiteState:
     return state
 
 
-class _Goal(NamedTuple):
-    """A position in the peer's log, and origin positions that include everything before it."""
-
-    log_position: str
-    positions: Positions
-
-
 class Receiver:
     """One attempt to run a link.
 
@@ -93,15 +86,16 @@ class Receiver:
         self._run = run
         self._site = site
         self._peer = peer
-        self._apply_lock = turn
+        self._turn = turn
         self._scratch = scratch
         self._clock = clock
-        self._site_state = state_of(site)
-        self._position = self._site_state.cursors.get(run.peer, OLDEST)
+        self._own = state_of(site)
+        self._position = self._own.cursors.get(run.peer, OLDEST)
         self._saved_s = self._level_due_s = clock.now_s()
         self._trusts_clock_until_s = -math.inf
         self._gate = FeatureGate(scratch)
-        self._goal: _Goal | None = None
+        self._goal: tuple[str, Positions] | None = None
+        """A position in the peer's log, and origin positions that include everything before it."""
 
     def run(self) -> None:
         self._set_goal()
@@ -126,38 +120,36 @@ class Receiver:
         # Read the log position first, so that the origin positions cover everything before it.
         position = read_page(self._peer, Request(NOW)).position
         peer = state_of(Site(self._peer), f"site {self._run.peer}")
-        check_peer_state(self._site_state, peer, self._run.peer)
-        self._record_peer_level(peer)
-        self._goal = _Goal(position, peer.positions)
+        check_peer_state(self._own, peer, self._run.peer)
+        self._note_level(peer)
+        self._goal = position, peer.positions
         self._skip_to_goal()
 
-    def _record_peer_level(self, peer: SiteState) -> None:
+    def _note_level(self, peer: SiteState) -> None:
         """Record whether the peer can merge UNIQUE constraints yet, once this site itself can."""
-        state = self._site_state
+        own = self._own
         name = self._run.peer
         # From feature level 4, a site can withhold a row that violates a constraint.
         is_older = not peer.can_withhold
-        is_outdated = not state.can_withhold or is_older != (name in state.older_sites)
-        if is_outdated and (state.can_withhold or self._gate.allows(Level.V4)):
+        is_outdated = not own.can_withhold or is_older != (name in own.older_sites)
+        if is_outdated and (own.can_withhold or self._gate.allows(Level.V4)):
             self._site.note_peer(name, is_older=is_older)
-            self._site_state = state_of(self._site)
+            self._own = state_of(self._site)
         self._level_due_s = self._clock.now_s() + LEVEL_EVERY_S
 
     def _watch_levels(self) -> None:
         """Until both sites have been upgraded, look for that from time to time."""
-        is_waiting = (
-            not self._site_state.can_withhold or self._run.peer in self._site_state.older_sites
-        )
+        is_waiting = not self._own.can_withhold or self._run.peer in self._own.older_sites
         if is_waiting and self._clock.now_s() > self._level_due_s:
-            self._record_peer_level(state_of(Site(self._peer), f"site {self._run.peer}"))
+            self._note_level(state_of(Site(self._peer), f"site {self._run.peer}"))
 
     def _has_reached(self, positions: Positions) -> bool:
-        self._site_state = state_of(self._site)
-        return all(has_seen(self._site_state.positions, stamp) for stamp in positions.values())
+        self._own = state_of(self._site)
+        return all(has_seen(self._own.positions, stamp) for stamp in positions.values())
 
     def _skip_to_goal(self) -> None:
-        if self._goal is not None and self._has_reached(self._goal.positions):
-            self._position, self._goal = self._goal.log_position, None
+        if self._goal is not None and self._has_reached(self._goal[1]):
+            self._position, self._goal = self._goal[0], None
 
     def _stand_by(self) -> None:
         """Keep the position recent, so that a repaired ring need not read the whole log."""
@@ -183,7 +175,7 @@ class Receiver:
             if spool.tell() or self._is_save_due():
                 self._apply_spool(spool)
         if batch.is_newest and self._goal is not None:
-            if not self._has_reached(self._goal.positions):
+            if not self._has_reached(self._goal[1]):
                 raise self._expired()
             self._goal = None
         # An empty batch from the middle of the log does not show that a stopped link works again.
@@ -203,9 +195,9 @@ class Receiver:
         """
         is_trusted = self._clock.now_s() < self._trusts_clock_until_s
         try:
-            with self._apply_lock, self._site.ignoring_skew() if is_trusted else nullcontext():
-                self._site_state = state_of(self._site)
-                self._apply(_unseen(spool, self._site_state.positions))
+            with self._turn, self._site.ignoring_skew() if is_trusted else nullcontext():
+                self._own = state_of(self._site)
+                self._apply(_unseen(spool, self._own.positions))
         except MergeStopped as error:
             if error.reason != "skew" or not self._site.agrees_on_time(Site(self._peer)):
                 raise
@@ -216,9 +208,9 @@ class Receiver:
         request = Request(
             self._position,
             WAIT_S if self._run.is_caught_up else 0.0,
-            self._site_state.name,
+            self._own.name,
             # The highest position keeps the peer from sending this site's own changes back.
-            self._site_state.positions | {self._site_state.origin: INTEGER_MAX},
+            self._own.positions | {self._own.origin: INTEGER_MAX},
         )
         batch = ask_feed(self._peer, request)
         if not isinstance(batch, Batch):
@@ -241,8 +233,8 @@ class Receiver:
     def _expired(self) -> LinkStopped:
         return LinkStopped(
             "expired",
-            f"site {self._site_state.name} was away for too long: it lacks changes that are no"
-            f" longer in the log of {self._run.peer}",
+            f"site {self._own.name} was away for too long: it lacks changes that are no longer in"
+            f" the log of {self._run.peer}",
             hint="Unless another link supplies them, replace this site by one that starts from"
             " `primacy link copy`. To allow longer outages, raise sqlite.log_keep_mb.",
         )

@@ -148,17 +148,15 @@ class Site:
             return None
         ((*identity, positions, sites, cursors, older, conflicts),) = execute(_STATE)
         name, origin, lineage, baseline = identity
+        positions = from_json(positions, Positions)
+        sites, cursors = (
+            from_json(sites, dict[int, str]),
+            msgspec.json.decode(cursors),
+        )
+        # These are `can_withhold` and `older_sites`.
+        levels = (WITHHELD,) in tables, from_json(older, frozenset[str])
         return SiteState(
-            name,
-            origin,
-            lineage,
-            baseline,
-            positions=from_json(positions, Positions),
-            sites=from_json(sites, dict[int, str]),
-            cursors=msgspec.json.decode(cursors),
-            conflicts=conflicts,
-            can_withhold=(WITHHELD,) in tables,
-            older_sites=from_json(older, frozenset[str]),
+            name, origin, lineage, baseline, positions, sites, cursors, conflicts, *levels
         )
 
     def linked_state(self) -> SiteState:
@@ -175,12 +173,12 @@ class Site:
         `cursor` is that peer's name and the position in its feed after the messages.
         """
         batches = _batches(messages)
-        first_two = list(islice(batches, 2))
+        first = list(islice(batches, 2))
         # A single request is atomic without an explicit transaction.
-        if len(first_two) == 1:
-            return self._apply_batch(first_two[0], cursor)
+        if len(first) == 1:
+            return self._apply_batch(first[0], cursor)
         with self._transaction(read_only=False):
-            return sum(self._apply_batch(each, cursor) for each in chain(first_two, batches))
+            return sum(self._apply_batch(each, cursor) for each in chain(first, batches))
 
     def agrees_on_time(self, other: "Site") -> bool:
         """Whether the other site's clock is now ahead by no more than the limit for skew."""
@@ -279,8 +277,7 @@ class Site:
         """
         reply = self._call(Restore(conflict_id, dict(values or {})))
         if reply.stopped is not None:
-            _, message, hint = reply.stopped
-            raise NotRestorable(message, hint=hint)
+            raise NotRestorable(reply.stopped[1], hint=reply.stopped[2])
         return reply.count
 
     def discard(self, conflict_id: int) -> int:
@@ -305,8 +302,7 @@ class Site:
         while True:
             reply = self._call(Apply(messages, self._max_skew_s, cursor, answers))
             if reply.stopped is not None:
-                reason, message, hint = reply.stopped
-                raise MergeStopped(reason, message, hint=hint)
+                raise MergeStopped(reply.stopped[0], reply.stopped[1], hint=reply.stopped[2])
             if not reply.questions:
                 return reply.count
             if answers and not self._connection.in_transaction:

@@ -27,10 +27,8 @@ def sources(site: SiteRecord, failing: Collection[str]) -> list[str]:
             return [name for name in names if site.hub in (site.name, name)]
         case "ring":
             # Go backwards around the ring. For the site c, that gives b, a, e, d.
-            nearest_first = sorted(names, key=lambda name: (name < site.name, name), reverse=True)
-            first_working = next(
-                (index for index, name in enumerate(nearest_first) if name not in failing), None
-            )
-            return nearest_first if first_working is None else nearest_first[: first_working + 1]
+            nearest = sorted(names, key=lambda name: (name < site.name, name), reverse=True)
+            working = next((at for at, name in enumerate(nearest) if name not in failing), None)
+            return nearest if working is None else nearest[: working + 1]
         case _:
             assert_never(site.topology)

@@ -51,10 +51,7 @@ def compare(prints: Mapping[str, Fingerprint]) -> Comparison:
         definitions=definitions,
         reordered=[name for name in reordered if name not in different],
         sites={
-            site: {
-                name: TableChecksum(*count_and_checksum)
-                for name, count_and_checksum in each.tables.items()
-            }
+            site: {name: TableChecksum(*found) for name, found in each.tables.items()}
             for site, each in prints.items()
         },
     )
@@ -78,24 +75,24 @@ async def verify(
     deadline_s = clock.now_s() + within_s
     while True:
         is_late = clock.now_s() >= deadline_s
-        first, *others = _read_each_site(urls, engine.positions).values()
+        first, *others = _at_each(urls, engine.positions).values()
         if is_late or all(each == first for each in others):
             progress("computing checksums")
-            comparison = compare(_read_each_site(urls, engine.fingerprint))
+            comparison = compare(_at_each(urls, engine.fingerprint))
             if is_late or comparison.is_drained:
                 return comparison
         progress("waiting for the sites to apply the same changes")
         await clock.sleep(POLL_S)
 
 
-def _read_each_site(urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
+def _at_each(urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
     """Call `read` with each site's URL in parallel, and return the results by site."""
 
-    def read_site(site: str) -> T:
+    def named(site: str) -> T:
         try:
             return read(urls[site])
         except PrimacyError as error:
             raise Unavailable(f"cannot read site {site}: {error.what}", hint=error.hint) from error
 
     with ThreadPoolExecutor(len(urls)) as threads:
-        return dict(zip(urls, threads.map(read_site, urls), strict=True))
+        return dict(zip(urls, threads.map(named, urls), strict=True))

@@ -120,11 +120,9 @@ def server_setting_problems(config: Config) -> list[Problem]:
 
 def upgraded_node(config: Config) -> NodeId:
     """Return a data node, preferably one of this host whose programs an upgrade has chosen."""
-    local_nodes = [node for node in config.data_nodes if os.access(config.state_dir(node), os.F_OK)]
-    upgraded_nodes = (
-        node for node in local_nodes if read_installations(config.state_dir(node)).directories
-    )
-    return next(upgraded_nodes, (local_nodes or config.data_nodes)[0])
+    here = [node for node in config.data_nodes if os.access(config.state_dir(node), os.F_OK)]
+    upgraded = (node for node in here if read_installations(config.state_dir(node)).directories)
+    return next(upgraded, (here or config.data_nodes)[0])
 
 
 def adapter_for(config: Config) -> EngineAdapter:

@@ -42,12 +42,12 @@ def check_run(config: Config, node: str) -> None:
     # Start from the addresses that the agent has saved, in case the resolver does not answer.
     names.use_file(config.state_dir(node), follows=False)
     _check_own_name(config, node)
-    setting_keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
+    keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
     if _has_router(config, node):
-        setting_keys -= {*ROUTER_PORTS}
+        keys -= {*ROUTER_PORTS}
     if _has_server(config, node):
-        setting_keys -= {*SERVER_PORTS}
-    problems = list(_port_problems(config, node, setting_keys))
+        keys -= {*SERVER_PORTS}
+    problems = list(_port_problems(config, node, keys))
     problems += _api_problems(config, node)
     catch_up(config.network(node).tls)  # Replaces a certificate that expired during a downtime.
     problems += tls_problems(config, node)
@@ -85,29 +85,23 @@ def check_bundle(config: Config, node: str) -> None:
 
 def _check_own_name(config: Config, node: str) -> None:
     """Refuse to listen on loopback because of the host's own name, if other nodes are elsewhere."""
-    own_node = config.node(node)
-    if own_node.listen or is_loopback(own_node.host):
+    own = config.node(node)
+    if own.listen or is_loopback(own.host):
         return
-    other_hosts = {each.host for each in config.nodes.values()} - {own_node.host}
+    others = {each.host for each in config.nodes.values()} - {own.host}
     # This starts the lookup and waits briefly. `known` then reads what has been found.
-    names.wait_for_first([own_node.host])
-    if not all(map(is_loopback, names.known(own_node.host).addresses)):
+    names.wait_for_first([own.host])
+    if not all(map(is_loopback, names.known(own.host).addresses)):
         return
-    names.wait_for_first(other_hosts)
-    has_remote_node = not all(
-        is_loopback(ip) for host in other_hosts for ip in names.known(host).addresses
-    )
+    names.wait_for_first(others)
+    is_apart = not all(is_loopback(ip) for host in others for ip in names.known(host).addresses)
     # The addresses so far may be saved ones, so wait for the resolver before refusing.
-    if (
-        has_remote_node
-        and (addresses := names.awaited(own_node.host))
-        and all(map(is_loopback, addresses))
-    ):
+    if is_apart and (addresses := names.awaited(own.host)) and all(map(is_loopback, addresses)):
         rule = (
             f"this host resolves the name to {addresses[0]}, where the other nodes cannot reach"
             f" it. {OWN_NAME_REMEDY}"
         )
-        problem = Problem(f"nodes.{node}.host", own_node.host, rule)
+        problem = Problem(f"nodes.{node}.host", own.host, rule)
         raise ConfigRejected(f"node {node} cannot start here", (problem,))
 
 
@@ -154,32 +148,28 @@ def _refusal(host: str, port: int) -> str | None:
 
 def _has_router(config: Config, node: str) -> bool:
     """Whether the node's router is running, by its PID file or by its arguments."""
-    router_words = {"router", node}
+    own = {"router", node}
     folder = str(config.directory)
 
     def matches(arguments: list[str]) -> bool:
-        return router_words.issubset(arguments) and any(
-            each.startswith(folder) for each in arguments
-        )
+        return own.issubset(arguments) and any(each.startswith(folder) for each in arguments)
 
     pid_file = config.state_dir(node) / "run" / "router.pid"
-    return (
-        read_pid_file(pid_file, router_words.issubset) or find_by_arguments(matches)
-    ) is not None
+    return (read_pid_file(pid_file, own.issubset) or find_by_arguments(matches)) is not None
 
 
 def _has_server(config: Config, node: str) -> bool:
     """Whether the node's server or guard is running, judging by paths in their arguments."""
-    state_dir = config.state_dir(node)
+    place = config.state_dir(node)
 
     def is_server(arguments: list[str]) -> bool:
-        return any(str(state_dir) in each for each in arguments)
+        return any(str(place) in each for each in arguments)
 
     def is_guard(arguments: list[str]) -> bool:
-        return any(each.startswith(f"{state_dir}/guard/") for each in arguments)
+        return any(each.startswith(f"{place}/guard/") for each in arguments)
 
     return (
-        read_pid_file(state_dir / "run" / "db.pid", is_server) or find_by_arguments(is_guard)
+        read_pid_file(place / "run" / "db.pid", is_server) or find_by_arguments(is_guard)
     ) is not None
 
 

@@ -153,30 +153,26 @@ async def apply_plan(
     """
     for line in plan.differences:
         report(line)
-    processes, absent_nodes = await _publish(plan, report, warn)
+    parts, absent = await _publish(plan, report, warn)
     warnings = [
-        f"{node} cannot be reached; it checks and takes the file when it returns"
-        for node in absent_nodes
+        f"{node} cannot be reached; it checks and takes the file when it returns" for node in absent
     ]
-    is_restarting = bool(processes) and may_restart and not absent_nodes
-    delayed_nodes = [] if is_restarting else await _nodes_with_old_delay(plan, absent_nodes)
+    is_restarting = bool(parts) and may_restart and not absent
+    late = [] if is_restarting else await _nodes_with_old_delay(plan, absent)
     warnings += [
-        f"the new delay of {node} is not in force yet; see `primacy status`"
-        for node in delayed_nodes
+        f"the new delay of {node} is not in force yet; see `primacy status`" for node in late
     ]
-    if processes and may_restart and absent_nodes:
+    if parts and may_restart and absent:
         warnings.append("nothing was restarted; run this command again when all nodes are back")
-    if delayed_nodes or (processes and not is_restarting):
+    if late or (parts and not is_restarting):
         return Outcome("written", warnings)
-    if processes:
-        await _restart(plan, processes, progress, timeout_s, report)
-    if not (processes or plan.differences):
+    if parts:
+        await _restart(plan, parts, progress, timeout_s, report)
+    if not (parts or plan.differences):
         return Outcome("nothing is different", warnings)
-    if pending_routers := await _nodes_with_pending_router(plan, absent_nodes, report):
-        warnings.append(
-            f"no router listens yet on {', '.join(pending_routers)}; see `primacy status`"
-        )
-    return Outcome("written" if pending_routers else "in force", warnings)
+    if pending := await _nodes_with_pending_router(plan, absent, report):
+        warnings.append(f"no router listens yet on {', '.join(pending)}; see `primacy status`")
+    return Outcome("written" if pending else "in force", warnings)
 
 
 async def _nodes_with_pending_router(
@@ -187,16 +183,12 @@ async def _nodes_with_pending_router(
     Returns the nodes that have not done so within `LISTENING_WITHIN_S`.
     """
     pending = [node for node in plan.after.members if node not in absent]
-    new_digest, announced = digest(plan.change.text), None
+    wanted, announced = digest(plan.change.text), None
     with suppress(TimeoutError):
         async with store_of(plan.after) as store, asyncio.timeout(LISTENING_WITHIN_S):
             while True:
                 with suppress(Unavailable):
-                    loaded = (
-                        report_of_node
-                        for report_of_node in (await _read_node_files(store)).values()
-                        if report_of_node.running == new_digest
-                    )
+                    loaded = (it for it in (await _seen(store)).values() if it.running == wanted)
                     ready = {each.node for each in loaded if not each.is_router_pending}
                     pending = [node for node in pending if node not in ready]
                 if not pending:
@@ -213,20 +205,16 @@ async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[No
 
     Returns the nodes that have not done so in time. Absent nodes are not waited for.
     """
-    if not (pending_delays := changed_delays(plan.before, plan.after)):
+    if not (late := changed_delays(plan.before, plan.after)):
         return []
     with suppress(TimeoutError, Unavailable):
         async with store_of(plan.before) as store, asyncio.timeout(DELAYED_WITHIN_S):
-            while pending_delays.keys() - set(absent):
+            while late.keys() - set(absent):
                 await SystemClock().sleep(POLL_S)
                 statuses = (await read_prefix(store, NODES_PREFIX, NodeStatus)).values()
                 in_force = {each.node: each.delay_s for each in statuses}
-                pending_delays = {
-                    node: delay_s
-                    for node, delay_s in pending_delays.items()
-                    if in_force.get(node) != delay_s
-                }
-    return list(pending_delays)
+                late = {node: it for node, it in late.items() if in_force.get(node) != it}
+    return list(late)
 
 
 # ---- Distribution
@@ -255,7 +243,7 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
             await store.txn(Txn(then=(Put(LEASE_RAISED_KEY, now),)))
         if (await store.range(POLICY_KEY)).items:
             report("[durability] is overridden by `primacy durability set` until you reset it")
-        seen = await _read_node_files(store)
+        seen = await _seen(store)
     is_loaded = all(seen[each].running == digest(change.text) for each in present)
     if is_loaded and needs_no_restart(changed):
         return (), absent
@@ -324,28 +312,24 @@ async def distribute(  # noqa: PLR0913 - the last three are options.
     Raises `Conflict` if a host has a different file or refuses the change, and `Unavailable` if one
     does not respond.
     """
-    node_files = await _read_node_files(store)
+    seen = await _seen(store)
     published, mod = await read(store, CONFIG_KEY, ConfigRecord)
     # After an incomplete earlier attempt, some hosts still have the files that it was to replace.
-    replaced_digests = (
+    applied = (
         ()
         if published is None or published.digest != change.base
         else (published.base, *published.earlier)
     )
     # A host whose own checks refused that attempt has an older file, which may be replaced too.
-    refusing_digests = [each.file for each in node_files.values() if each.problem.startswith(UNFIT)]
-    _check_same_file(
-        node_files,
-        members,
-        (change.base, digest(change.text), *set(refusing_digests) & set(replaced_digests)),
-    )
+    unfit = [each.file for each in seen.values() if each.problem.startswith(UNFIT)]
+    _check_same(seen, members, (change.base, digest(change.text), *set(unfit) & set(applied)))
     record = ConfigRecord(
         version=1 if published is None else published.version + 1,
         text=change.text,
         base=change.base,
         digest=digest(change.text),
         wall_s=clock.wall_s(),
-        earlier=tuple({each.file for each in node_files.values()}.intersection(replaced_digests)),
+        earlier=tuple({each.file for each in seen.values()}.intersection(applied)),
     )
     put = Put(CONFIG_KEY, encoded(record))
     written = await store.txn(Txn(compares=(unchanged(CONFIG_KEY, mod),), then=(put,)))
@@ -367,24 +351,18 @@ def _update_own_file(path: Path, record: ConfigRecord, warn: Report) -> None:
         warn(f"note: {path} was not updated by this command: {problem}")
 
 
-def _check_same_file(
-    node_files: Mapping[NodeId, ConfigSeen],
-    members: Sequence[NodeId],
-    allowed_digests: Sequence[str],
+def _check_same(
+    seen: Mapping[NodeId, ConfigSeen], members: Sequence[NodeId], files: Sequence[str]
 ) -> None:
-    """Raise `Conflict` unless every member reports a file with one of `allowed_digests`."""
-    differing_nodes = [
-        name
-        for name in members
-        if name not in node_files or node_files[name].file not in allowed_digests
-    ]
-    for name in differing_nodes:
-        if name in node_files and node_files[name].problem.startswith(UNFIT):
+    """Raise `Conflict` unless every member reports a file whose digest is among `files`."""
+    others = [name for name in members if name not in seen or seen[name].file not in files]
+    for name in others:
+        if name in seen and seen[name].problem.startswith(UNFIT):
             hint = "Correct that on its host, or apply another file."
-            raise Conflict(f"{name}: {node_files[name].problem}", hint=hint)
-    if differing_nodes:
+            raise Conflict(f"{name}: {seen[name].problem}", hint=hint)
+    if others:
         raise Conflict(
-            f"these nodes have a different file or have not reported: {', '.join(differing_nodes)}",
+            f"these nodes have a different file or have not reported: {', '.join(others)}",
             hint="If your own file is outdated or edited, replace it with a node's, as"
             " `primacy config fetch` does, and make the change in a copy. Otherwise copy it to"
             " these hosts, start them, and try again.",
@@ -401,11 +379,11 @@ async def _until_written(
             async with store.watch(
                 CONFIG_SEEN_PREFIX, is_prefix=True, from_revision=Revision(found.revision + 1)
             ) as batches:
-                missing = await _nodes_lacking_file(store, members, record)
+                missing = await _missing(store, members, record)
                 if not missing:
                     return
                 async for _ in batches:
-                    missing = await _nodes_lacking_file(store, members, record)
+                    missing = await _missing(store, members, record)
                     if not missing:
                         return
     except TimeoutError:
@@ -415,16 +393,14 @@ async def _until_written(
         ) from None
 
 
-async def _nodes_lacking_file(
-    store: Store, members: Sequence[NodeId], record: ConfigRecord
-) -> list[NodeId]:
+async def _missing(store: Store, members: Sequence[NodeId], record: ConfigRecord) -> list[NodeId]:
     """Return the nodes that lack the new file. Raises `Conflict` if one refuses it."""
-    node_files = await _read_node_files(store)
+    seen = await _seen(store)
     refused = [
-        f"{name}: {node_files[name].problem}"
+        f"{name}: {seen[name].problem}"
         for name in members
         # Version 0 is that of an agent which does not report to which record it refers.
-        if node_files[name].problem and node_files[name].version in (0, record.version)
+        if seen[name].problem and seen[name].version in (0, record.version)
     ]
     if refused:
         raise Conflict(
@@ -432,10 +408,10 @@ async def _nodes_lacking_file(
             hint="Nothing was restarted. Fix the problem on that host, or apply the old file to"
             " revert.",
         )
-    return [name for name in members if node_files[name].file != record.digest]
+    return [name for name in members if seen[name].file != record.digest]
 
 
-async def _read_node_files(store: Store) -> dict[NodeId, ConfigSeen]:
+async def _seen(store: Store) -> dict[NodeId, ConfigSeen]:
     records = await read_prefix(store, CONFIG_SEEN_PREFIX, ConfigSeen)
     return {each.node: each for each in records.values()}
 
@@ -456,31 +432,29 @@ async def unfinished(
 
     Raises `Conflict` unless every host has the file whose digest is `own`.
     """
-    node_files = await _read_node_files(store)
+    seen = await _seen(store)
     present = [each for each in config.members if each not in absent]
-    _check_same_file(node_files, present, (own,))
-    outdated_nodes = [name for name in present if node_files[name].running != own]
-    if not outdated_nodes:
+    _check_same(seen, present, (own,))
+    late = [name for name in present if seen[name].running != own]
+    if not late:
         return ()
-    report(f"already distributed, but not yet loaded by {', '.join(outdated_nodes)}")
-    needs_servers = _may_need_servers(
-        config, path, {node_files[name].running for name in outdated_nodes}
-    )
+    report(f"already distributed, but not yet loaded by {', '.join(late)}")
+    needs_servers = _may_need_servers(config, path, {seen[name].running for name in late})
     return rolling_restart.parts_of(databases=needs_servers, agents=True)
 
 
-def _may_need_servers(config: Config, path: Path, running_digests: Set[str]) -> bool:
+def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
     """Whether the databases must restart, judging by the previous file.
 
     If the agents do not run with that file, the changes are unknown and the result is True.
     """
-    real_path = path.resolve()
+    place = path.resolve()
     try:
-        text = read_config_text(real_path.with_name(real_path.name + PREVIOUS))
+        text = read_config_text(place.with_name(place.name + PREVIOUS))
     except ConfigRejected:
         return True
-    before, _ = parsed(text, config.directory)
-    if before is None or running_digests != {digest(text)}:
+    before = parsed(text, config.directory)[0]
+    if before is None or running != {digest(text)}:
         return True
     return needs_server_restart(changes(before, config))
 

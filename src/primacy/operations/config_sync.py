@@ -60,11 +60,7 @@ LOCK_PAUSE_S = 0.02
 
 
 class ConfigSync:
-    """Follows the published configuration. Every agent, including a witness, calls `run`.
-
-    The agent sets the optional attributes `follow`, `config`, `on_adopted` and `is_router_current`
-    to take part in a change. Without them, only the file is replaced.
-    """
+    """Follows the published configuration. Every agent, including a witness, calls `run`."""
 
     def __init__(
         self, path: Path, node: NodeId, instance: str, *, store: Store, clock: Clock, events: Sink
@@ -87,7 +83,7 @@ class ConfigSync:
         """Passes such settings on to the node's other processes. Returns whether it could."""
         self.is_router_current: Callable[[], Awaitable[bool]] | None = None
         """Returns whether the node's router listens with the agent's settings."""
-        self._adopted_digest = ""
+        self._adopted = ""
         """The digest of a file whose settings the agent has taken, but has yet to pass on."""
         self._checker = Checker(path, node, store, clock, partial(_needs_check, path))
         self._failed_check = ("", -math.inf, "")
@@ -152,13 +148,13 @@ class ConfigSync:
         elif is_new:
             self._events(Event("config-applied", fields))
         if not problem and self.config is not None and self._running != record.digest:
-            newer, _ = parsed(record.text, self.config.directory)
+            newer = parsed(record.text, self.config.directory)[0]
             if newer is not None and adopt_live_settings(self.config, newer):
-                self._adopted_digest = record.digest
-            if self._adopted_digest == record.digest:
+                self._adopted = record.digest
+            if self._adopted == record.digest:
                 if self.on_adopted is not None and not await self.on_adopted():
                     return "the list of allowed clients cannot be written"
-                self._running, self._adopted_digest = record.digest, ""
+                self._running, self._adopted = record.digest, ""
         return problem
 
     async def _host_problem(self, record: ConfigRecord) -> str:
@@ -252,19 +248,21 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     # This host has the file already.
     if digest(local_text) == record.digest == digest(record.text):
         return False, ""
-    before, _ = parsed(local_text, path.parent)
-    after, problems = parsed(record.text, path.parent)
+    before = parsed(local_text, path.parent)[0]
+    # This is a pair of the new configuration, or None, and its problems.
+    after = parsed(record.text, path.parent)
     # A newer node list replaces the file whatever it was made from.
-    has_newer_nodes = before is not None and is_node_change(before, record)
-    if digest(local_text) not in (record.base, *record.earlier) and not has_newer_nodes:
+    has_nodes = before is not None and is_node_change(before, record)
+    if digest(local_text) not in (record.base, *record.earlier) and not has_nodes:
         return False, (
             f"{path} is not the file that the change was made from, so it was not replaced."
             " Compare it with the other hosts' files and apply again"
         )
-    if before is not None and after is not None:
-        problems += refusals(before, after, allow_nodes=has_newer_nodes)
-        problems += untrusted_code(before, after)
-    if before is None or after is None or problems or digest(record.text) != record.digest:
+    problems = after[1]
+    if before is not None and after[0] is not None:
+        problems += refusals(before, after[0], allow_nodes=has_nodes)
+        problems += untrusted_code(before, after[0])
+    if before is None or after[0] is None or problems or digest(record.text) != record.digest:
         return False, "; ".join(map(str, problems)) or "the text or the file cannot be read"
     replace_config(path, record.text)
     return True, ""
@@ -276,19 +274,17 @@ def untrusted_code(before: Config | None, after: Config) -> list[Problem]:
     Those that `before` has already are left out.
     """
 
-    def code_files(config: Config) -> set[tuple[str, str]]:
+    def files(config: Config) -> set[tuple[str, str]]:
         modules = {("functions", each) for each in config.sql_functions if each.endswith(".py")}
         libraries = product(config.sql_extensions, ("", ".so"))  # SQLite tries both names.
         return modules | {("extensions", name + suffix) for name, suffix in libraries}
 
     problems = []
-    old_files, trusted_config = (code_files(before), before) if before else (set(), after)
-    for key, name in sorted(code_files(after) - old_files) if os.geteuid() == 0 else ():
+    known, current = (files(before), before) if before else (set(), after)
+    for key, name in sorted(files(after) - known) if os.geteuid() == 0 else ():
         try:
-            for node in trusted_config.members:
-                check_loadable(
-                    Path(name), trusted_config.state_dir(node), _owner_of(trusted_config.directory)
-                )
+            for node in current.members:
+                check_loadable(Path(name), current.state_dir(node), _owner_of(current.directory))
         except (Rejected, OSError, ValueError) as error:
             problems.append(Problem(f"sqlite.{key}", repr(name), str(error)))
     return problems
@@ -300,7 +296,7 @@ def _owner_of(directory: Path) -> int:
 
 def is_node_change(config: Config, record: ConfigRecord) -> bool:
     """Whether the stored file has a newer node list than `config`."""
-    stored, _ = parsed(record.text, config.directory)
+    stored = parsed(record.text, config.directory)[0]
     return stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version
 
 
@@ -311,14 +307,14 @@ async def adopted_node_changes(
 
     A list that removes or moves this node is skipped. A change of locations alone does not yield.
     """
-    last_text = ""
+    seen = ""
     while True:
         newer = None
         with contextlib.suppress(PrimacyError):
             text = await asyncio.to_thread(read_text, path)
-            if text != last_text:
-                newer, _ = parsed(text, config.directory)
-                last_text = text
+            if text != seen:
+                newer = parsed(text, config.directory)[0]
+                seen = text
         if (
             newer is not None
             and newer.cluster.nodes_version > config.cluster.nodes_version

@@ -91,51 +91,48 @@ def judge_sealed(
     4. The member that ranks highest is allowed.
     5. A member that has received as much is allowed as a tie, and any other is refused.
     """
-    counted_seals = counting_seals(record, seals, own.epoch)
-    sealed_nodes = tuple(sorted(each.node for each in counted_seals))
-    excluded_nodes = [each.node for each in record.members if each.node in accepted_loss]
-    needed_count = seals_needed(len(record.members), record.acks)
+    counted = counting_seals(record, seals, own.epoch)
+    names = tuple(sorted(each.node for each in counted))
+    excluded = [each.node for each in record.members if each.node in accepted_loss]
+    needed = seals_needed(len(record.members), record.acks)
     # Each excluded member that is not sealed lowers the number of seals needed.
-    needed_count = max(
-        1, needed_count - len([node for node in excluded_nodes if node not in sealed_nodes])
-    )
-    everyone_is_excluded = bool(excluded_nodes) and set(excluded_nodes) == {
+    needed = max(1, needed - len([node for node in excluded if node not in names]))
+    everyone_is_excluded = bool(excluded) and set(excluded) == {
         each.node for each in record.members
     }
-    if everyone_is_excluded and not counted_seals:
+    if everyone_is_excluded and not counted:
         return judge_lossy(
             own,
             seals,
             priority=priority,
             why="the loss of every member of the sync set was accepted",
         )
-    if own not in counted_seals:
+    if own not in counted:
         return Verdict(
             is_allowed=False,
-            counted=sealed_nodes,
+            counted=names,
             reason=f"{own.node} is not in the sync set of epoch {record.epoch}: {shown(record)}",
         )
-    if len(counted_seals) < needed_count:
-        missing = sorted(each.node for each in record.members if each.node not in sealed_nodes)
+    if len(counted) < needed:
+        missing = sorted(each.node for each in record.members if each.node not in names)
         return Verdict(
             is_allowed=False,
-            counted=sealed_nodes,
-            reason=f"{len(counted_seals)} of {needed_count} needed seals for epoch {own.epoch}:"
-            f" an acknowledged write may be only on {', '.join(missing)}",
+            counted=names,
+            reason=f"{len(counted)} of {needed} needed seals for epoch {own.epoch}: an acknowledged"
+            f" write may be only on {', '.join(missing)}",
         )
-    best = max(counted_seals, key=lambda each: rank(each, priority))
+    best = max(counted, key=lambda each: rank(each, priority))
     if best is own or best.node == own.node:
         return Verdict(
             is_allowed=True,
-            counted=sealed_nodes,
-            is_lossy=bool(excluded_nodes),
-            reason=f"most advanced of {len(counted_seals)} sealed ({needed_count} needed)"
-            f" at {own.received}",
+            counted=names,
+            is_lossy=bool(excluded),
+            reason=f"most advanced of {len(counted)} sealed ({needed} needed) at {own.received}",
         )
     return Verdict(
         is_allowed=best.received == own.received,
-        counted=sealed_nodes,
-        is_lossy=bool(excluded_nodes),
+        counted=names,
+        is_lossy=bool(excluded),
         is_tie=best.received == own.received,
         goes_first=best.node,
         reason=f"{best.node} goes first: it is at {best.received}, {own.node} at {own.received}",

@@ -73,14 +73,14 @@ class GtidSet:
     @classmethod
     def of(cls, intervals: Mapping[str, Iterable[Interval]]) -> "GtidSet":
         """Build a set from intervals that may be unordered and may overlap."""
-        merged_parts = ((source, _merged(each)) for source, each in intervals.items())
-        parts = [(source, each) for source, each in merged_parts if each]
-        return cls(tuple(sorted(parts, key=lambda part: _source_sort_key(part[0]))))
+        made = ((source, _merged(each)) for source, each in intervals.items())
+        kept = [(source, each) for source, each in made if each]
+        return cls(tuple(sorted(kept, key=lambda part: _order(part[0]))))
 
     @classmethod
     def parse(cls, text: str) -> "GtidSet":
         """Parse the SQLite engine's or MySQL's notation. Empty text gives the empty set."""
-        return cls.of(_parse_set(text))
+        return cls.of(_read(text))
 
     def __str__(self) -> str:
         return ",".join(
@@ -178,35 +178,29 @@ def _merged(intervals: Iterable[Interval]) -> Intervals:
     merged: list[Interval] = []
     for first, last in sorted(intervals):
         if merged and first <= merged[-1][1] + 1:
-            previous_first, previous_last = merged[-1]
-            merged[-1] = (previous_first, max(previous_last, last))
+            merged[-1] = (merged[-1][0], max(merged[-1][1], last))
         else:
             merged.append((first, last))
     return tuple(merged)
 
 
 def _without(intervals: Intervals, holes: Intervals) -> Iterator[Interval]:
-    """Subtract `holes` from `intervals` in one pass. Both must be sorted and disjoint.
-
-    For example, 1-10 without 3-4 and 9-12 gives 1-2 and 5-8.
-    """
+    """Subtract `holes` from `intervals` in one pass. Both must be sorted and disjoint."""
     first_hole = 0
     for first, last in intervals:
-        # Skip the holes that end before this interval, and so before all later ones.
         while first_hole < len(holes) and holes[first_hole][1] < first:
             first_hole += 1
         begin, hole_index = first, first_hole
         while hole_index < len(holes) and holes[hole_index][0] <= last:
-            hole_first, hole_last = holes[hole_index]
-            if begin < hole_first:
-                yield begin, hole_first - 1
-            begin = hole_last + 1
+            if begin < holes[hole_index][0]:
+                yield begin, holes[hole_index][0] - 1
+            begin = holes[hole_index][1] + 1
             hole_index += 1
         if begin <= last:
             yield begin, last
 
 
-def _source_sort_key(source: str) -> tuple[int, int, str]:
+def _order(source: str) -> tuple[int, int, str]:
     """Sort `node@epoch` sources chronologically, followed by domains and then UUIDs."""
     name, at, epoch = source.partition("@")
     if at:
@@ -222,7 +216,7 @@ def _printed(interval: Interval) -> str:
     return str(first) if first == last else f"{first}-{last}"
 
 
-def _parse_set(text: str) -> dict[str, list[Interval]]:
+def _read(text: str) -> dict[str, list[Interval]]:
     by_source: dict[str, list[Interval]] = {}
     for column, item in _items(text):
         source, colon, rest = item.partition(":")
@@ -234,14 +228,14 @@ def _parse_set(text: str) -> dict[str, list[Interval]]:
             raise _malformed(text, column, item, "expected a colon and intervals after the source")
         name = str(int(match.group())) if match["domain"] else match.group().lower()
         intervals = by_source.setdefault(name, [])
-        part_column = column + len(source) + 1
+        at = column + len(source) + 1
         for part in rest.split(":"):
-            intervals.append(_parse_interval(text, part_column, part))
-            part_column += len(part) + 1
+            intervals.append(_interval(text, at, part))
+            at += len(part) + 1
     return by_source
 
 
-def _parse_interval(text: str, column: int, part: str) -> Interval:
+def _interval(text: str, column: int, part: str) -> Interval:
     match = _INTERVAL.fullmatch(part)
     if match is None:
         raise _malformed(text, column, part, "expected a number or an interval, such as 7 or 1-5")
@@ -266,11 +260,11 @@ def _items(text: str) -> Iterator[tuple[int, str]]:
     if not text.strip():
         return
     # These are the offsets of the commas, with an imaginary one before and after the text.
-    comma_offsets = [-1, *(place for place, letter in enumerate(text) if letter == ","), len(text)]
-    for previous_comma, next_comma in pairwise(comma_offsets):
-        item = text[previous_comma + 1 : next_comma]
-        # Add 1 to pass the comma, and 1 to count columns from 1.
-        yield previous_comma + 2 + len(item) - len(item.lstrip()), item.strip()
+    edges = [-1, *(place for place, letter in enumerate(text) if letter == ","), len(text)]
+    for before, behind in pairwise(edges):
+        item = text[before + 1 : behind]
+        # `before` is the index of the preceding comma. Add 1 to pass it, and 1 to count from 1.
+        yield before + 2 + len(item) - len(item.lstrip()), item.strip()
 
 
 def _malformed(text: str, column: int, item: str, rule: str) -> Rejected:

@@ -164,11 +164,7 @@ def origins(seen_on: NodeId | None, suspects: Mapping[NodeId, SuspectRecord]) ->
 
 
 def on_side_of(mark: SuspectRecord, member: Member) -> SuspectRecord:
-    """Return the mark for another copy that has the same data as the marked one.
-
-    `has_seen_data` stays None if `is_origin` gives the right answer from the node's name alone,
-    since that field needs feature level 7.
-    """
+    """Return the mark for another copy that has the same data as the marked one."""
     follows_from_name = mark.is_origin == (mark.seen_on == member.node)
     return msgspec.structs.replace(
         mark,
@@ -188,21 +184,17 @@ def marks_after_clone(
     the other disputed marks drop it. Nothing changes if the donor has no mark to inherit, or if the
     clone has since been marked as wrong or for an unreplicated change.
     """
-    donor_mark, clone_mark = suspects.get(donor), suspects.get(clone.node)
-    is_marked_since = clone_mark is not None and (
-        clone_mark.is_wrong or clone_mark.seen_on is not None
-    )
-    if donor_mark is None or not donor_mark.is_inherited or is_marked_since:
+    of_donor, of_clone = suspects.get(donor), suspects.get(clone.node)
+    is_marked_since = of_clone is not None and (of_clone.is_wrong or of_clone.seen_on is not None)
+    if of_donor is None or not of_donor.is_inherited or is_marked_since:
         return []
-    changed_marks = [on_side_of(donor_mark, clone)]
-    donor_opponents = [] if donor_mark.is_wrong else opponents(donor_mark, suspects)
+    changed = [on_side_of(of_donor, clone)]
+    opposed = [] if of_donor.is_wrong else opponents(of_donor, suspects)
     for node, mark in suspects.items():
-        others = (
-            {*mark.others, clone.node} if node in donor_opponents else {*mark.others} - {clone.node}
-        )
+        others = {*mark.others, clone.node} if node in opposed else {*mark.others} - {clone.node}
         if node != clone.node and not mark.is_wrong and others != set(mark.others):
-            changed_marks.append(msgspec.structs.replace(mark, others=tuple(sorted(others))))
-    return changed_marks
+            changed.append(msgspec.structs.replace(mark, others=tuple(sorted(others))))
+    return changed
 
 
 def has_vote(
@@ -234,17 +226,13 @@ def judge_mismatch(
        would outvote an author, all are disputed instead.
     4. Without a majority, all are disputed.
     """
-    wrong_copies = {
-        Member(each.node, each.incarnation) for each in suspects.values() if each.is_wrong
-    }
-    remaining_groups = [sorted(set(group) - wrong_copies, key=str) for group in groups]
-    sides = [side for side in remaining_groups if side]
+    wrong = {Member(each.node, each.incarnation) for each in suspects.values() if each.is_wrong}
+    sides = [side for group in groups if (side := sorted(set(group) - wrong, key=str))]
     if len(sides) <= 1:
         return Judgement()
     everyone = tuple(each for side in sides for each in side)
-    has_unreplicated_change = any(each.seen_on for each in suspects.values())
-    sides_that_may_win = () if has_unreplicated_change else sides
-    for side in sides_that_may_win:
+    is_for_operator = any(each.seen_on for each in suspects.values())
+    for side in () if is_for_operator else sides:
         if 2 * sum(has_vote(each, copies, suspects) for each in side) > data_node_count:
             losers = tuple(each for each in everyone if each not in side)
             if author := next((each for each in authors if each in losers), None):
@@ -265,8 +253,8 @@ def authors_since(
     def is_author(member: Member) -> bool:
         copy = copies.get(member.node)
         # A clone that was made after the node's last epoch as primary has written nothing.
-        clone_epoch = copy.epoch if copy and copy.replaces != member.incarnation else 0
-        return member.node in last_epochs and last_epochs[member.node] >= clone_epoch
+        made_in = copy.epoch if copy and copy.replaces != member.incarnation else 0
+        return member.node in last_epochs and last_epochs[member.node] >= made_in
 
     return sorted(filter(is_author, members), key=lambda each: -last_epochs[each.node])
 

@@ -71,48 +71,48 @@ def plan(
     A replica attaches only to a node that is already attached, so no cycle can form.
     """
     by_name = {each.node: each for each in replicas if each.node != primary}
-    preferences = {node: _preferred_upstream(primary, by_name[node], policy) for node in by_name}
-    preferred_upstreams = {node: preferred for node, (preferred, _) in preferences.items()}
-    attachments: dict[NodeId, Attachment] = {}
-    child_counts: dict[NodeId, int] = {}
+    wanted = {node: _wanted(primary, by_name[node], policy) for node in by_name}
+    wanted_upstreams = {node: up for node, (up, _) in wanted.items()}
+    chosen: dict[NodeId, Attachment] = {}
+    children: dict[NodeId, int] = {}
 
     def obstacle(candidate: NodeId) -> str | None:
         if candidate not in by_name:
             return f"{candidate} is not a replica of this cluster"
-        if candidate not in attachments:
+        if candidate not in chosen:
             return f"the configured upstreams form a cycle through {candidate}"
         if not by_name[candidate].serves:
             return f"{candidate} is not serving its log"
-        if child_counts.get(candidate, 0) >= policy.children_max:
+        if children.get(candidate, 0) >= policy.children_max:
             return f"{candidate} serves {policy.children_max} already"
         return None
 
     # Nodes nearer to the primary go first. Each moves up its chain until a node can serve it.
-    for node in sorted(by_name, key=lambda each: (len(way_up(each, preferred_upstreams)), each)):
-        upstream, reason = preferences[node]
+    for node in sorted(by_name, key=lambda each: (len(way_up(each, wanted_upstreams)), each)):
+        upstream, reason = wanted[node]
         tried: set[NodeId] = set()
         while upstream != primary and (why := obstacle(upstream)) is not None:
             reason = why
             tried.add(upstream)
-            next_upstream = preferred_upstreams.get(upstream, primary)
-            upstream = primary if next_upstream in tried or next_upstream == node else next_upstream
-        attachments[node] = Attachment(node=node, upstream=upstream, reason=reason)
-        child_counts[upstream] = child_counts.get(upstream, 0) + 1
-    return attachments
+            above = wanted_upstreams.get(upstream, primary)
+            upstream = primary if above in tried or above == node else above
+        chosen[node] = Attachment(node=node, upstream=upstream, reason=reason)
+        children[upstream] = children.get(upstream, 0) + 1
+    return chosen
 
 
 def way_up(node: NodeId, upstreams: Mapping[NodeId, NodeId]) -> list[NodeId]:
     """List a node's chain of upstreams, ending at the root or at the first repeated node."""
-    chain: list[NodeId] = []
+    way: list[NodeId] = []
     seen = {node}
-    upstream = upstreams.get(node)
-    while upstream is not None:
-        chain.append(upstream)
-        if upstream in seen:
+    above = upstreams.get(node)
+    while above is not None:
+        way.append(above)
+        if above in seen:
             break
-        seen.add(upstream)
-        upstream = upstreams.get(upstream)
-    return chain
+        seen.add(above)
+        above = upstreams.get(above)
+    return way
 
 
 def is_cycle(node: NodeId, path: Sequence[NodeId]) -> bool:
@@ -120,9 +120,7 @@ def is_cycle(node: NodeId, path: Sequence[NodeId]) -> bool:
     return node in path
 
 
-def _preferred_upstream(
-    primary: NodeId, replica: Replica, policy: TopologyPolicy
-) -> tuple[NodeId, str]:
+def _wanted(primary: NodeId, replica: Replica, policy: TopologyPolicy) -> tuple[NodeId, str]:
     """Return the upstream that a replica should have if all nodes are up, and the reason."""
     if policy.shape is Shape.STAR:
         return primary, "all replicas replicate directly from the primary"

@@ -27,8 +27,7 @@ class Load:
         """
         last, self._last = self._last, (now_s, used_s)
         if last is not None:
-            last_at_s, last_used_s = last
-            self.busy = min(1.0, (used_s - last_used_s) / (now_s - last_at_s))
+            self.busy = min(1.0, (used_s - last[1]) / (now_s - last[0]))
         is_full = self.busy >= SATURATED and connections > 1
         self._full_samples = self._full_samples + 1 if is_full else 0
         if self._full_samples >= SATURATED_SAMPLES:

@@ -5,8 +5,8 @@ another server without the client noticing, and after `hold_s` it sends an error
 passed, the session ends when either side does.
 
 `BaseSession` finds the server, and is shared with session mode. `Session` copies the bytes in `tcp`
-mode. A destination, which `route` chooses, is this node's database or the router of another node.
-It has an `epoch` only if it is the primary.
+mode. `found` is always a destination that `route` has chosen: this node's database, or the router
+of another node. It has an `epoch` only if it is the primary.
 
 A session's `Intent` is read-write or read-only. Its `Purpose` tells a plain client from a *movable*
 session, which another router runs in session mode, and from an *auxiliary* connection, which a
@@ -186,7 +186,7 @@ class BaseSession(ABC, Generic[ClientT]):
     async def run(self) -> Outcome: ...
 
     @abstractmethod
-    async def _try(self, destination: Destination, deadline_s: float) -> bool:
+    async def _try(self, found: Destination, deadline_s: float) -> bool:
         """Try one server. Return True if it has taken the session or the client has left."""
 
     async def turn_away(self, error: bytes) -> None:
@@ -212,8 +212,8 @@ class BaseSession(ABC, Generic[ClientT]):
         if self._arrival.forwarded is not None or not (outage := context.outage()):
             return ""
         question = Question(here=context.here, intent=self.intent)
-        destination = route(question, context.view(), context.policy, now_s=self._now_s())
-        has_replica = isinstance(destination, Destination) and destination.epoch is None
+        found = route(question, context.view(), context.policy, now_s=self._now_s())
+        has_replica = isinstance(found, Destination) and found.epoch is None
         return "" if has_replica else outage
 
     async def _reach(self) -> str | None:
@@ -225,25 +225,25 @@ class BaseSession(ABC, Generic[ClientT]):
             self._woken.clear()
             deadline_s = self._hold_until_s(deadline_s)
             view = self._context.view()
-            destination = route(self._question(), view, self._context.policy, now_s=self._now_s())
-            match destination:
+            found = route(self._question(), view, self._context.policy, now_s=self._now_s())
+            match found:
                 case Refuse(reason):
                     return reason
                 case Hold(reason):
                     wait_until_s = deadline_s
                     self._note_hold(reason)
-                case ToDatabase() if not self._is_permitted(destination):
-                    self._note_hold(f"{destination.node} is opening epoch {destination.epoch}")
+                case ToDatabase() if not self._is_permitted(found):
+                    self._note_hold(f"{found.node} is opening epoch {found.epoch}")
                     self._context.await_page()
                     wait_until_s = deadline_s
                 case ToDatabase() | ToPeer():
-                    if await self._try(destination, deadline_s):
+                    if await self._try(found, deadline_s):
                         return None
                     changed = self._context.view() is not view
                     wait_until_s = loop.time() + (0.0 if changed else pause_s)
                     pause_s = min(pause_s * 2, RETRY_MAX_S)
                 case _:
-                    assert_never(destination)
+                    assert_never(found)
             deadline_s = self._hold_until_s(deadline_s)  # An attempt can be held beyond it.
             if loop.time() >= deadline_s:
                 return self._gate_problem() or self._last_problem
@@ -255,15 +255,11 @@ class BaseSession(ABC, Generic[ClientT]):
         problem = gate.problem() if gate is not None and self.intent is Intent.RW else ""
         return problem and f"the router holds the primary's replies, because {problem}"
 
-    def _gate_for(self, destination: Destination) -> Gate | None:
+    def _gate_for(self, found: Destination) -> Gate | None:
         """The gate applies to the clients of read-write ports, at the router beside the primary."""
         forwarded = self._arrival.forwarded
         is_reader = self.intent is Intent.RO or (forwarded is not None and forwarded.is_reader)
-        if (
-            is_reader
-            or self._purpose is Purpose.AUXILIARY
-            or not isinstance(destination, ToDatabase)
-        ):
+        if is_reader or self._purpose is Purpose.AUXILIARY or not isinstance(found, ToDatabase):
             return None
         return self._context.gate
 
@@ -278,60 +274,60 @@ class BaseSession(ABC, Generic[ClientT]):
         """Return the deadline for finding a server. A subclass may postpone it."""
         return deadline_s
 
-    async def _connect(self, server: Side, destination: Destination) -> None:
+    async def _connect(self, server: Side, found: Destination) -> None:
         """Connect `server`. After a failure it is not open, and `_last_problem` has the reason."""
-        address = self._address_of(destination)
+        address = self._address_of(found)
         if address is None:
-            self._last_problem = f"{destination.node} is not in this router's configuration"
+            self._last_problem = f"{found.node} is not in this router's configuration"
             return
-        self._last_problem = f"{destination.node} closed the connection before it answered"
-        network = self._context.network if isinstance(destination, ToPeer) else PLAIN
+        self._last_problem = f"{found.node} closed the connection before it answered"
+        network = self._context.network if isinstance(found, ToPeer) else PLAIN
         server.limit_silence(self._context.silent_s)
         try:
             await network.connect(address, server, tcp_s=CONNECT_TIMEOUT_S)
         except TimeoutError:
-            self._last_problem = f"{destination.node} ({address}) does not accept connections"
+            self._last_problem = f"{found.node} ({address}) does not accept connections"
         except OSError as error:
-            self._last_problem = f"{destination.node} ({address}) cannot be reached: {error}"
+            self._last_problem = f"{found.node} ({address}) cannot be reached: {error}"
 
-    async def _open(self, server: Link, destination: Destination, purpose: Purpose) -> None:
+    async def _open(self, server: Link, found: Destination, purpose: Purpose) -> None:
         """Connect `server` and send any PROXY header. Raises `OSError` if that fails."""
-        await self._connect(server, destination)
+        await self._connect(server, found)
         if not server.is_open:
             raise ConnectionRefusedError(self._last_problem)
-        server.write(self._preface(destination, purpose))
+        server.write(self._preface(found, purpose))
 
     @asynccontextmanager
     async def _auxiliary(
-        self, destination: Destination, purpose: Purpose = Purpose.AUXILIARY
+        self, found: Destination, purpose: Purpose = Purpose.AUXILIARY
     ) -> AsyncIterator[Link]:
         """Open a further connection to a server. Raises `OSError`, also after `AUXILIARY_S`."""
         async with asyncio.timeout(AUXILIARY_S):
             with closing(Link(lambda: None, None)) as link:
-                await self._open(link, destination, purpose)
+                await self._open(link, found, purpose)
                 yield link
 
-    async def _send(self, request: bytes, destination: Destination, purpose: Purpose) -> None:
+    async def _send(self, request: bytes, found: Destination, purpose: Purpose) -> None:
         """Return once the receiver has closed the connection, which means that it has acted."""
         with suppress(OSError):
-            async with self._auxiliary(destination, purpose) as link:
+            async with self._auxiliary(found, purpose) as link:
                 link.write(request)
                 await link.read(1)
 
-    def _address_of(self, destination: Destination) -> Address | None:
-        match destination:
+    def _address_of(self, found: Destination) -> Address | None:
+        match found:
             case ToDatabase(node, _):
                 address = self._context.databases.get(node)
                 return None if address is None else self._context.network.local(address)
             case ToPeer(node, _):
                 return self._context.peer_addresses.get(node)
             case _:
-                assert_never(destination)
+                assert_never(found)
 
-    def _preface(self, destination: Destination, purpose: Purpose = Purpose.CLIENT) -> bytes:
+    def _preface(self, found: Destination, purpose: Purpose = Purpose.CLIENT) -> bytes:
         """Return the PROXY header that identifies the client, if one is needed."""
         ends = self._arrival.ends
-        match destination:
+        match found:
             case ToDatabase():
                 return encode(ends) if self._context.send_proxy_header else b""
             case ToPeer(_, epoch):
@@ -343,11 +339,11 @@ class BaseSession(ABC, Generic[ClientT]):
                 )
                 return encode(ends, forwarded, context.secret)
             case _:
-                assert_never(destination)
+                assert_never(found)
 
-    def _is_permitted(self, destination: Destination) -> bool:
-        """Whether the destination's replies may pass now. For a primary, its lease must hold."""
-        match destination:
+    def _is_permitted(self, found: Destination) -> bool:
+        """Whether replies from `found` may pass now. For a primary, its lease must hold."""
+        match found:
             case ToDatabase(_, epoch):
                 return epoch is None or self._context.permits.permits(epoch)
             case ToPeer(_, None):
@@ -356,7 +352,7 @@ class BaseSession(ABC, Generic[ClientT]):
                 view = self._context.view()
                 return is_confirmed(view, self._context.policy, now_s=self._now_s())
             case _:
-                assert_never(destination)
+                assert_never(found)
 
     def may_pass(self) -> bool:
         """Whether the server's replies may be sent to the client at this moment."""
@@ -448,30 +444,30 @@ class Session(BaseSession[ClientSide]):
         """Deliver a refusal to the client. The caller closes the connection."""
         self._client.write(error)
 
-    def _server_side(self, _destination: Destination, /) -> ServerSide:
+    def _server_side(self, _found: Destination, /) -> ServerSide:
         """Create the server's socket. A subclass may return one that watches the replies."""
         return ServerSide(self)
 
-    async def _try(self, destination: Destination, deadline_s: float) -> bool:
-        """Connect and wait for the server's first byte. Return False to try another server."""
-        pacer = self._context.pacers[destination.node]
+    async def _try(self, found: Destination, deadline_s: float) -> bool:
+        """Connect to `found` and wait for its first byte. Return False to try another server."""
+        pacer = self._context.pacers[found.node]
         timeout_s = ANSWER_TIMEOUT_S
-        # The pacer postpones this deadline until `timeout_s` after the server's latest answer to
-        # any client. There is no alternative to the primary, so it gets more time.
-        answer_deadline_s = asyncio.get_running_loop().time() + timeout_s
-        if destination.epoch is not None:
-            answer_deadline_s = max(answer_deadline_s, deadline_s)
+        # `usual_s` is a deadline. The pacer moves it to `timeout_s` after the server's latest
+        # answer to any client.
+        usual_s = asyncio.get_running_loop().time() + timeout_s
+        if found.epoch is not None:
+            usual_s = max(usual_s, deadline_s)
             timeout_s = max(timeout_s, self._context.hold_s)
-        self._destination = destination
+        self._destination = found
         self._is_withheld = False
-        self._server = server = self._server_side(destination)
-        server.gate = self._gate_for(destination)
+        self._server = server = self._server_side(found)
+        server.gate = self._gate_for(found)
         async with asyncio.TaskGroup() as tasks:
-            connecting = tasks.create_task(self._connect_in_turn(server, destination, pacer))
+            connecting = tasks.create_task(self._connect_in_turn(server, found, pacer))
             connecting.add_done_callback(lambda _: self.wake())
             while True:
                 self._woken.clear()
-                until_s = pacer.extended(answer_deadline_s, timeout_s)
+                until_s = pacer.extended(usual_s, timeout_s)
                 is_over = server.has_answered or server.is_gone or self._must_give_up(until_s)
                 if is_over or (connecting.done() and not server.is_open):
                     break
@@ -488,8 +484,8 @@ class Session(BaseSession[ClientSide]):
         server.abort()
         self._destination = None
         self._client.release(PauseReason.SWITCHOVER)
-        if destination.epoch is None:
-            self._avoid.add(destination.node)
+        if found.epoch is None:
+            self._avoid.add(found.node)
         return self._client.is_gone
 
     def _must_give_up(self, until_s: float) -> bool:
@@ -509,15 +505,13 @@ class Session(BaseSession[ClientSide]):
         self._last_problem = reason or self._last_problem
         return reason is not None
 
-    async def _connect_in_turn(
-        self, server: ServerSide, destination: Destination, pacer: Pacer
-    ) -> None:
+    async def _connect_in_turn(self, server: ServerSide, found: Destination, pacer: Pacer) -> None:
         """Connect once the server's queue allows it, and keep the turn until the server answers.
 
         A connection that stays unanswered, perhaps by its client's fault, gives up its turn.
         """
         with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None):
-            await self._connect(server, destination)
+            await self._connect(server, found)
             if server.is_open:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(ANSWER_TIMEOUT_S):

@@ -103,14 +103,14 @@ class Siblings:
         """Start the other processes, and return in each. No thread or event loop may exist yet."""
         kind = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
         self._inboxes = [socket.socketpair(type=kind) for _ in range(self.count)]
-        first_pid = os.getpid()
+        first = os.getpid()
         gc.freeze()  # A collection would write to every object, and so copy the shared pages.
         for index in range(1, self.count):
             if pid := os.fork():
                 self.children[index] = pid
             else:
                 self.index, self.children = index, {}
-                _die_with_parent(first_pid)
+                _end_with(first)
                 return
 
     def end_children(self) -> None:
@@ -128,12 +128,8 @@ class Siblings:
         def count_end() -> None:
             self.own.closed[port] += 1
 
-        local_factory = self._ports[port] = dropping_stale_input(factory, events, on_end=count_end)
-        return (
-            local_factory
-            if self.count == 1
-            else lambda: _Accepted(self, port, local_factory, events)
-        )
+        own = self._ports[port] = dropping_stale_input(factory, events, on_end=count_end)
+        return own if self.count == 1 else lambda: _Accepted(self, port, own, events)
 
     def deal(self, port: Parcel, descriptor: int) -> bool:
         """Assign a connection to the process with the fewest from its port.
@@ -155,15 +151,14 @@ class Siblings:
         return index > 0
 
     def _post(self, index: int, parcel: Parcel, descriptor: int, text: bytes = b"") -> None:
-        """Send a descriptor and a short message to the inbox of another process."""
         socket.send_fds(self._inboxes[index][1], [bytes([parcel]) + text], [descriptor])
 
     async def receive(self, events: Sink) -> None:
         """Serve what arrives in this process's inbox, until cancelled."""
-        inbox, _ = self._inboxes[self.index]
+        inbox = self._inboxes[self.index][0]
         async with asyncio.TaskGroup() as tasks:
             if not self.is_first:
-                tasks.create_task(self._publish_heartbeats())
+                tasks.create_task(self._beat())
             while True:
                 await readable(inbox.fileno())
                 with suppress(BlockingIOError):
@@ -171,13 +166,12 @@ class Siblings:
                         message, descriptors, *_ = socket.recv_fds(inbox, QUESTION_BYTES_MAX, 1)
                         tasks.create_task(self._open(message, descriptors, events))
 
-    async def _publish_heartbeats(self) -> None:
+    async def _beat(self) -> None:
         while True:
             self.own.heartbeat_s = _CLOCK.now_s()
             await _CLOCK.sleep(HEARTBEAT_S)
 
     async def _open(self, message: bytes, descriptors: list[int], events: Sink) -> None:
-        """Serve a parcel: a client's connection, or a question with the socket for its answer."""
         parcel, loop = Parcel(message[0]), asyncio.get_running_loop()
         if not descriptors:  # The kernel has closed it, because this process has too many files.
             if parcel in self._ports:
@@ -207,21 +201,21 @@ class Siblings:
 
     async def find(self, question: bytes, *, within_s: float) -> bytes:
         """Return the first answer of another process that is not empty."""
-        first_answer = b""
+        found = b""
 
         async def ask(index: int) -> None:
-            nonlocal first_answer
+            nonlocal found
             with suppress(OSError):
                 answer = await self.ask(index, Parcel.FIND, question)
-                if answer and not first_answer and not limit.expired():
-                    first_answer = answer
+                if answer and not found and not limit.expired():
+                    found = answer
                     limit.reschedule(0)  # A frozen process need not be waited for.
 
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s) as limit, asyncio.TaskGroup() as tasks:
                 for index in {*range(self.count)} - {self.index}:
                     tasks.create_task(ask(index))
-        return first_answer
+        return found
 
 
 class _Accepted(asyncio.Protocol):
@@ -235,10 +229,10 @@ class _Accepted(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         sock = transport.get_extra_info("socket")
-        with closing(ClientInput(sock, self._events)) as client_input:
+        with closing(ClientInput(sock, self._events)) as waiting:
             # Input that arrived while this process was frozen may have been given up by its
             # client. It is dropped here, because the others cannot know of the freeze.
-            is_stale = not client_input.admits(0)
+            is_stale = not waiting.admits(0)
         if is_stale or self._siblings.deal(self._port, sock.fileno()):
             cast(asyncio.Transport, transport).abort()  # This closes only its own descriptor.
         else:
@@ -278,7 +272,7 @@ async def readable(descriptor: int) -> None:
         loop.remove_reader(descriptor)
 
 
-def _die_with_parent(parent: int) -> None:
+def _end_with(parent: int) -> None:
     """Have the kernel kill this process when `parent` ends, or exit if it already has."""
     os.setsid()  # The kernel may give each session one share of the processors.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -79,7 +79,7 @@ class Surveyor:
                 answered = set(surveys)
 
     async def follow_stored_code(self) -> None:
-        """Publish the primary's blocking code at intervals for `status`, until cancelled."""
+        """Run until cancelled, so that `status` has the finding without anyone having asked."""
         clock, checked_s = self._context.clock, float("-inf")
         while True:
             await clock.sleep(BLOCKING_CODE_EVERY_S)
@@ -92,12 +92,10 @@ class Surveyor:
                     await self._publish_blocking_code()
 
     async def _publish_blocking_code(self) -> None:
-        """Examine the database, and update the store's list of blocking code if it differs."""
         code = await self._mode.blocking_code(self._context) if self._mode else []
         code = code[:BLOCKING_CODE_MAX]
         self._has_blocking_code = bool(code)
-        stored_code, _ = await read(self._store, BLOCKING_CODE_KEY, list[BlockingCode])
-        if code != (stored_code or []):
+        if code != ((await read(self._store, BLOCKING_CODE_KEY, list[BlockingCode]))[0] or []):
             change = (
                 Put(BLOCKING_CODE_KEY, msgspec.msgpack.encode(code))
                 if code
@@ -138,7 +136,7 @@ class Surveyor:
         await write(siblings.count * PAGES_PER_PROCESS - 1, last)
 
     async def _answer_first_process(self, question: bytes) -> bytes:
-        """Write this process's pages when the first process asks. Return b"" if that fails."""
+        """In another process, write the pages of its sessions. No bytes mean that it has failed."""
         name, survey = msgspec.msgpack.decode(question, type=tuple[str, Survey])
         numbers = count(self._context.siblings.index * PAGES_PER_PROCESS)
         with suppress(PrimacyError, TimeoutError):

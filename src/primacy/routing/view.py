@@ -148,19 +148,19 @@ class RouterView:
 
     def has_writes_of(self, epoch: Epoch) -> bool | None:
         """Whether every write acknowledged up to `epoch` is still there. None if not known yet."""
-        last_epoch = self.recorded_epoch
+        last = self.recorded_epoch
         # A major upgrade begins a new history, but its epochs have kept all the data.
         bridged = self.upgrade.bridged_epochs(self.first_epoch) if self.upgrade else range(0)
         if epoch < self.first_epoch and not bridged:
             return False
         # Every later epoch must have kept all earlier writes, unless an upgrade bridges it.
-        epochs_between = (each for each in range(epoch + 1, last_epoch) if each not in bridged)
+        between = (each for each in range(epoch + 1, last) if each not in bridged)
         # An epoch that never opened has no history record, and gets the verdict of the next one.
         # Until the last epoch's record has arrived, a missing verdict does not count as a loss.
-        is_pending = last_epoch not in self.lossless and last_epoch not in bridged
-        if not all(self.lossless.get(Epoch(each), is_pending) for each in epochs_between):
+        is_pending = last not in self.lossless and last not in bridged
+        if not all(self.lossless.get(Epoch(each), is_pending) for each in between):
             return False
-        return last_epoch <= epoch or last_epoch in bridged or self.lossless.get(last_epoch)
+        return last <= epoch or last in bridged or self.lossless.get(last)
 
 
 def listed(view: RouterView, found: RangeResult, *, sent_at_s: float, now_s: float) -> RouterView:
@@ -171,18 +171,15 @@ def listed(view: RouterView, found: RangeResult, *, sent_at_s: float, now_s: flo
         primary_as_of=found.revision,
         drained_mod=view.drained_mod,
     )
-    # Keep the old view's primary if it was read at a later revision than these records.
-    base = fresh if view.primary_as_of <= found.revision else _keeping_primary(fresh, view)
+    seen = fresh if view.primary_as_of <= found.revision else _keeping_primary(fresh, view)
     changes = ((item.key, item) for item in found.items)
-    return _keeping_arrival_times(
-        view, _with_changes(base, changes, as_of=found.revision, now_s=now_s)
-    )
+    return _as_old_as(view, _changed(seen, changes, as_of=found.revision, now_s=now_s))
 
 
 def followed(view: RouterView, batch: WatchBatch, *, now_s: float) -> RouterView:
     """Apply a watch batch. This does not confirm the view, because a watch can lag."""
     changes = ((change.key, change.after) for change in batch.changes)
-    after = _with_changes(view, changes, as_of=batch.revision, now_s=now_s)
+    after = _changed(view, changes, as_of=batch.revision, now_s=now_s)
     return replace(after, revision=max(view.revision, batch.revision))
 
 
@@ -218,17 +215,19 @@ def with_closing_time(view: RouterView, before: RouterView) -> RouterView:
     return view if at_s == view.closed_at_s else replace(view, closed_at_s=at_s)
 
 
-def _keeping_arrival_times(old: RouterView, fresh: RouterView) -> RouterView:
+def _as_old_as(old: RouterView, fresh: RouterView) -> RouterView:
     """Keep the original arrival times of the records that a reload merely repeats."""
-    nodes = {}
-    for node, seen in fresh.nodes.items():
-        earlier = old.nodes.get(node)
-        nodes[node] = earlier if earlier is not None and earlier.status == seen.status else seen
+    nodes = {
+        node: known
+        if (known := old.nodes.get(node)) is not None and known.status == seen.status
+        else seen
+        for node, seen in fresh.nodes.items()
+    }
     is_same_switchover = fresh.switchover_mod == old.switchover_mod
-    switchover_source = old if is_same_switchover else fresh
+    seen_from = old if is_same_switchover else fresh
     if fresh.upgrade_mod == old.upgrade_mod:
         fresh = replace(fresh, upgrade_seen_at_s=old.upgrade_seen_at_s)
-    return replace(fresh, nodes=nodes, switchover_seen_at_s=switchover_source.switchover_seen_at_s)
+    return replace(fresh, nodes=nodes, switchover_seen_at_s=seen_from.switchover_seen_at_s)
 
 
 def _keeping_primary(fresh: RouterView, old: RouterView) -> RouterView:
@@ -240,7 +239,7 @@ def _keeping_primary(fresh: RouterView, old: RouterView) -> RouterView:
     )
 
 
-def _with_changes(
+def _changed(
     view: RouterView,
     changes: Iterable[tuple[str, KeyValue | None]],
     *,
@@ -297,9 +296,7 @@ def _with_record(
         return replace(view, first_epoch=Epoch(_record(int, item) or 0))
     if key.startswith(TASKS_PREFIX):
         task = None if item is None else (decoded(NodeTask, item.value), item.mod)
-        return replace(
-            view, tasks=_with_entry(view.tasks, NodeId(key.removeprefix(TASKS_PREFIX)), task)
-        )
+        return replace(view, tasks=_with(view.tasks, NodeId(key.removeprefix(TASKS_PREFIX)), task))
     return _with_other_record(view, key, item)
 
 
@@ -308,12 +305,10 @@ def _with_other_record(view: RouterView, key: str, item: KeyValue | None) -> Rou
         return replace(view, feature_level=_record(int, item) or FIRST_LEVEL)
     if key.startswith(SURVEYS_PREFIX):
         survey = _record(Survey, item)
-        return replace(
-            view, surveys=_with_entry(view.surveys, key.removeprefix(SURVEYS_PREFIX), survey)
-        )
+        return replace(view, surveys=_with(view.surveys, key.removeprefix(SURVEYS_PREFIX), survey))
     if key.startswith(APP_ROUTERS_PREFIX):
         name, record = key.removeprefix(APP_ROUTERS_PREFIX), _record(AppRouterRecord, item)
-        return replace(view, app_routers=_with_entry(view.app_routers, name, record))
+        return replace(view, app_routers=_with(view.app_routers, name, record))
     return view
 
 
@@ -330,9 +325,8 @@ def _with_switchover(view: RouterView, item: KeyValue | None, *, now_s: float) -
     )
 
 
-def _with_entry(mapping: Mapping[K, R], key: K, value: R | None) -> Mapping[K, R]:
-    """Return a copy with `key` set to `value`, or without `key` if `value` is None."""
-    others = {each: mapping[each] for each in mapping if each != key}
+def _with(known: Mapping[K, R], key: K, value: R | None) -> Mapping[K, R]:
+    others = {each: known[each] for each in known if each != key}
     return others if value is None else {**others, key: value}
 
 

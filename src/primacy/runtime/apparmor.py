@@ -31,32 +31,30 @@ class Profile(NamedTuple):
     @property
     def mode(self) -> str:
         """`enforce` or `complain`. Empty if the profile is not loaded or the caller is not root."""
-        listed = re.search(
-            rf"^{re.escape(self.name)} \((\w+)\)$", _read_or_empty(LOADED), re.MULTILINE
-        )
+        listed = re.search(rf"^{re.escape(self.name)} \((\w+)\)$", _text(LOADED), re.MULTILINE)
         return listed[1] if listed else ""
 
     def rules(self, directory: Path) -> list[str]:
         """Return the rules that let the server use a directory, and let primacy start it."""
-        path = _escaped(str(directory.resolve()))
+        place = _escaped(str(directory.resolve()))
         # List the directory, and read, write and lock everything below it.
-        access = [f'"{path}/" r,', f'"{path}/**" rwk,']
+        access = [f'"{place}/" r,', f'"{place}/**" rwk,']
         return [*access, _execute_rule(self.program), *_CHANGE_USER_RULES]
 
 
 def profile_of(program: str) -> Profile | None:
     """Return the profile that names this program, if AppArmor is enabled."""
-    if _read_or_empty(ENABLED).strip() != "Y":
+    if _text(ENABLED).strip() != "Y":
         return None
     path = os.path.realpath(program)
     # Matches `/usr/sbin/mysqld {` and `profile NAME /usr/sbin/mysqld flags=(...) {`.
     header = re.compile(rf'^(?:profile +(?:(\S+) +)?)?"?{re.escape(path)}"? .*\{{', re.MULTILINE)
     for file in sorted(POLICY_DIR.glob(f"*{Path(path).name}")):
-        text = _read_or_empty(file)
-        if header_match := header.search(text):
+        text = _text(file)
+        if attached := header.search(text):
             include = _LOCAL_INCLUDE.search(text)
             local_file = POLICY_DIR / include[1] if include else None
-            return Profile(header_match[1] or path, path, file, local_file)
+            return Profile(attached[1] or path, path, file, local_file)
     return None
 
 
@@ -69,7 +67,7 @@ def profile_to_enter(program: str) -> str:
     profile = profile_of(program)
     if profile is None:
         return ""
-    lines = map(str.strip, _read_or_empty(profile.local_file or profile.file).splitlines())
+    lines = map(str.strip, _text(profile.local_file or profile.file).splitlines())
     return profile.name if _execute_rule(profile.program) in lines else ""
 
 
@@ -101,7 +99,7 @@ def _escaped(path: str) -> str:
     return re.sub(rb"[^\w/.-]", lambda byte: b"\\%03o" % ord(byte[0]), os.fsencode(path)).decode()
 
 
-def _read_or_empty(path: Path) -> str:
+def _text(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError:

@@ -41,16 +41,10 @@ def confinement(writable: Sequence[Path]) -> Iterator[Callable[[], None]]:
     if version < FILES_VERSION:
         yield lambda: None
         return
-    write_rights = (
-        _WRITE_FILE | _REMOVE_AND_MAKE | _REFER | (_TRUNCATE if version > FILES_VERSION else 0)
-    )
+    writes = _WRITE_FILE | _REMOVE_AND_MAKE | _REFER | (_TRUNCATE if version > FILES_VERSION else 0)
     # `landlock_ruleset_attr`: the file and TCP rights that are denied unless a rule allows them.
-    ruleset_attr = struct.pack(
-        "=QQ", write_rights, _BIND_AND_CONNECT if version >= TCP_VERSION else 0
-    )
-    ruleset = _checked(
-        _libc.syscall(_CREATE_RULESET, ruleset_attr, ctypes.c_size_t(len(ruleset_attr)), 0)
-    )
+    handled = struct.pack("=QQ", writes, _BIND_AND_CONNECT if version >= TCP_VERSION else 0)
+    ruleset = _checked(_libc.syscall(_CREATE_RULESET, handled, ctypes.c_size_t(len(handled)), 0))
 
     def restrict() -> None:
         _checked(_libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
@@ -58,8 +52,8 @@ def confinement(writable: Sequence[Path]) -> Iterator[Callable[[], None]]:
 
     try:
         for directory in writable:
-            _allow(ruleset, directory, write_rights)
-        _allow(ruleset, Path(os.devnull), write_rights & (_WRITE_FILE | _TRUNCATE))
+            _allow(ruleset, directory, writes)
+        _allow(ruleset, Path(os.devnull), writes & (_WRITE_FILE | _TRUNCATE))
         yield restrict
     finally:
         os.close(ruleset)

@@ -29,10 +29,8 @@ def install_hint(extra: str) -> str:
     except metadata.PackageNotFoundError:
         requirements = []
     marker = f"extra == '{extra}'"
-    packages = [
-        name.strip() for name, _, condition in requirements if marker in condition.replace('"', "'")
-    ]
-    packages = packages or [name for name, _, condition in requirements if "extra" not in condition]
-    if not packages:
+    wanted = [name.strip() for name, _, when in requirements if marker in when.replace('"', "'")]
+    wanted = wanted or [name for name, _, when in requirements if "extra" not in when]
+    if not wanted:
         return "Install primacy again, as docs/manual/installing.md describes."
-    return f"Run: {install_command(*packages)}"
+    return f"Run: {install_command(*wanted)}"

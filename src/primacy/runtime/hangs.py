@@ -55,26 +55,25 @@ class Unanswered:
     def __init__(self, limits: HangLimits) -> None:
         self._limits = limits
         self._previous: Usage | None = None
-        self._stopped_checks = self._blocked_checks = self._dropped_checks = 0
+        self._stopped = self._blocked = self._dropped = 0
         self._cpu_s = 0.0
 
     def add(self, reply: Reply, usage: Usage) -> str:
         """Count one check. Return why the process counts as hung, or an empty string."""
         previous, self._previous = self._previous or usage, usage
-        self._stopped_checks = self._stopped_checks + 1 if "T" in usage.states else 0
-        self._dropped_checks += 1 if reply is Reply.DROPPED else 0
+        self._stopped = self._stopped + 1 if "T" in usage.states else 0
+        self._dropped += reply is Reply.DROPPED
         if reply is Reply.PENDING:
             used_s = usage.cpu_s - previous.cpu_s
             is_paging = usage.major_faults > previous.major_faults
             self._cpu_s += used_s
-            is_working = "R" in usage.states or is_paging or used_s > IDLE_CPU_S
-            self._blocked_checks += 0 if is_working else 1
-        if self._stopped_checks >= STOPPED_CHECKS:
-            return f"was stopped by a signal for {self._stopped_checks} s"
-        if self._dropped_checks >= DROPPED_CHECKS:
-            return f"had no free file descriptors for {self._dropped_checks} s"
-        if self._blocked_checks >= self._limits.blocked_checks:
-            return f"neither answered nor did any work for {self._blocked_checks} s"
+            self._blocked += not ("R" in usage.states or is_paging or used_s > IDLE_CPU_S)
+        if self._stopped >= STOPPED_CHECKS:
+            return f"was stopped by a signal for {self._stopped} s"
+        if self._dropped >= DROPPED_CHECKS:
+            return f"had no free file descriptors for {self._dropped} s"
+        if self._blocked >= self._limits.blocked_checks:
+            return f"neither answered nor did any work for {self._blocked} s"
         if self._cpu_s >= self._limits.cpu_s:
             return f"used {self._cpu_s:.0f} s of processor time without answering"
         return ""
@@ -90,7 +89,7 @@ def judge(unanswered: Unanswered, reply: Reply, pid: int) -> str:
             reply = Reply.DROPPED  # It cannot even accept the connection.
     except OSError:  # The process or one of its threads has just ended.
         return ""
-    # Fields 11 and 12 are the clock ticks in user and in kernel mode, and 9 the major page faults.
+    # Fields 11 and 12 are the clock ticks in user and in kernel mode.
     cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     return unanswered.add(reply, Usage(states, cpu_s, major_faults=int(fields[9])))
 

@@ -35,8 +35,7 @@ def read_last(path: Path, count: int) -> Excerpt:
     """Return up to `count` complete lines, with those of `PATH.1` if the file has too few."""
     with _opened(path) as file, _opened(_rotated(path)) as older:
         lines, cursor = _last_lines(file) if file else ([], "")
-        has_read_all = file is None or file.size <= READ_BYTES_MAX
-        if older and len(lines) < count and has_read_all:
+        if older and len(lines) < count and (file is None or file.size <= READ_BYTES_MAX):
             earlier, older_cursor = _last_lines(older)
             lines, cursor = earlier + lines, cursor or older_cursor
     return Excerpt(lines[-count:], cursor or "0:0")
@@ -44,9 +43,9 @@ def read_last(path: Path, count: int) -> Excerpt:
 
 def read_after(path: Path, cursor: str) -> Excerpt:
     """Return the complete lines after `cursor`. A truncated or replaced file is read anew."""
-    if not (match := CURSOR.fullmatch(cursor)):
+    if not (place := CURSOR.fullmatch(cursor)):
         raise Rejected("the cursor is invalid", hint="Pass the cursor of the previous answer.")
-    inode, offset = map(int, match.groups())
+    inode, offset = map(int, place.groups())
     with _opened(path) as file, _opened(_rotated(path)) as older:
         # If the cursor's file has been renamed to `PATH.1`, return the rest of it first.
         if older and older.inode == inode and (rest := _lines_from(older, offset)).lines:

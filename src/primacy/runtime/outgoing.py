@@ -56,23 +56,22 @@ def cut_outgoing(
     `only_undelivered` selects only connections with unacknowledged data.
     """
     try:
-        inodes = {
+        wanted = {
             each.inode
             for each in _sockets(process.name.pid)
-            if _is_outgoing_to(each, to, own_port)
-            and (each.undelivered_bytes or not only_undelivered)
+            if _is_to(each, to, own_port) and (each.undelivered_bytes or not only_undelivered)
         }
-        return sum(_shut_down(process, number, inodes) for number in _descriptors(process, inodes))
+        return sum(_shut(process, number, wanted) for number in _descriptors(process, wanted))
     except (FileNotFoundError, ProcessLookupError):
         return 0  # It has exited meanwhile.
 
 
-def _is_outgoing_to(entry: TcpSocket, to: Address, own_port: int) -> bool:
+def _is_to(found: TcpSocket, to: Address, own_port: int) -> bool:
     """Whether the socket is an outgoing connection to `to` on which a reply may be awaited."""
-    if entry.state not in _WAITING_STATES or entry.local_port == own_port or entry.port != to.port:
+    if found.state not in _WAITING_STATES or found.local_port == own_port or found.port != to.port:
         return False
     try:
-        return entry.host == ipaddress.ip_address(to.host)
+        return found.host == ipaddress.ip_address(to.host)
     except ValueError:
         return True  # A host name matches any address.
 
@@ -108,9 +107,9 @@ def parsed(line: str) -> TcpSocket:
 
 def _host(packed: bytes) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse an address. An IPv4 address that is mapped into IPv6 is returned as IPv4."""
-    address = ipaddress.ip_address(packed)
-    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-    return mapped or address
+    found = ipaddress.ip_address(packed)
+    mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
+    return mapped or found
 
 
 def _descriptors(process: Watched, inodes: set[int]) -> Iterator[int]:
@@ -128,7 +127,7 @@ def _descriptors(process: Watched, inodes: set[int]) -> Iterator[int]:
             yield int(name)
 
 
-def _shut_down(process: Watched, number: int, inodes: set[int]) -> bool:
+def _shut(process: Watched, number: int, inodes: set[int]) -> bool:
     """Shut down the socket of the process's descriptor `number`. Return whether it did."""
     copy = _LIBC.syscall(_PIDFD_GETFD, process.fileno(), number, 0)
     if copy < 0:
@@ -139,9 +138,9 @@ def _shut_down(process: Watched, number: int, inodes: set[int]) -> bool:
     if os.fstat(copy).st_ino not in inodes:  # The descriptor was closed and reused.
         os.close(copy)
         return False
-    with socket.socket(fileno=copy) as sock:
+    with socket.socket(fileno=copy) as found:
         try:
-            sock.shutdown(socket.SHUT_RDWR)
+            found.shutdown(socket.SHUT_RDWR)
         except OSError:
             return False  # The connection has already ended.
     return True

@@ -14,14 +14,14 @@ _USUAL = Path("/tmp")
 _ON_DISK = Path("/var/tmp")
 _SQLITE_VARIABLE = "SQLITE_TMPDIR"
 _environment = os.environ  # noqa: TID251 - these are the variables of the system and of SQLite.
-_active_directories: list[Path] = []
+_chosen: list[Path] = []
 """The directories of the `large_files_in` blocks that are active, innermost last."""
 
 
 def large_files_directory() -> Path:
     """The directory of `large_files_in`, or else $TMPDIR, /var/tmp or /tmp, as SQLite chooses."""
-    if _active_directories:
-        return _active_directories[-1]
+    if _chosen:
+        return _chosen[-1]
     if not _environment.get("TMPDIR") and os.access(_ON_DISK, os.W_OK | os.X_OK):
         return _ON_DISK
     try:
@@ -63,14 +63,12 @@ def large_files_in(directory: Path) -> Iterator[None]:
     because it reads its variable at that moment.
     """
     directory = directory.absolute()
-    _active_directories.append(
-        next(each for each in (directory, *directory.parents) if each.is_dir())
-    )
-    was_unset = _SQLITE_VARIABLE not in _environment
-    _environment.setdefault(_SQLITE_VARIABLE, str(_active_directories[-1]))
+    _chosen.append(next(each for each in (directory, *directory.parents) if each.is_dir()))
+    is_own = _SQLITE_VARIABLE not in _environment
+    _environment.setdefault(_SQLITE_VARIABLE, str(_chosen[-1]))
     try:
         yield
     finally:
-        _active_directories.pop()
-        if was_unset:
+        _chosen.pop()
+        if is_own:
             del _environment[_SQLITE_VARIABLE]

@@ -146,7 +146,5 @@ def write_bundle(
 def write_file(path: Path, content: bytes, *, mode: int = PRIVATE) -> None:
     """Replace a file atomically, keeping its owner."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    previous = path.stat() if os.geteuid() == 0 and path.exists() else None
-    replace_file(
-        path, [content], mode=mode, owner=(previous.st_uid, previous.st_gid) if previous else None
-    )
+    was = path.stat() if os.geteuid() == 0 and path.exists() else None
+    replace_file(path, [content], mode=mode, owner=(was.st_uid, was.st_gid) if was else None)

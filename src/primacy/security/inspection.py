@@ -38,9 +38,9 @@ def _file_problems(tls: Tls, expected: Identity) -> Iterator[Problem]:
         return
     if holder != expected:
         yield Problem(key, shown, f"the certificate is for {holder}, not for {expected}")
-    key_file = Path(tls.key_file or tls.cert_file)
-    if key_file.stat().st_mode & 0o007:
-        yield Problem(key, shown, f"every user can read the key. Run: chmod 600 {key_file}")
+    private = Path(tls.key_file or tls.cert_file)
+    if private.stat().st_mode & 0o007:
+        yield Problem(key, shown, f"every user can read the key. Run: chmod 600 {private}")
 
 
 def catch_up(tls: Tls | None) -> None:
@@ -118,10 +118,10 @@ def admin_expiry_s(config: Config) -> float:
     """When the administrator's certificate expires, or 0 if this machine has none."""
     if config.tls.mode == "off":
         return 0.0
-    admin, ca = config.directory / config.tls.admin_file, config.directory / config.tls.ca_file
+    own, trusted = (config.directory / each for each in (config.tls.admin_file, config.tls.ca_file))
     return (
-        valid_until_s(certificates_in(admin), certificates_in(ca))
-        if os.access(admin, os.R_OK)
+        valid_until_s(certificates_in(own), certificates_in(trusted))
+        if os.access(own, os.R_OK)
         else 0.0
     )
 
@@ -144,9 +144,7 @@ def valid_until_s(chain: Sequence["Certificate"], trusted: Sequence["Certificate
     ends = []
     for link in chain:
         ends.append(link.not_valid_after_utc)
-        if issuer_ends := [
-            each.not_valid_after_utc for each in trusted if each.subject == link.issuer
-        ]:
-            ends.append(max(issuer_ends))
+        if issuers := [each.not_valid_after_utc for each in trusted if each.subject == link.issuer]:
+            ends.append(max(issuers))
             break
     return min(ends).timestamp() if ends else 0.0

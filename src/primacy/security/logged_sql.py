@@ -51,7 +51,7 @@ statement fail, which is why the server logs it.
 """
 _SYNTAX_ERROR = "syntax error at or near "
 
-_POSTGRESQL_FIELD = re.compile(r"\b(?P<label>[A-Z]{3,9}[1-5]?):  ")
+_POSTGRESQL_FIELD = re.compile(r"\b([A-Z]{3,9}[1-5]?):  ")
 """The label of a field in PostgreSQL's log, such as `ERROR:` or `DEBUG1:`, and two spaces."""
 _POSTGRESQL_STATEMENT = re.compile(
     r"(?:duration: [\d.]+ ms  )?(?:statement|(?:execute|parse|bind) [^:'\n]*): "
@@ -82,12 +82,11 @@ def clean_server_log(text: str, engine: str, *, is_cut: bool) -> str:
 
     If it `is_cut`, it may begin in the middle of a literal, so its first message is dropped.
     """
-    first = 1 if is_cut else 0
     if engine == "postgresql":
-        # A line that begins with a tab continues a record.
-        return "\n".join(_clean_postgresql(re.split(r"\n(?!\t)", text)[first:]))
+        # A line that begins with a tab continues a record. As an index, `is_cut` skips the first.
+        return "\n".join(_clean_postgresql(re.split(r"\n(?!\t)", text)[is_cut:]))
     messages = text.split("\n") if engine == "sqlite" else _MYSQL_MESSAGE.split(text)
-    return "\n".join(clean_message(each, engine) for each in messages[first:])
+    return "\n".join(clean_message(each, engine) for each in messages[is_cut:])
 
 
 def _literals(sql: str, engine: str) -> Iterator[lexer.Token]:
@@ -125,15 +124,15 @@ def _clean_postgresql(records: list[str]) -> list[str]:
         if field is None:
             cleaned.append(_clean_prose(record))
             continue
-        if field["label"] not in _POSTGRESQL_FURTHER:
+        if field[1] not in _POSTGRESQL_FURTHER:
             message_start = len(cleaned)
             # The text that a syntax error quotes, without its double quotes, or "".
             unparsed = record.partition(_SYNTAX_ERROR)[2][1:].rpartition('"')[0]
-        statement_prefix = _POSTGRESQL_STATEMENT.match(record, field.end())
-        if statement_prefix is None and field["label"] not in ("STATEMENT", "QUERY"):
+        logged = _POSTGRESQL_STATEMENT.match(record, field.end())
+        if logged is None and field[1] not in ("STATEMENT", "QUERY"):
             cleaned.append(record[: field.end()] + _clean_prose(record[field.end() :]))
             continue
-        start = (statement_prefix or field).end()
+        start = (logged or field).end()
         sql = record[start:]
         cleaned[message_start:] = [_without_echoes(each, sql) for each in cleaned[message_start:]]
         if unparsed and unparsed in sql:  # The rest may be a literal that lacks its quotes.

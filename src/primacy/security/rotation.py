@@ -46,7 +46,7 @@ class Rotation:
             authority = await self._new_authority(previous=authority)
             trusted.append(authority.certificate)
         self.report(f"asking {', '.join(nodes)} for new keys")
-        reports = await self._send_requests(dict.fromkeys(nodes, _NO_CHAINS), trusted)
+        reports = await self._ask(dict.fromkeys(nodes, _NO_CHAINS), trusted)
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
 
         def certified(holder: Identity, key_pem: bytes) -> bytes:
@@ -60,7 +60,7 @@ class Rotation:
                 certified(Identity(Kind.NODE, node), reports[node].public_key),
                 certified(Identity(Kind.DATABASE, node), reports[node].database_key),
             )
-            await self._send_requests({node: chains}, trusted)
+            await self._ask({node: chains}, trusted)
             self.report(f"{node} uses its new certificate")
         admin = authority.issue(bundles.ADMIN, days=days)
         bundles.write_file(config.directory / config.tls.admin_file, admin)
@@ -73,7 +73,7 @@ class Rotation:
         config = self.config
         authority = await self._new_authority(previous=None)
         trusted = read_certificates(config.directory / config.tls.ca_file)
-        await self._send_requests(
+        await self._ask(
             dict.fromkeys(config.members, _NO_CHAINS), [*trusted, authority.certificate]
         )
         bundles.save_authority(config, authority)
@@ -94,9 +94,7 @@ class Rotation:
                 hint="Run `primacy certs rotate` first.",
             )
         bundles.write_file(config.directory / config.tls.admin_file, authority.issue(bundles.ADMIN))
-        await self._send_requests(
-            dict.fromkeys(config.members, _NO_CHAINS), [authority.certificate]
-        )
+        await self._ask(dict.fromkeys(config.members, _NO_CHAINS), [authority.certificate])
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
 
     async def _new_authority(self, previous: Authority | None) -> Authority:
@@ -105,13 +103,11 @@ class Rotation:
         A node of an earlier release would give its new key to its database server again.
         """
         members = self.config.members
-        with_database_key = await self.records.reports(
-            members, lambda each: bool(each.database_key), 0
-        )
-        is_separate = len(with_database_key) == len(members)
+        able = await self.records.reports(members, lambda each: bool(each.database_key), 0)
+        is_separate = len(able) == len(members)
         return Authority.create(self.config.cluster.name, previous, has_separate_keys=is_separate)
 
-    async def _send_requests(
+    async def _ask(
         self, chains: Mapping[NodeId, _Chains], trusted: Sequence[x509.Certificate]
     ) -> dict[NodeId, NodeReport]:
         """Send one request to each node, wait for all reports, and return them.
@@ -130,8 +126,8 @@ class Rotation:
                 records.put(REQUESTS_PREFIX + node, CertificateRequest(ident, pem, *pair), lease)
                 for node, pair in chains.items()
             )
-            result = await records.store.txn(Txn(tuple(absent(put.key) for put in puts), puts))
-            if not result.is_success:
+            sent = await records.store.txn(Txn(tuple(absent(put.key) for put in puts), puts))
+            if not sent.is_success:
                 raise Conflict("another rotation is in progress", hint="Try again in a minute.")
             reports = await records.reports(chains, lambda r: r.request == ident, self.timeout_s)
         finally:

@@ -5,8 +5,8 @@ healthy replica in the sync set, and every voter that kept its disk must be up t
 reads disks, connections and the store, not the nodes' own status.
 
 `invariants.primary` is the store's primary record, and the *ledger* has the acknowledged writes and
-each epoch's durability record. The `_lacking_in_` methods return a description of what has not
-recovered, or an empty string.
+each epoch's durability record. Each `_in_` method returns what is lacking there, or an empty
+string.
 """
 
 from collections.abc import Collection, Mapping
@@ -42,7 +42,7 @@ class LivenessCheck:
 
     def lacking(self) -> str:
         """Describe what has not recovered yet, or return an empty string."""
-        return self._lacking_in_store() or self._lacking_in_primary() or self._lacking_in_replicas()
+        return self._in_store() or self._in_primary() or self._in_replicas()
 
     def check_whole(self) -> None:
         """Check, after recovery, that the logs agree and have every acknowledged write."""
@@ -61,7 +61,7 @@ class LivenessCheck:
                     f"{name} differs from {record.node} after all faults were healed",
                 )
 
-    def _lacking_in_store(self) -> str:
+    def _in_store(self) -> str:
         members: dict[NodeId, StoreMember] = {}
         for name, node in self._nodes.items():
             member = node.member.member
@@ -82,7 +82,7 @@ class LivenessCheck:
                 return f"the store's member {name} is at {member.kv.revision} of {newest}"
         return ""
 
-    def _lacking_in_primary(self) -> str:
+    def _in_primary(self) -> str:
         record = self._invariants.primary
         if record is None:
             return "there is no primary record"
@@ -99,24 +99,23 @@ class LivenessCheck:
         others = [
             name for name in self._policy.led_by(record.node).ack_nodes if name != record.node
         ]
-        expected_members = {Member(name, self._incarnation(name)) for name in others}
+        wanted = {Member(name, self._incarnation(name)) for name in others}
         if self._policy.acks == 0:
-            expected_members = set()
-        if durability.acks != self._policy.acks or set(durability.members) != expected_members:
-            return f"D is {durability}"
+            wanted = set()
+        if durability.acks != self._policy.acks or set(durability.members) != wanted:
+            return f"the durability record is {durability}"
         if node.engine.files.excluded:
             return f"{record.node} excludes {sorted(node.engine.files.excluded)}"
         return ""
 
-    def _lacking_in_replicas(self) -> str:
+    def _in_replicas(self) -> str:
         record = self._invariants.primary
         if record is None:
             return "there is no primary record"
         primary = self._nodes[record.node].engine
         # The primary keeps writing, so the replicas are compared with its log at the last check.
-        last_primary, last_end = self._end or (None, 0)
-        self._end = record.node, primary.files.synced
-        if last_primary != record.node:
+        asked, self._end = self._end, (record.node, primary.files.synced)
+        if asked is None or asked[0] != record.node:
             return "the primary has just been found"
         for name in self._policy.data_nodes:
             engine = self._nodes[name].engine
@@ -127,8 +126,8 @@ class LivenessCheck:
                 return f"{name} does not follow {record.node}"
             if engine.receiver.observed().error or not engine.receiver.is_connected:
                 return f"{name} is not receiving the log: {engine.receiver.observed().error}"
-            if engine.files.applied < last_end:
-                return f"{name} has applied {engine.files.applied} of {last_end}"
+            if engine.files.applied < asked[1]:
+                return f"{name} has applied {engine.files.applied} of {asked[1]}"
         return ""
 
     def _incarnation(self, name: NodeId) -> Incarnation:

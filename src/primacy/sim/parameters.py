@@ -54,15 +54,12 @@ class Setup:
 
     def __str__(self) -> str:
         policy = self.policy
-        variant = "" if self.engine == "mariadb" else f"{self.engine}, "
-        variant += "" if self.consensus == "raft" else f"{self.consensus}, "
-        ack_on = f" {self.ack_on}" if self.ack_on == "applied" else ""
-        cascades = "".join(
-            f", {node} below {upstream}" for node, upstream in policy.upstreams.items()
-        )
+        of = "" if self.engine == "mariadb" else f"{self.engine}, "
+        of += "" if self.consensus == "raft" else f"{self.consensus}, "
+        on = f" {self.ack_on}" if self.ack_on == "applied" else ""
+        below = "".join(f", {node} below {above}" for node, above in policy.upstreams.items())
         return (
-            f"{variant}{len(self.nodes)} nodes ({len(self.data_nodes)} data),"
-            f" ttl {policy.lease_ttl_s},"
-            f" acks {policy.acks}{ack_on} {policy.on_timeout}{cascades},"
+            f"{of}{len(self.nodes)} nodes ({len(self.data_nodes)} data), ttl {policy.lease_ttl_s},"
+            f" acks {policy.acks}{on} {policy.on_timeout}{below},"
             f" fault every {self.fault_every_s:.1f} s"
         )

@@ -155,7 +155,7 @@ class Run:
         for node in self.nodes.values():
             node.connect(self.nodes)
         data = [self.nodes[name] for name in setup.data_nodes]
-        self._connect_checks(data)
+        self._observe(data)
         self.client = world.process(CLIENT_HOST, CLIENT_HOST, NodeClock(offset_s=0.0, rate=1.0))
         self._loop = new_loop(world, self.client)
         self._uids = Uids()
@@ -168,12 +168,12 @@ class Run:
             chooser=self._chooser,
             are_disks_returned=setup.are_disks_returned,
         )
-        self._switchovers_count = 0
-        self._operator_writes: asyncio.Queue[Op] | None = None
+        self._requests = 0
+        self._operator: asyncio.Queue[Op] | None = None
         """The queue of an operator's store writes, created on first use."""
         self._add_contest()
 
-    def _connect_checks(self, data: list[Node]) -> None:
+    def _observe(self, data: list[Node]) -> None:
         """Give the checks access to the data nodes' servers and guards."""
         self.invariants.ledger.engines = {node.name: node.engine for node in data}
         self.invariants.ledger.ack_on = self.setup.ack_on
@@ -351,11 +351,11 @@ class Run:
         """Check `no-dead-end`: the cluster recovers and a write through a router succeeds."""
         started = {each.name for each in self._chooser.clients}
         writers = [writer for writer in self.writers if writer.name in started]
-        liveness = LivenessCheck(
+        healing = LivenessCheck(
             self.nodes, self.setup.policy, self.invariants, spoiled=self._context.spoiled
         )
         deadline_s = self.world.now_s + CONVERGE_WITHIN_S
-        while lacking := liveness.lacking() or self._unfinished_work(writers, healed_at_s):
+        while lacking := healing.lacking() or self._unserved(writers, healed_at_s):
             if self.world.now_s >= deadline_s:
                 self.invariants.fail(
                     "no-dead-end",
@@ -363,9 +363,9 @@ class Run:
                 )
                 return
             self._advance(self.world.now_s + CONVERGE_LOOK_S)
-        liveness.check_whole()
+        healing.check_whole()
 
-    def _unfinished_work(self, writers: list[Writer], healed_at_s: float) -> str:
+    def _unserved(self, writers: list[Writer], healed_at_s: float) -> str:
         """Say what keeps a recovered cluster from counting as done, or return an empty string."""
         if self.faults.restores.is_running:
             return "a restore in place has not finished"
@@ -386,8 +386,8 @@ class Run:
         return None if record is None else record.node
 
     def _ask_switchover(self, target: NodeId | None) -> None:
-        self._switchovers_count += 1
-        request = SwitchoverRequest(request_id=f"s{self._switchovers_count}", target=target)
+        self._requests += 1
+        request = SwitchoverRequest(request_id=f"s{self._requests}", target=target)
 
         def ask() -> None:
             task = self._loop.create_task(self._ask(SWITCHOVER_KEY, encoded(request)))
@@ -397,11 +397,11 @@ class Run:
 
     def _write(self, op: Op) -> None:
         """Queue an operator's write to the store. The first one starts the task that sends them."""
-        if self._operator_writes is None:
-            self._operator_writes = asyncio.Queue()
-            requests = self._operator_writes
+        if self._operator is None:
+            self._operator = asyncio.Queue()
+            requests = self._operator
             self._spawn(lambda store, clock: write_in_order(store, clock, requests))
-        self._loop.run_inside(partial(self._operator_writes.put_nowait, op))
+        self._loop.run_inside(partial(self._operator.put_nowait, op))
 
     def _spawn(self, client: Client) -> None:
         """Run a coroutine on the clients' host, with a store client of its own."""
@@ -489,9 +489,7 @@ def run_seeds(  # noqa: PLR0913  # One argument per input.
     workers = workers or len(os.sched_getaffinity(0))
     seeds = range(first_seed, first_seed + count)
     with ProcessPoolExecutor(min(workers, count), mp_context=context) as pool:
-        waiting = deque(
-            pool.submit(_run_timed, seed, duration_s, engine, consensus) for seed in seeds
-        )
+        waiting = deque(pool.submit(_timed, seed, duration_s, engine, consensus) for seed in seeds)
         while waiting and len(report.failures) < failures_max:
             verdict, cpu_s = waiting.popleft().result()
             report.add(verdict)
@@ -503,7 +501,7 @@ def run_seeds(  # noqa: PLR0913  # One argument per input.
     return report
 
 
-def _run_timed(
+def _timed(
     seed: int, duration_s: float, engine: EngineName, consensus: Algorithm
 ) -> tuple[Verdict, float]:
     """Run a seed in a worker process, and return its verdict and CPU seconds."""

@@ -10,9 +10,9 @@ A *strike* is one injected fault, and its *draws* are the random numbers that it
 *mishap* is a single lost, repeated or delayed message, or a slow fsync. The *salt* changes the
 random streams of a seed, and with them the timing. See `core/choices.py`.
 
-`Choices` has everything that determines a run, in which `quiet` names the rates and clock skews
-that are reset to their defaults. At `heal_at_s` all faults are repaired, and if the run
-`is_converging`, a write must then succeed.
+A *luck* is an offset to the salt. `Choices` has everything that determines a run, in which `quiet`
+names the rates and clock skews that are reset to their defaults. At `heal_at_s` all faults are
+repaired, and if the run `is_converging`, a write must then succeed.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,7 +31,7 @@ from primacy.sim.settings import draw, misfortunes
 
 OWN_LUCK = (0,)
 OTHER_LUCKS = (1, 2, 3)
-"""Offsets to a candidate's salt. The others are tried once its own gives no more progress."""
+"""Offsets to a candidate's salt, tried once its own salt gives no more progress."""
 
 LENGTHS = (1, 2, 4, 8, 16, 32)
 """The lengths of the prefixes and suffixes of the fault list that are tried."""
@@ -97,7 +97,7 @@ class Shrinker:
         self._noise = noise
         self._is_time_left = is_time_left
         self._on_run = on_run
-        self._salt_offsets: tuple[int, ...] = OWN_LUCK
+        self._lucks: tuple[int, ...] = OWN_LUCK
         self._tried: set[Choices] = set()
         self._broken: str | None = None
         self._pass = ""
@@ -107,35 +107,35 @@ class Shrinker:
         self._broken = first.broken
         best = first
         passes: tuple[tuple[str, Callable[[Outcome], Outcome]], ...] = (
-            ("end", self._shorten_run),
-            ("faults", self._remove_faults),
-            ("clients", self._remove_clients),
-            ("nodes", self._remove_nodes),
-            ("rates", self._reset_rates),
-            ("time", self._shorten_waits),
-            ("draws", self._zero_draws),
-            ("mishaps", self._remove_mishaps),
+            ("end", self._end),
+            ("faults", self._faults),
+            ("clients", self._clients),
+            ("nodes", self._nodes),
+            ("rates", self._quieter),
+            ("time", self._sooner),
+            ("draws", self._plainer),
+            ("mishaps", self._luckier),
         )
         while not self.effort.is_out_of_time:
-            successes_before = self.effort.smaller_count
-            for self._pass, run_pass in passes:
-                best = run_pass(best)
-            if self.effort.smaller_count > successes_before:
-                self._salt_offsets = OWN_LUCK
-            elif self._salt_offsets == OWN_LUCK:
-                self._salt_offsets = OTHER_LUCKS
+            before = self.effort.smaller_count
+            for self._pass, smaller in passes:
+                best = smaller(best)
+            if self.effort.smaller_count > before:
+                self._lucks = OWN_LUCK
+            elif self._lucks == OWN_LUCK:
+                self._lucks = OTHER_LUCKS
             else:
                 break
         return best
 
     # ---- one candidate
 
-    def _first_failing(self, best: Outcome, candidates: Iterable[Choices]) -> Outcome:
+    def _first(self, best: Outcome, candidates: Iterable[Choices]) -> Outcome:
         """Return the outcome of the first candidate that still fails, or else `best`."""
-        candidate_list = list(candidates)
-        for offset in self._salt_offsets:
-            for candidate in candidate_list:
-                salted = msgspec.structs.replace(candidate, salt=candidate.salt + offset)
+        listed = list(candidates)
+        for more in self._lucks:
+            for candidate in listed:
+                salted = msgspec.structs.replace(candidate, salt=candidate.salt + more)
                 outcome = self._attempt(salted)
                 if outcome is not None:
                     return outcome
@@ -160,7 +160,7 @@ class Shrinker:
         self._on_run(self._pass, outcome if is_same else None, self.effort)
         return outcome if is_same else None
 
-    def _remove_items(
+    def _fewer(
         self,
         best: Outcome,
         items_of: Callable[[Choices], tuple[T, ...]],
@@ -172,19 +172,19 @@ class Shrinker:
             start = 0
             while start < len(items := items_of(best.record)):
                 candidate = rebuilt(best.record, items[:start] + items[start + size :])
-                outcome = self._first_failing(best, [candidate])
-                if outcome is best:
+                found = self._first(best, [candidate])
+                if found is best:
                     start += size
-                best = outcome
+                best = found
             size //= 2
         return best
 
     # ---- the passes
 
-    def _shorten_run(self, best: Outcome) -> Outcome:
+    def _end(self, best: Outcome) -> Outcome:
         """End the run soon after the violation. For `no-dead-end`, heal earlier instead."""
         if self._broken == NO_DEAD_END:
-            return self._first_failing(best, repaired_sooner(best.record))
+            return self._first(best, repaired_sooner(best.record))
         record = best.record
         duration_s = best.at_s + CALM_S
         if duration_s > record.duration_s - 1.0 and not record.is_converging:
@@ -193,42 +193,38 @@ class Shrinker:
         candidate = msgspec.structs.replace(
             record, duration_s=duration_s, heal_at_s=heal_at_s, is_converging=False
         )
-        return self._first_failing(best, [candidate])
+        return self._first(best, [candidate])
 
-    def _remove_faults(self, best: Outcome) -> Outcome:
+    def _faults(self, best: Outcome) -> Outcome:
         """Try keeping only the last few faults, then remove any others that are not needed."""
         strikes = best.record.strikes
-        suffixes = (
+        ends = (
             with_strikes(best.record, strikes[len(strikes) - length :])
             for length in (0, *LENGTHS)
             if length < len(strikes)
         )
-        best = self._first_failing(best, suffixes)
-        return self._remove_items(best, lambda choices: choices.strikes, with_strikes)
+        best = self._first(best, ends)
+        return self._fewer(best, lambda choices: choices.strikes, with_strikes)
 
-    def _remove_clients(self, best: Outcome) -> Outcome:
-        return self._remove_items(
+    def _clients(self, best: Outcome) -> Outcome:
+        return self._fewer(
             best,
             lambda choices: choices.clients,
             lambda choices, clients: msgspec.structs.replace(choices, clients=clients),
         )
 
-    def _remove_nodes(self, best: Outcome) -> Outcome:
+    def _nodes(self, best: Outcome) -> Outcome:
         """Reduce five nodes to three. A smaller cluster would behave differently."""
         record = best.record
         if len(record.nodes) < 5:
             return best
-        fault_nodes = [each.node for each in record.strikes]
-        pairs = sorted(
-            combinations(record.nodes, 2), key=lambda pair: sum(map(fault_nodes.count, pair))
-        )
-        return self._first_failing(
-            best, (without_nodes(record, pair) for pair in pairs[:PAIRS_MAX])
-        )
+        struck = [each.node for each in record.strikes]
+        pairs = sorted(combinations(record.nodes, 2), key=lambda pair: sum(map(struck.count, pair)))
+        return self._first(best, (without_nodes(record, pair) for pair in pairs[:PAIRS_MAX]))
 
-    def _reset_rates(self, best: Outcome) -> Outcome:
+    def _quieter(self, best: Outcome) -> Outcome:
         """Reset as many fault rates and clock skews as possible to their defaults."""
-        return self._remove_items(
+        return self._fewer(
             best,
             lambda choices: tuple(each for each in self._noise if each not in choices.quiet),
             lambda choices, noise: msgspec.structs.replace(
@@ -236,29 +232,27 @@ class Shrinker:
             ),
         )
 
-    def _remove_mishaps(self, best: Outcome) -> Outcome:
+    def _luckier(self, best: Outcome) -> Outcome:
         """Remove individual message and fsync mishaps whose rates could not be reset."""
-        return self._remove_items(best, mishaps_of, with_mishaps)
+        return self._fewer(best, mishaps_of, with_mishaps)
 
-    def _shorten_waits(self, best: Outcome) -> Outcome:
+    def _sooner(self, best: Outcome) -> Outcome:
         """Shorten the wait before each fault, moving everything after it earlier too."""
         place = 0
         while place < len(best.record.strikes):
             strikes = best.record.strikes
             before_s = strikes[place - 1].at_s if place else 0.0
             spare_s = strikes[place].at_s - before_s - GAP_S
-            shifts_s = (share * spare_s for share in (1.0, 0.5) if spare_s > 0.5)
-            best = self._first_failing(
-                best, (earlier(best.record, place, each) for each in shifts_s)
-            )
+            by_s = (share * spare_s for share in (1.0, 0.5) if spare_s > 0.5)
+            best = self._first(best, (earlier(best.record, place, each) for each in by_s))
             place += 1
         return best
 
-    def _zero_draws(self, best: Outcome) -> Outcome:
+    def _plainer(self, best: Outcome) -> Outcome:
         """Set the faults' draws to zero, which selects the shortest delay or the first option."""
         place = 0
         while place < len(best.record.strikes):
-            best = self._first_failing(best, plainer(best.record, place))
+            best = self._first(best, plainer(best.record, place))
             place += 1
         return best
 
@@ -326,13 +320,9 @@ def earlier(choices: Choices, place: int, by_s: float) -> Choices:
 def plainer(choices: Choices, place: int) -> Iterator[Choices]:
     """Yield candidates with all draws of the fault at `place` set to 0, then each in turn."""
     strike = choices.strikes[place]
-    nonzero_indexes = [each for each, value in enumerate(strike.draws) if value]
-    index_sets = (
-        [set(nonzero_indexes)]
-        if len(nonzero_indexes) == 1
-        else [set(nonzero_indexes), *({each} for each in nonzero_indexes)]
-    )
-    for zeros in index_sets if nonzero_indexes else ():
+    drawn = [each for each, value in enumerate(strike.draws) if value]
+    requests = [set(drawn)] if len(drawn) == 1 else [set(drawn), *({each} for each in drawn)]
+    for zeros in requests if drawn else ():
         draws = tuple(0.0 if each in zeros else value for each, value in enumerate(strike.draws))
         plain = msgspec.structs.replace(strike, draws=draws)
         strikes = (*choices.strikes[:place], plain, *choices.strikes[place + 1 :])
@@ -371,6 +361,6 @@ def shrink_seed(  # noqa: PLR0913 - one keyword for each input of a run
             f"seed {seed} violated no invariant in {first.at_s:.0f} s",
             hint="Shrink a seed that `sim run` reports as failed, with the same --seconds.",
         )
-    noise = misfortunes(draw(seed, engine))
+    noise = misfortunes(draw(seed, engine, consensus))
     shrinker = Shrinker(run, noise=noise, is_time_left=is_time_left, on_run=on_run)
     return first, shrinker.shrink(first), shrinker.effort

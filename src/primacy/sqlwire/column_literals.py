@@ -20,18 +20,15 @@ class Probe(NamedTuple):
 
 
 def probe_of(schema: str, table: str, column: str, declared: str, *, has_default: bool) -> Probe:
-    """Build the probe of a column. The names must be quoted, and `declared` is the column's type.
+    """Take quoted names and the column's type. `schema` is empty for the session's database.
 
-    `schema` is empty for the session's database. With `has_default`, the default is evaluated
-    too, which is all that there is to read unless the type is ENUM or SET.
+    A type that is neither ENUM nor SET needs `has_default`, which evaluates the default.
     """
     values = ["DEFAULT"] if has_default else []
     if declared.startswith("enum("):
-        # Inserting the number n stores an ENUM's n-th member.
-        member_count = len(re.findall(r"'(?:[^']|'')*'", declared))
-        values += map(str, range(1, member_count + 1))
+        values += map(str, range(1, len(re.findall(r"'(?:[^']|'')*'", declared)) + 1))
     elif declared.startswith("set("):
-        values.append("~0")  # This selects all members, and the other bits are ignored.
+        values.append("~0")  # The bits that are no members are ignored.
     prefix = f"{schema}." if schema else ""
     copy = f"{prefix}primacy_probe"
     return Probe(

@@ -23,10 +23,7 @@ BLOCKED_FILE = "blocked-sites"
 LINEAGE_FILE = "site-lineage"
 """In the same directory. When its text changes, the site continues under a new origin."""
 
-# Matches a position such as `b@3:101-9f2c41d7+2`. Its groups are the fields of `Position`.
-_POSITION = re.compile(
-    r"([^@:\s]{1,100}@\d{1,18}:(?P<record>\d{1,18}))(?:-([0-9a-f]{8}))?(?:\+(\d{1,9}))?"
-)
+_POSITION = re.compile(r"([^@:\s]{1,100}@\d{1,18}:(\d{1,18}))(?:-([0-9a-f]{8}))?(?:\+(\d{1,9}))?")
 
 
 class Position(NamedTuple):
@@ -42,14 +39,13 @@ class Position(NamedTuple):
 
 
 def parse_position(text: str) -> Position:
-    match = _POSITION.fullmatch(text)
-    if match is None or not int(match["record"]):
+    found = _POSITION.fullmatch(text)
+    if found is None or not int(found[2]):
         raise Rejected(
             f"{text[:100]!r} is not a position in the change feed",
             hint=f"Use the position of a change, a connection's token, {OLDEST!r} or {NOW!r}.",
         )
-    gtid, record, checksum, delivered = match.groups("")
-    return Position(gtid, int(record), checksum, int(delivered or 0))
+    return Position(found[1], int(found[2]), found[3] or "", int(found[4] or 0))
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -36,7 +36,7 @@ _KEEP_ROWS = re.compile(
 )
 """The first words of the clauses of `ALTER TABLE` that compute no value."""
 _PARTITION_COMMAND = re.compile(r"(?!REPAIR )\w+ PARTITION(ING)?|PARTITION BY|CONVERT TABLE")
-"""The first two words of the clauses that only move or remove rows. They end the statement."""
+"""The first two words of those that only move or remove rows. They end the statement."""
 _INDEXES = frozenset({"INDEX", "KEY", "UNIQUE", "FULLTEXT", "SPATIAL", "FOREIGN", "CHECK"})
 # With one of these words, ADD computes values for the existing rows, or may change them.
 _COMPUTING = frozenset({"AUTO_INCREMENT", "SERIAL", "AS", "PRIMARY", "VERSIONING"})
@@ -69,7 +69,7 @@ def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
     code = without_settings(code)
     if not (head := _head(code)):
         return []
-    objects = _objects_in(head, code[len(head) :], schema)
+    objects = _named(head, code[len(head) :], schema)
     return [each for each in dict.fromkeys(objects) if _is_valid(each)]
 
 
@@ -108,7 +108,7 @@ def _head(code: Sequence[Token]) -> list[str]:
     return []
 
 
-def _objects_in(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Named]:
+def _named(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Named]:
     """Yield the objects of a statement. `head` is from `_head`, and `rest` the tokens after it."""
     verb, noun = head[0], head[-1]
     kind = _KINDS[noun]
@@ -122,17 +122,17 @@ def _objects_in(head: list[str], rest: Sequence[Token], schema: str) -> Iterator
         if verb == "ALTER":  # It may leave the name out.
             yield Named(kind, schema, "")
     elif noun == "INDEX":
-        yield from (named(code) for code in list(_after_each(rest, "ON"))[:1])
+        yield from (named(code) for code in list(_following(rest, "ON"))[:1])
     elif verb == "RENAME":
         for pair in split_at_commas(rest):
             yield named(pair)
             former = leading_name(pair).within(schema)
-            yield from (named(code)._replace(rows_from=former) for code in _after_each(pair, "TO"))
+            yield from (named(code)._replace(rows_from=former) for code in _following(pair, "TO"))
     elif verb == "DROP" and kind == "table":
         is_table = noun in ("TABLE", "TABLES")
         yield from (named(code)._replace(is_dropped=is_table) for code in split_at_commas(rest))
     elif noun == "TABLE" and verb == "ALTER":
-        yield from _objects_of_alter_table(rest, schema, is_ignoring="IGNORE" in head)
+        yield from _altered(rest, schema, is_ignoring="IGNORE" in head)
     elif noun == "TABLE":
         yield named(rest, rows="SELECT" in words)
     else:
@@ -151,35 +151,32 @@ def _further_names(noun: str, rest: Sequence[Token]) -> Iterator[tuple[Sequence[
         yield rest[words.index("ON") + 1 :], "table"
 
 
-def _after_each(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
+def _following(code: Sequence[Token], word: str) -> Iterator[Sequence[Token]]:
     """Yield the rest of the code after each occurrence of the keyword `word`."""
     return (code[at + 1 :] for at, each in enumerate(code) if each.keyword == word)
 
 
-def _objects_of_alter_table(
-    rest: Sequence[Token], schema: str, *, is_ignoring: bool
-) -> Iterator[Named]:
+def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterator[Named]:
     """Yield the table of an ALTER TABLE, and any other with which it trades rows or names."""
     table = leading_name(rest)
     # Skip IF EXISTS and the table's name, which takes three tokens with its schema.
     start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]
     clauses = [each for each in split_at_commas(actions) if each]
-    others = [leading_name(code) for code in _after_each(actions, "TABLE")]
+    others = [leading_name(code) for code in _following(actions, "TABLE")]
     for clause in clauses:
-        second_word = "".join(each.keyword for each in clause[1:2])
-        if clause[0].keyword == "RENAME" and second_word not in ("COLUMN", "INDEX", "KEY"):
-            others.append(leading_name(clause[1 + (second_word in ("TO", "AS")) :]))
+        second = "".join(each.keyword for each in clause[1:2])
+        if clause[0].keyword == "RENAME" and second not in ("COLUMN", "INDEX", "KEY"):
+            others.append(leading_name(clause[1 + (second in ("TO", "AS")) :]))
     # It *fills* rows if it adds a column whose default may differ between nodes. That default can
     # be in a later clause. It *converts* them if any other clause computes values.
-    defaults = (code[:1] for code in _after_each(actions, "DEFAULT"))
-    has_add_clause = any(each[0].keyword == "ADD" for each in clauses)
-    fills_rows = has_add_clause and not all(map(_is_constant, defaults))
-    converts_rows = is_ignoring or not all(map(_keeps_rows, takewhile(_is_about_columns, clauses)))
-    table = table.within(schema)
-    yield Named(
-        "table", *table, fills_rows or converts_rows, needs_rewrite=converts_rows and not fills_rows
+    defaults = (code[:1] for code in _following(actions, "DEFAULT"))
+    fills = any(each[0].keyword == "ADD" for each in clauses) and not all(
+        map(_is_constant, defaults)
     )
+    converts = is_ignoring or not all(map(_keeps_rows, takewhile(_is_about_columns, clauses)))
+    table = table.within(schema)
+    yield Named("table", *table, fills or converts, needs_rewrite=converts and not fills)
     for other in (each.within(schema) for each in others):
         yield Named("table", *other, rows_from=table)
         yield Named("table", *table, rows_from=other)

@@ -45,13 +45,12 @@ def token_in(text: str) -> Token:
     """Parse a token, or raise `Rejected`. Empty text gives `NO_TOKEN`."""
     if not text:
         return NO_TOKEN
-    match = _TOKEN.fullmatch(text)
-    if match is None:
+    found = _TOKEN.fullmatch(text)
+    if found is None:
         raise Rejected(
             f"{text[:100]!r} is not a token", hint="Use the value of connection.token unchanged."
         )
-    node, epoch, index = match.groups()
-    return Token(int(epoch), int(index), node)
+    return Token(int(found.group(2)), int(found.group(3)), found.group(1))
 
 
 def later(one: str, other: str) -> str:
@@ -62,7 +61,7 @@ def later(one: str, other: str) -> str:
     source, _, index = other.rpartition(":")
     if len(one) == len(other) and index.isdecimal() and one.startswith(f"{source}:"):
         return one if one > other else other
-    return max(one, other, key=lambda each: token_in(each)[:2])  # By epoch, then by index.
+    return max(one, other, key=lambda each: token_in(each)[:2])
 
 
 def key_at(created_ms: int, text: str) -> str:
@@ -74,14 +73,14 @@ def key_at(created_ms: int, text: str) -> str:
 
 def created_ms_of(key: str) -> int:
     """Return a key's creation time. Raises `Rejected` if the key is malformed."""
-    match = _KEY.fullmatch(key)
-    if match is None:
+    found = _KEY.fullmatch(key)
+    if found is None:
         raise Rejected(
             f"{key[:100]!r} is not an idempotency key",
             hint="Make one with primacy.driver.idempotency_key(text): the time of its creation "
             "and up to 185 visible ASCII characters.",
         )
-    return int(match.group(1))
+    return int(found.group(1))
 
 
 def first_key_at(created_ms: int) -> str:

@@ -49,7 +49,6 @@ SPLIT_HELPS_BELOW = 4
 
 Outcomes = Mapping[NodeId, Outcome]
 Hashed = tuple[Range, Outcomes]
-"""A range, and what each copy has found in it."""
 
 
 class Replicas(Protocol):
@@ -106,7 +105,7 @@ class Comparison:
     ) -> None:
         """`nodes` are the replicas. `counts` has the differences of earlier batches."""
         self._primary = primary
-        self._primary_copy = own
+        self._own = own
         self._run = thread.run
         self._replicas = replicas
         self._nodes = nodes
@@ -123,42 +122,38 @@ class Comparison:
         )
         answers = {self._primary: Answer(outcomes=tuple(outcome for _, outcome in own))}
         hashed = _by_range(order, answers | await self._ask(self._nodes, order))
-        unequal = await self._keep_unequal(hashed)
+        unequal = await self._unequal(hashed)
         if unequal and self._certainty is Certainty.PAUSE:
-            await self._compare_in_snapshots([part for part, _ in unequal])
+            await self._in_snapshots([part for part, _ in unequal])
         else:
             await self._narrow(unequal)
         return self._findings
 
-    async def _keep_unequal(self, hashed: Sequence[Hashed]) -> list[Hashed]:
+    async def _unequal(self, hashed: Sequence[Hashed]) -> list[Hashed]:
         """Keep the ranges whose digests differ. Those with errors are read again first."""
         unequal = []
         for part, first in hashed:
             outcomes = first
             for _ in range(ATTEMPTS - 1):
-                if outcomes[self._primary].is_gone or not _first_error(outcomes):
+                if outcomes[self._primary].is_gone or not _errors(outcomes):
                     break
-                [(_, outcomes)] = await self._read("hash", [part])
+                outcomes = (await self._read("hash", [part]))[0][1]
             if outcomes[self._primary].is_gone:
                 continue
-            if _first_error(outcomes):
+            if _errors(outcomes):
                 await self._report_errors(part, first, outcomes)
-            elif len({each.digest for each in self._still_compared(part, outcomes).values()}) > 1:
+            elif len({each.digest for each in self._counted(part, outcomes).values()}) > 1:
                 unequal.append((part, outcomes))
         return unequal
-
-    async def _hash_again(self, parts: Sequence[Range]) -> list[Hashed]:
-        """Hash the ranges on all copies, and return those whose digests differ."""
-        return await self._keep_unequal(await self._read("hash", parts))
 
     async def _report_errors(self, part: Range, first: Outcomes, last: Outcomes) -> None:
         """Report damage that a node has met in both readings, or else leave the range unchecked."""
         damaged = {n: each.error for n, each in last.items() if each.is_damaged and first[n].error}
         if any(self._counts[node, part.table] < DIFFERENCES_PER_TABLE for node in damaged):
-            where = self._primary_copy.reader.describe(part)
+            where = self._own.reader.describe(part)
             self._report(part, Difference(table=str(part.table), range=where, damaged=damaged))
         if not damaged:
-            self._findings.unchecked.append((part, _first_error(last)))
+            self._findings.unchecked.append((part, _errors(last)))
 
     async def _narrow(self, unequal: Sequence[Hashed]) -> None:
         """Split ranges until the parts that still differ are small, and then examine those."""
@@ -168,17 +163,13 @@ class Comparison:
             # A range that is its own only part is small enough to be listed.
             leaves += [part for part, parts in splits.items() if len(parts) == 1]
             splits = {part: parts for part, parts in splits.items() if len(parts) > 1}
-            all_parts = [each for parts in splits.values() for each in parts]
-            unequal_parts = dict(await self._hash_again(all_parts)) if all_parts else {}
+            smaller = [each for parts in splits.values() for each in parts]
+            left = dict(await self._unequal(await self._read("hash", smaller))) if smaller else {}
             for part, parts in splits.items():
-                if self._is_all_changing(parts, unequal_parts):
-                    await self._compare_in_snapshots([part])
-                    unequal_parts = {
-                        each: outcomes
-                        for each, outcomes in unequal_parts.items()
-                        if each not in parts
-                    }
-            await self._narrow(list(unequal_parts.items()))
+                if self._is_all_changing(parts, left):
+                    await self._in_snapshots([part])
+                    left = {each: outcomes for each, outcomes in left.items() if each not in parts}
+            await self._narrow(list(left.items()))
         for batch in _batches(leaves, LISTED_AT_ONCE):
             await self._examine(batch)
 
@@ -194,7 +185,7 @@ class Comparison:
 
         The node with the most rows splits it, since another may lack them all.
         """
-        counted = self._still_compared(part, outcomes)
+        counted = self._counted(part, outcomes)
         if len({each.digest for each in counted.values()}) <= 1:
             return ()
         counts = {node: each.digest.rows if each.digest else 0 for node, each in counted.items()}
@@ -212,9 +203,9 @@ class Comparison:
             return
         for _ in range(READINGS - 1):  # A lock holds up writers, so try without one first.
             if leaves:
-                leaves = [part for part, _ in await self._hash_again(leaves)]
+                leaves = [part for part, _ in await self._unequal(await self._read("hash", leaves))]
         for leaf in leaves:
-            await self._compare_in_snapshots([leaf])
+            await self._in_snapshots([leaf])
 
     async def _list_rows(self, leaves: Sequence[Range]) -> None:
         """List the leaves' rows until each is decided. Those that never are count as unchecked."""
@@ -224,7 +215,7 @@ class Comparison:
             if not pending:
                 return
             for leaf, outcomes in await self._read("list", list(pending)):
-                if error := _first_error(outcomes):
+                if error := _errors(outcomes):
                     pending[leaf].error = error
                 else:
                     pending[leaf].add(outcomes)
@@ -235,7 +226,7 @@ class Comparison:
 
     def _is_decided(self, leaf: Range, readings: _Readings, needed: int) -> bool:
         """Return whether the leaf needs no further listing, and report any difference in it."""
-        rows = self._still_compared(leaf, readings.rows)
+        rows = self._counted(leaf, readings.rows)
         if len(rows) < 2 or not disputed_rows(rows):
             return True
         if min(map(len, rows.values())) < needed:
@@ -248,19 +239,17 @@ class Comparison:
             readings.shapes.clear()
             readings.error = "its definition keeps changing"
             return False
-        if difference := difference_in(
-            str(leaf.table), self._primary_copy.reader.describe(leaf), rows
-        ):
+        if difference := difference_in(str(leaf.table), self._own.reader.describe(leaf), rows):
             self._report(leaf, difference)
         return True
 
     def _report(self, part: Range, difference: Difference) -> None:
         self._findings.differences.append(difference)
         # Each group has the nodes that agree with each other, and the largest comes first.
-        minority = (node for group in difference.groups[1:] for node in group)
-        self._counts.update((node, part.table) for node in (*minority, *difference.damaged))
+        smaller = (node for group in difference.groups[1:] for node in group)
+        self._counts.update((node, part.table) for node in (*smaller, *difference.damaged))
 
-    def _still_compared(self, part: Range, by_node: Mapping[NodeId, T]) -> dict[NodeId, T]:
+    def _counted(self, part: Range, by_node: Mapping[NodeId, T]) -> dict[NodeId, T]:
         """Leave out the nodes that have reached `DIFFERENCES_PER_TABLE` in this table."""
         return {
             node: each
@@ -268,7 +257,7 @@ class Comparison:
             if self._counts[node, part.table] < DIFFERENCES_PER_TABLE
         }
 
-    async def _compare_in_snapshots(self, parts: Sequence[Range]) -> None:
+    async def _in_snapshots(self, parts: Sequence[Range]) -> None:
         """Compare ranges exactly. With `Certainty.LOCK` there must be only one.
 
         An attempt that leaves anything unchecked is discarded, and repeated for the ranges that
@@ -277,28 +266,28 @@ class Comparison:
         findings = self._findings
         reason = ""
         for _ in range(ATTEMPTS):
-            counts_before = self._counts.copy()
+            counts = self._counts.copy()
             self._findings = Findings()
             try:
-                await self._compare_pinned(parts)
+                await self._pinned(parts)
             except PrimacyError as error:
                 self._findings.unchecked += [(part, error.what) for part in parts]
             finally:
                 self._snapshot = ""
-            await self._run(self._primary_copy.release)
+            await self._run(self._own.release)
             await self._replicas.ask(self._nodes, Order(kind="release"))
             attempt, self._findings = self._findings, findings
             if not attempt.unchecked:
                 findings.differences += attempt.differences
                 return
-            _, reason = attempt.unchecked[0]
+            reason = attempt.unchecked[0][1]
             # Take back the differences that the failed attempt has counted.
-            self._counts.subtract(self._counts - counts_before)
-            if not (parts := [part for part, _ in await self._hash_again(parts)]):
+            self._counts.subtract(self._counts - counts)
+            if not (parts := [p for p, _ in await self._unequal(await self._read("hash", parts))]):
                 return
         findings.unchecked += [(part, reason) for part in parts]
 
-    async def _compare_pinned(self, parts: Sequence[Range]) -> None:
+    async def _pinned(self, parts: Sequence[Range]) -> None:
         """Have all copies open a snapshot with the same rows, and compare the ranges in it."""
         paused = []
         if self._certainty is Certainty.PAUSE:
@@ -308,10 +297,10 @@ class Comparison:
         has_snapshots = self._certainty is Certainty.PAUSE or parts[0].table not in ALL_DEFINITIONS
         lock = ExitStack()
         try:
-            pin = self._primary_copy.reader.pin(parts[0], paused)
+            pin = self._own.reader.pin(parts[0], paused)
             position = await self._run(lambda: lock.enter_context(pin))
             if has_snapshots:
-                self._snapshot = self._primary_copy.snapshot = name = secrets.token_hex(4)
+                self._snapshot = self._own.snapshot = name = secrets.token_hex(4)
                 join = Order(kind="join", ranges=(parts[0],), position=position, snapshot=name)
                 await self._ask(self._nodes, join)
             else:
@@ -319,7 +308,7 @@ class Comparison:
         finally:
             await self._run(lock.close)
         if has_snapshots:
-            await self._narrow(await self._hash_again(parts))
+            await self._narrow(await self._unequal(await self._read("hash", parts)))
 
     async def _read(self, kind: Literal["hash", "list"], parts: Sequence[Range]) -> list[Hashed]:
         """Read on the primary and then on the replicas, with each side caught up with the other."""
@@ -334,11 +323,11 @@ class Comparison:
         return _by_range(order, answers | await self._ask(self._nodes, order))
 
     async def _position(self, *, is_strict: bool = False) -> str:
-        return await self._run(lambda: self._primary_copy.reader.position(is_strict=is_strict))
+        return await self._run(lambda: self._own.reader.position(is_strict=is_strict))
 
     async def _ask(self, nodes: Sequence[NodeId], order: Order) -> dict[NodeId, Answer]:
         if list(nodes) == [self._primary]:
-            answers = {self._primary: await self._run(lambda: self._primary_copy.carry_out(order))}
+            answers = {self._primary: await self._run(lambda: self._own.carry_out(order))}
         else:
             answers = dict(await self._replicas.ask(nodes, order))
         for node, answer in answers.items():
@@ -349,12 +338,12 @@ class Comparison:
 
 def _by_range(order: Order, answers: Mapping[NodeId, Answer]) -> list[Hashed]:
     return [
-        (part, {node: answer.outcomes[index] for node, answer in answers.items()})
-        for index, part in enumerate(order.ranges)
+        (part, {node: answer.outcomes[at] for node, answer in answers.items()})
+        for at, part in enumerate(order.ranges)
     ]
 
 
-def _first_error(outcomes: Outcomes) -> str:
+def _errors(outcomes: Outcomes) -> str:
     return next((f"{node}: {each.error}" for node, each in outcomes.items() if each.error), "")
 
 

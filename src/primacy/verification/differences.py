@@ -62,7 +62,6 @@ def difference_in(
     by_rows: dict[RowHashes, list[NodeId]] = {}
     for node in sorted(readings):
         by_rows.setdefault(disputed & frozenset().union(*readings[node]), []).append(node)
-    # Each side is a set of rows with the nodes that have them. The largest group comes first.
     sides = sorted(by_rows.items(), key=lambda side: -len(side[1]))
     keys = sorted({key for key, _ in disputed}, key=lambda key: (len(key), key))
     return Difference(
@@ -86,36 +85,30 @@ def explain(difference: Difference) -> list[str]:
     lines = [f"{node} cannot read it: {error}" for node, error in difference.damaged.items()]
     wrong = set(difference.wrong or ())
     groups = difference.groups
-    intact_index = next(
-        (index for index, group in enumerate(groups) if not wrong.issuperset(group)), 0
-    )
+    intact = next((at for at, group in enumerate(groups) if not wrong.issuperset(group)), 0)
     for row in difference.rows:
-        for index, group in enumerate(groups):
-            if row.hashes[index] != row.hashes[intact_index]:
-                template = _row_template(row.key, row.hashes[index], row.hashes[intact_index])
+        for at, group in enumerate(groups):
+            if row.hashes[at] != row.hashes[intact]:
+                how = _how(row.key, row.hashes[at], row.hashes[intact])
                 if difference.table == str(DEFINITIONS):
-                    template = template.removeprefix("row ").replace(
-                        "other values", "another definition"
-                    )
-                lines.append(
-                    template.format(" and ".join(group), " and ".join(groups[intact_index]))
-                )
+                    how = how.removeprefix("row ").replace("other values", "another definition")
+                lines.append(how.format(" and ".join(group), " and ".join(groups[intact])))
     if (more := difference.row_count - len(difference.rows)) > 0:
         lines.append(f"{more} more rows differ in this range")
     return lines
 
 
-def _row_template(key: str, row_hash: str, intact_hash: str) -> str:
+def _how(key: str, own: str, other: str) -> str:
     """Describe a row from its two hashes, with {0} and {1} for the groups that have them."""
     if key == WHOLE_RANGE:
         # A range that could not be listed has one entry, whose hash reads `N rows, HASH`.
-        count, intact_count = (each.partition(",")[0] for each in (row_hash, intact_hash))
-        if row_hash and intact_hash and count != intact_count:
-            return f"there are {count} on {{0}}, and {intact_count} on {{1}}"
+        own_count, other_count = (each.partition(",")[0] for each in (own, other))
+        if own and other and own_count != other_count:
+            return f"there are {own_count} on {{0}}, and {other_count} on {{1}}"
         return "the rows have other values on {0} than on {1}"
     name = key.replace("{", "{{").replace("}", "}}")
-    if not row_hash:
+    if not own:
         return f"row {name} is missing on {{0}}"
-    if not intact_hash:
+    if not other:
         return f"row {name} exists only on {{0}}"
     return f"row {name} has other values on {{0}} than on {{1}}"

@@ -63,7 +63,6 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def is_one_definition(self) -> bool:
-        """Whether the target is a single definition. No other target has bounds."""
         return self.target.until is not None
 
     def next_attempt(self, primary: NodeId, replicas: Collection[NodeId]) -> "Due | None":
@@ -99,25 +98,23 @@ async def record_changes(
         return
     now_s = clock.wall_s()
     stored = (await read_all(store, DUE_PREFIX)).items if compares else ()
-    stored_dues = {each.key: decoded(Due, each.value) for each in stored}
-    dues = dict(stored_dues)
+    before = {each.key: decoded(Due, each.value) for each in stored}
+    dues = dict(before)
     for change in changes if compares else ():
-        _add_change(dues, change, node, now_s)
-    if given_up := _trim_backlog(dues):
+        _add(dues, change, node, now_s)
+    if given_up := _limit(dues):
         reason = f"{given_up} comparisons after schema changes were given up; run `primacy verify`"
         events(Event("comparison-failed", {"reason": reason}))
     # Nothing is deleted before what replaces it has been stored.
-    writes: list[Op] = [
-        Put(k, encoded(due)) for k, due in dues.items() if due is not stored_dues.get(k)
-    ]
-    writes += map(Delete, stored_dues.keys() - dues.keys())
+    writes: list[Op] = [Put(k, encoded(due)) for k, due in dues.items() if due is not before.get(k)]
+    writes += map(Delete, before.keys() - dues.keys())
     since_s = min((each.found_at_s for each in dues.values()), default=now_s)
     migration = Put(MIGRATION_KEY, encoded(Migration(now_s, compares, due_since_s=since_s)))
     for start in range(0, max(len(writes), 1), CHANGES_AT_ONCE):
         await store.txn(Txn(then=(*writes[start : start + CHANGES_AT_ONCE], migration)))
 
 
-def _add_change(dues: dict[str, Due], change: SchemaChange, node: NodeId, now_s: float) -> None:
+def _add(dues: dict[str, Due], change: SchemaChange, node: NodeId, now_s: float) -> None:
     """Enter the changed definition and perhaps its rows, or all definitions if none is named."""
     origin = node if change.is_own else None
     due = Due(target=Range(OBJECTS), cause=change.cause, origin=origin, found_at_s=now_s)
@@ -163,7 +160,7 @@ def _merge(dues: dict[str, Due], due: Due) -> None:
     )
 
 
-def _trim_backlog(dues: dict[str, Due]) -> int:
+def _limit(dues: dict[str, Due]) -> int:
     """Keep the backlog within its bounds, and return how many comparisons had to be given up."""
     definitions = [key for key, due in dues.items() if due.is_one_definition]
     if len(definitions) > DEFINITIONS_MAX:

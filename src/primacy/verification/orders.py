@@ -106,26 +106,24 @@ class Copy:
             case "release":
                 return Answer()
             case "hash":
-                return self._hash_ranges(order)
+                return self._hashed(order)
             case "list":
-                return self._answer_per_range(order, self._list_rows)
+                return self._each(order, self._listed)
             case "split":
                 count = order.row_count
-                return self._answer_per_range(
-                    order, lambda part: Outcome(parts=(*split(reader, part, count),))
-                )
+                return self._each(order, lambda part: Outcome(parts=(*split(reader, part, count),)))
             case _:
                 assert_never(order.kind)
 
-    def _hash_ranges(self, order: Order) -> Answer:
+    def _hashed(self, order: Order) -> Answer:
         """Return the digests. Outside a snapshot, empty tables are first found all at once."""
         reader = self.reader
-        empty_digests = cache(lambda: {} if order.snapshot else empty_tables(reader, order.ranges))
-        return self._answer_per_range(
-            order, lambda part: Outcome(digest=empty_digests().get(part) or reader.digest(part))
+        empty = cache(lambda: {} if order.snapshot else empty_tables(reader, order.ranges))
+        return self._each(
+            order, lambda part: Outcome(digest=empty().get(part) or reader.digest(part))
         )
 
-    def _answer_per_range(self, order: Order, read: Callable[[Range], Outcome]) -> Answer:
+    def _each(self, order: Order, read: Callable[[Range], Outcome]) -> Answer:
         if order.snapshot != self.snapshot:
             raise Unavailable("its snapshot has been closed", hint="Try again.")
         if order.position:
@@ -138,15 +136,15 @@ class Copy:
                 outcomes.append(failed(error))
         return Answer(outcomes=tuple(outcomes))
 
-    def _list_rows(self, part: Range) -> Outcome:
+    def _listed(self, part: Range) -> Outcome:
         if self.reader.certainty is Certainty.VERSIONS:
-            shape_before, rows = self.reader.shape(part), self.reader.rows(part) or frozenset()
-            return Outcome(rows=rows, shapes=frozenset({shape_before, self.reader.shape(part)}))
-        row_hashes = self.reader.rows(part)
-        if row_hashes is None:
+            before, rows = self.reader.shape(part), self.reader.rows(part) or frozenset()
+            return Outcome(rows=rows, shapes=frozenset({before, self.reader.shape(part)}))
+        listed = self.reader.rows(part)
+        if listed is None:
             digest = self.reader.digest(part)
-            row_hashes = frozenset({(WHOLE_RANGE, f"{digest.rows} rows, {digest.hash}")})
-        return Outcome(rows=row_hashes)
+            listed = frozenset({(WHOLE_RANGE, f"{digest.rows} rows, {digest.hash}")})
+        return Outcome(rows=listed)
 
 
 def failed(error: PrimacyError) -> Outcome:

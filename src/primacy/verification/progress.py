@@ -84,12 +84,12 @@ def node_results(
         reason = reason or ("" if node in progress.incarnations else "it did not take part")
         reason = reason or (f"{gaps[0].table} could not be compared" if gaps else "")
         incarnation = progress.incarnations.get(node)
-        earlier_result = earlier.nodes.get(node) if earlier else None
-        if incarnation is None and earlier_result is not None:
-            incarnation = earlier_result.incarnation
+        before = earlier.nodes.get(node) if earlier else None
+        if incarnation is None and before is not None:
+            incarnation = before.incarnation
         compared_at_s = now_s if not reason else None
-        if reason and earlier_result is not None and earlier_result.incarnation == incarnation:
-            compared_at_s = earlier_result.compared_at_s
+        if reason and before is not None and before.incarnation == incarnation:
+            compared_at_s = before.compared_at_s
         results[node] = NodeResult(
             result=_verdict(node, progress.differences) or ("incomplete" if reason else "equal"),
             reason=reason,
@@ -117,10 +117,7 @@ def equal_groups(progress: Progress, results: Mapping[NodeId, NodeResult]) -> li
         if not result.reason and result.result != "wrong":
             # The node's group in each difference. Nodes with equal places have always agreed.
             places = tuple(
-                index
-                for difference in progress.differences
-                for index, group in enumerate(difference.groups)
-                if node in group
+                at for each in progress.differences for at, g in enumerate(each.groups) if node in g
             )
             groups.setdefault(places, []).append(node)
     return [group for group in groups.values() if len(group) > 1]
@@ -134,13 +131,12 @@ def member_results(
     majority = next((each for each in answers if 2 * answers.count(each) > len(digests)), None)
     results = {}
     for node, digest in digests.items():
-        has_only_one_answered = len(answers) == 1 and len(digests) > 1
-        if digest is None or has_only_one_answered:
-            earlier_result = earlier.members.get(node) if earlier else None
+        if digest is None or len(answers) == 1 < len(digests):
+            before = earlier.members.get(node) if earlier else None
             results[node] = NodeResult(
                 result="incomplete",
                 reason="it did not answer" if digest is None else "no other member answered",
-                compared_at_s=earlier_result.compared_at_s if earlier_result else None,
+                compared_at_s=before.compared_at_s if before else None,
             )
             continue
         result: Result = "equal"

@@ -86,44 +86,42 @@ def take_sample(
     clock = clock or SystemClock()
     with closing(reader):
         version = reader.version()
-        comparable = [
+        listed = [
             Table(DEFINITIONS) if each.name == DEFINITIONS else each  # They are not data.
             for each in reader.tables()
             if not each.obstacle
         ]
-        chosen = _choose_tables([each for each in comparable if each.is_sampled], rng)
-        starts = _choose_starts(reader, chosen, rng)
+        chosen = _choose([each for each in listed if each.is_sampled], rng)
+        starts = _starts(reader, chosen, rng)
         shapes = _shapes(reader, list(starts.values()))
         position = reader.begin_at_position(chosen[0].name.database)
         deadline_s = clock.now_s() + within_s
         hashed: dict[TableName, list[tuple[Range, Digest]]] = {}
-        covered_bytes: dict[TableName, int] = {}
+        covered: dict[TableName, int] = {}
         tables = [each for each in chosen if each.name in starts]
         for number, table in enumerate(tables):
             # Each table gets an equal share of the time and the ranges that remain.
-            tables_left = len(tables) - number
-            until_s = clock.now_s() + (deadline_s - clock.now_s()) / tables_left
-            count_max = (RANGES_MAX - sum(map(len, hashed.values()))) // tables_left
+            left = len(tables) - number
+            until_s = clock.now_s() + (deadline_s - clock.now_s()) / left
+            count_max = (RANGES_MAX - sum(map(len, hashed.values()))) // left
             with suppress(Unavailable):  # The table was dropped or changed.
-                parts, is_whole = _hash_within_limits(
-                    reader, starts[table.name], until_s, count_max, clock
-                )
+                parts, is_whole = _hash(reader, starts[table.name], until_s, count_max, clock)
                 read_bytes = sum(digest.size_bytes for _, digest in parts)
                 hashed[table.name] = parts
-                covered_bytes[table.name] = (
+                covered[table.name] = (
                     table.size_bytes if is_whole else min(read_bytes, table.size_bytes)
                 )
         # End the snapshot, so that the present definitions can be read.
         reader.close()
         # DDL can show through the snapshot, so leave out the tables that it changed meanwhile.
         unchanged = shapes.items() & _shapes(reader, list(starts.values())).items()
-    kept_names = sorted(name for name, _ in unchanged if name in hashed)
+    kept = sorted(name for name, _ in unchanged if name in hashed)
     return Sample(
         position=position,
         version=version,
-        ranges=tuple(part for name in kept_names for part in hashed[name]),
-        covered_bytes=sum(covered_bytes[name] for name in kept_names),
-        total_bytes=sum(each.size_bytes for each in comparable),
+        ranges=tuple(part for name in kept for part in hashed[name]),
+        covered_bytes=sum(covered[name] for name in kept),
+        total_bytes=sum(each.size_bytes for each in listed),
     )
 
 
@@ -157,7 +155,7 @@ def _difference(digest: Digest, expected: Digest) -> str:
     return "" if digest.hash == expected.hash else "its rows have other values"
 
 
-def _choose_tables(tables: Sequence[Table], rng: random.Random) -> list[Table]:
+def _choose(tables: Sequence[Table], rng: random.Random) -> list[Table]:
     """Draw tables of one database, by size. The smallest come first and leave time to the rest."""
     # These random keys give an order in which a table comes first in proportion to its size.
     drawn = sorted(tables, key=lambda each: rng.expovariate(1.0) / (each.size_bytes + 1))
@@ -168,9 +166,7 @@ def _choose_tables(tables: Sequence[Table], rng: random.Random) -> list[Table]:
     return sorted(chosen, key=lambda each: each.size_bytes)
 
 
-def _choose_starts(
-    reader: Reader, tables: Sequence[Table], rng: random.Random
-) -> dict[TableName, Range]:
+def _starts(reader: Reader, tables: Sequence[Table], rng: random.Random) -> dict[TableName, Range]:
     """Choose where the hashing of each table begins.
 
     A table starts at a random key. Many definitions are limited to a random run of
@@ -198,19 +194,19 @@ def _shapes(reader: Reader, starts: Sequence[Range]) -> dict[TableName, str]:
     return shapes
 
 
-def _hash_within_limits(
+def _hash(
     reader: Reader, start: Range, until_s: float, count_max: int, clock: Clock
 ) -> tuple[list[tuple[Range, Digest]], bool]:
     """Return the ranges that fit into the limits, and whether they are the whole table."""
     parts: list[tuple[Range, Digest]] = []
-    for part, digest in _scan_wrapping(reader, start):
+    for part, digest in _around(reader, start):
         if parts and (len(parts) >= count_max or clock.now_s() >= until_s):
             return parts, False
         parts.append((part, digest))
     return parts, True
 
 
-def _scan_wrapping(reader: Reader, start: Range) -> Iterator[tuple[Range, Digest]]:
+def _around(reader: Reader, start: Range) -> Iterator[tuple[Range, Digest]]:
     """Go to the end of the table, and then from its beginning to where the scan started."""
     stretches = [start]
     if start.after is not None and start.table != DEFINITIONS:

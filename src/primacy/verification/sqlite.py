@@ -181,11 +181,10 @@ class SqliteReader:
                 count = connection.execute(f"SELECT count(*) FROM {layout.source}").get
                 return self.boundary(Range(table), 1 + int(fraction * count))
             ends = _integer_ends(connection, layout)
-        # `ends` has the lowest and the highest key, or is None unless the key is one integer.
         return ends and key_of([ends[0] + int(fraction * (ends[1] - ends[0] - 1))])
 
     def digest(self, within: Range) -> Digest:
-        def digest_of(rows: Iterator[tuple[Any, ...]]) -> Digest:
+        def hashed(rows: Iterator[tuple[Any, ...]]) -> Digest:
             state = sha256()
             count = size_bytes = 0
             while batch := list(islice(rows, BATCH_ROWS_MAX)):
@@ -197,10 +196,10 @@ class SqliteReader:
 
         try:
             with self._selected(within, as_bytes=False) as (rows, _):
-                return digest_of(rows)
+                return hashed(rows)
         except UnicodeDecodeError:
             with self._selected(within, as_bytes=True) as (rows, _):
-                return digest_of(rows)
+                return hashed(rows)
 
     def rows(self, within: Range) -> RowHashes | None:
         """Return each row's key and hash, or None if there are too many rows."""
@@ -249,7 +248,7 @@ class SqliteReader:
         del database
         with self._connected() as connection:
             connection.execute("ROLLBACK; BEGIN" if connection.in_transaction else "BEGIN")
-        return str(self._applied_position())
+        return str(self._applied())
 
     def close(self) -> None:
         self._resume()
@@ -259,32 +258,30 @@ class SqliteReader:
 
     def position(self, *, is_strict: bool) -> str:
         del is_strict
-        return str(self._applied_position())
+        return str(self._applied())
 
     def reach(self, position: str, within_s: float) -> None:
         """Wait until this copy has applied `position`, or raise `Unavailable`."""
-        if not any(
-            self._applied_position() >= _parse_position(position) for _ in attempts(within_s)
-        ):
+        if not any(self._applied() >= _parsed(position) for _ in attempts(within_s)):
             raise Unavailable(f"it has not applied position {position}", hint="Try again.")
 
     def pause(self) -> str:
         """Stop a replica's applier for a moment, and return its position."""
         self._hold_at(0)
-        return str(self._applied_position())
+        return str(self._applied())
 
     @contextmanager
     def pin(self, within: Range, paused: Collection[str]) -> Iterator[str]:
         """On the primary, open a snapshot at or after all `paused` positions. Yield its own."""
         del within
-        self.reach(str(max(map(_parse_position, paused))), CATCH_UP_S)
+        self.reach(str(max(map(_parsed, paused))), CATCH_UP_S)
         yield self.begin_at_position()
 
     def join(self, within: Range, position: str) -> None:
         """On a replica, apply the log up to exactly `position`, and open a snapshot there."""
         del within
         try:
-            self._hold_at(_parse_position(position).sequence)
+            self._hold_at(_parsed(position).sequence)
             self.reach(position, PAUSE_S)
             reached = self.begin_at_position()
         finally:
@@ -304,7 +301,7 @@ class SqliteReader:
             with suppress(PrimacyError):  # The pause also ends by itself.
                 self._hold(0, 0.0)
 
-    def _applied_position(self) -> Position:
+    def _applied(self) -> Position:
         with self._connected() as connection:
             return position_row.read(connection).position
 
@@ -332,20 +329,17 @@ def _layout(connection: apsw.Connection, table: TableName) -> _Layout:
         raise TableGone(table)
     source = quoted(table.name)
     columns = tuple(f"{source}.{quoted(str(name))}" for name, is_stored in described if is_stored)
-    key_columns = connection.execute(_PRIMARY_KEY, (table.name,)).fetchall()
-    if not key_columns:
-        column_names = {str(name).lower() for name, _ in described}
+    parts = connection.execute(_PRIMARY_KEY, (table.name,)).fetchall()
+    if not parts:
+        taken = {str(name).lower() for name, _ in described}
         # A user's column can hide each of the rowid's three names.
-        rowid_names = [name for name in ("rowid", "_rowid_", "oid") if name not in column_names]
+        free = [name for name in ("rowid", "_rowid_", "oid") if name not in taken]
         alias = "SELECT name FROM pragma_table_xinfo(?) WHERE pk"
-        rowid = (
-            rowid_names[0] if rowid_names else quoted(connection.execute(alias, (table.name,)).get)
-        )
+        rowid = free[0] if free else quoted(connection.execute(alias, (table.name,)).get)
         return _Layout(source, (rowid,), ("",), rowid, columns)
-    names = [f"{source}.{quoted(str(name))}" for name, _, _ in key_columns]
-    collations = [f" COLLATE {quoted(str(collation))}" for _, _, collation in key_columns]
-    # For each column, whether it is sorted in the other direction than the first.
-    is_reversed = [is_descending != key_columns[0][1] for _, is_descending, _ in key_columns]
+    names = [f"{source}.{quoted(str(name))}" for name, _, _ in parts]
+    collations = [f" COLLATE {quoted(str(collation))}" for _, _, collation in parts]
+    is_reversed = [is_descending != parts[0][1] for _, is_descending, _ in parts]
     order = ", ".join(
         name + collation + (" DESC" if reverse else "")
         for name, collation, reverse in zip(names, collations, is_reversed, strict=True)
@@ -373,6 +367,6 @@ def _typed(pairs: tuple[Any, ...]) -> list[object]:
     ]
 
 
-def _parse_position(position: str) -> Position:
+def _parsed(position: str) -> Position:
     epoch, _, index = position.partition("/")
     return Position(Epoch(int(epoch)), int(index))

@@ -148,8 +148,8 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
         case Check.REPLICA:
             return _not_replica(facts) or _too_far_behind(facts, lag, mode)
         case Check.READ_ONLY | Check.READ_ONLY_SYNC:
-            replica_check = Check.REPLICA if check is Check.READ_ONLY else Check.SYNC
-            return "" if facts.is_primary else why_not(replica_check, facts, lag=lag, mode=mode)
+            as_replica = Check.REPLICA if check is Check.READ_ONLY else Check.SYNC
+            return "" if facts.is_primary else why_not(as_replica, facts, lag=lag, mode=mode)
         case Check.SYNC | Check.ASYNC:
             return _wrong_membership(facts, is_wanted=check is Check.SYNC) or _too_far_behind(
                 facts, lag, mode
@@ -162,8 +162,8 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
             if facts.is_primary:
                 return _not_voting(facts)
             # A delayed replica lags on purpose, so it has no default limit.
-            default_lag = None if facts.placement.delay_s else READY_LAG_MAX
-            reason = _not_following(facts) or _too_far_behind(facts, lag or default_lag, mode)
+            usual = None if facts.placement.delay_s else READY_LAG_MAX
+            reason = _not_following(facts) or _too_far_behind(facts, lag or usual, mode)
             return reason or _not_voting(facts)
         case Check.ROUTER:
             return _not_routing(facts)
@@ -173,12 +173,10 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
 
 def _wrong_tag(facts: Facts, tag: str) -> str:
     """A replica that is reserved for a purpose, such as backups, passes only with that tag."""
-    purpose = facts.placement.purpose
-    if purpose == tag:
+    own = facts.placement.purpose
+    if own == tag:
         return ""
-    return (
-        f"this replica is reserved: ask with tag={purpose}" if purpose else "this node has no tag"
-    )
+    return f"this replica is reserved: ask with tag={own}" if own else "this node has no tag"
 
 
 def _not_primary(facts: Facts) -> str:
@@ -276,12 +274,12 @@ def _too_far_behind(facts: Facts, lag: LagMax | None, mode: Mode) -> str:
         return "" if is_near else f"the newest heartbeat is {age_s:.1f} s old"
     unit = "transactions"
     allowed = lag.transactions or 0
-    measure_lag = facts.behind_transactions
+    measure = facts.behind_transactions
     if facts.position_unit == "bytes" and lag.size_bytes is not None:
         unit = "bytes"
         allowed = lag.size_bytes
-        measure_lag = facts.behind
-    behind = measure_lag(is_received=mode == "write")
+        measure = facts.behind
+    behind = measure(is_received=mode == "write")
     if behind is None:
         return "the lag is not known because no primary is reporting"
     return "" if behind <= allowed else f"{behind} {unit} behind, {allowed} are allowed"

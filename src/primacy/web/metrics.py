@@ -47,11 +47,11 @@ def exposition(facts: Facts) -> bytes:
 class _Families(Collector):
     """Presents finished metrics as the collector that the Prometheus client expects."""
 
-    def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._metrics = list(metrics)
+    def __init__(self, made: Iterable[Metric]) -> None:
+        self._made = list(made)
 
     def collect(self) -> Iterable[Metric]:
-        return self._metrics
+        return self._made
 
 
 def families(facts: Facts) -> Iterator[Metric]:
@@ -84,7 +84,7 @@ class _MetricFactory:
     """Puts the labels `cluster` and `node` on every sample."""
 
     def __init__(self, facts: Facts) -> None:
-        self._common_labels = (facts.cluster, facts.node)
+        self._common = (facts.cluster, facts.node)
 
     def gauge(self, name: str, text: str, value: float | None) -> Metric:
         samples: list[Sample] = [] if value is None else [((), value)]
@@ -95,7 +95,7 @@ class _MetricFactory:
     ) -> Metric:
         family = GaugeMetricFamily(f"primacy_{name}", text, labels=("cluster", "node", *labels))
         for values, value in samples:
-            family.add_metric((*self._common_labels, *values), value)
+            family.add_metric((*self._common, *values), value)
         return family
 
     def counter(self, name: str, text: str, value: float) -> Metric:
@@ -106,7 +106,7 @@ class _MetricFactory:
     ) -> Metric:
         family = CounterMetricFamily(f"primacy_{name}", text, labels=("cluster", "node", *labels))
         for values, value in samples:
-            family.add_metric((*self._common_labels, *values), value)
+            family.add_metric((*self._common, *values), value)
         return family
 
     def summaries(
@@ -119,7 +119,7 @@ class _MetricFactory:
         """Each sample is the labels' values, a count and a sum. There are no quantiles."""
         family = SummaryMetricFamily(f"primacy_{name}", text, labels=("cluster", "node", *labels))
         for values, count, total in samples:
-            family.add_metric((*self._common_labels, *values), count_value=count, sum_value=total)
+            family.add_metric((*self._common, *values), count_value=count, sum_value=total)
         return family
 
 
@@ -491,15 +491,15 @@ def _of_history(
 
 def _of_comparison(make: _MetricFactory, facts: Facts, view: View) -> Iterator[Metric]:
     summary = facts.comparison
-    data_result = summary.nodes.get(facts.node) if summary else None
-    if data_result is not None and view.engine.incarnation not in (None, data_result.incarnation):
+    own = summary.nodes.get(facts.node) if summary else None
+    if own is not None and view.engine.incarnation not in (None, own.incarnation):
         # The result concerns an earlier copy of the data, which has been replaced since.
-        data_result = None
-    store_result = summary.members.get(facts.node) if summary else None
+        own = None
+    member = summary.members.get(facts.node) if summary else None
     yield make.gauge(
         "verify_compared_timestamp_seconds",
         "When all of this node's data was last compared; 0 if it has not been.",
-        (data_result and data_result.compared_at_s) or 0,
+        (own and own.compared_at_s) or 0,
     )
     yield make.gauges(
         "verify_differs",
@@ -507,7 +507,7 @@ def _of_comparison(make: _MetricFactory, facts: Facts, view: View) -> Iterator[M
         ("copy",),
         [
             ((name,), float(result is not None and result.result in ("wrong", "disputed")))
-            for name, result in (("data", data_result), ("store", store_result))
+            for name, result in (("data", own), ("store", member))
         ],
     )
     yield make.gauge(
@@ -564,15 +564,11 @@ def _of_objectives(
     """The recovery objectives, the doctor's findings and a delayed replica's delay."""
     measured = measure(facts.objectives, view.store, history)
     for name, text, values in (
-        ("target_seconds", "The configured objective.", [item.target_s for item in measured]),
-        ("measured_seconds", "Its latest measurement.", [item.measured_s for item in measured]),
-        ("met", "0 while the objective is missed.", [float(item.is_met) for item in measured]),
+        ("target_seconds", "The configured objective.", [o.target_s for o in measured]),
+        ("measured_seconds", "Its latest measurement.", [o.measured_s for o in measured]),
+        ("met", "0 while the objective is missed.", [float(o.is_met) for o in measured]),
     ):
-        samples = [
-            ((item.name,), value)
-            for item, value in zip(measured, values, strict=True)
-            if value is not None
-        ]
+        samples = [((o.name,), v) for o, v in zip(measured, values, strict=True) if v is not None]
         yield make.gauges(f"objective_{name}", text, ("objective",), samples)
     yield make.gauges(
         "doctor_finding",

@@ -77,7 +77,7 @@ async def read_sessions(context: ControlContext) -> SessionsAnswer:
     applications = await read_prefix(store, APP_ROUTERS_PREFIX, AppRouterRecord)
     routers = [*context.roster.members, *map(router_id, applications)]
     pages = await _survey(store, context.clock, routers, wants_sessions=True)
-    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    primary = (await read(store, PRIMARY_KEY, PrimaryRecord))[0]
     sessions = [
         SessionAnswer(router=router, **structs.asdict(session))
         for router, router_pages in pages.items()
@@ -86,14 +86,9 @@ async def read_sessions(context: ControlContext) -> SessionsAnswer:
     ]
     return SessionsAnswer(
         primary=primary.node if primary else None,
-        sessions=sorted(
-            sessions, key=lambda each: (each.router, each.user, each.database, each.client)
-        ),
+        sessions=sorted(sessions, key=lambda s: (s.router, s.user, s.database, s.client)),
         emptied_tables=sorted(
-            table
-            for router_pages in pages.values()
-            for p in router_pages
-            for table in p.emptied_tables
+            t for router_pages in pages.values() for p in router_pages for t in p.emptied_tables
         ),
         routers=[_router_answer(router, router_pages) for router, router_pages in pages.items()],
     )
@@ -129,27 +124,23 @@ async def _survey(
     try:
         request = encoded(Survey(lease=lease.lease, wants_sessions=wants_sessions))
         await store.txn(Txn(then=(Put(SURVEYS_PREFIX + name, request, lease.lease),)))
-        began_s = last_page_at_s = clock.now_s()
-        page_count = 0
+        began_s = progress_s = clock.now_s()
+        count = 0
         while True:
-            # Poll less often as the survey goes on, since each poll reads all pages so far.
             await clock.sleep(max(POLL_S, (clock.now_s() - began_s) / 10))
             stored = await read_prefix(store, f"{ANSWERS_PREFIX}{name}/", Page)
             pages = {
-                router: [page for key, page in stored.items() if key.startswith(f"{router}/")]
-                for router in routers
+                r: [p for key, p in stored.items() if key.startswith(f"{r}/")] for r in routers
             }
             now_s = clock.now_s()
-            last_page_at_s = now_s if len(stored) > page_count else last_page_at_s
-            page_count = len(stored)
-            # A router is awaited until its last page, unless the first or the next page is late.
-            are_awaited = (
-                (not router_pages[-1].is_last and now_s - last_page_at_s < NEXT_PAGE_S)
+            progress_s, count = now_s if len(stored) > count else progress_s, len(stored)
+            is_awaited = (
+                (not router_pages[-1].is_last and now_s - progress_s < NEXT_PAGE_S)
                 if router_pages
                 else now_s - began_s < FIRST_PAGE_S
                 for router_pages in pages.values()
             )
-            if not any(are_awaited) or now_s - began_s > SURVEY_S_MAX:
+            if not any(is_awaited) or now_s - began_s > SURVEY_S_MAX:
                 return pages
     finally:
         with suppress(PrimacyError):

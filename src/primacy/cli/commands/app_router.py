@@ -52,7 +52,7 @@ def add(  # noqa: PLR0913 - one parameter per option.
 ) -> None:
     """Create a router's credential, and write the bundle for its host."""
     cluster = loaded(config)
-    _check_options(cluster, role, is_one_port=rw_port == ro_port)
+    _check(cluster, role, is_one_port=rw_port == ro_port)
     record = AppRouterRecord(
         name=checked_file_name(name), roles=tuple(sorted(set(role))), nonce=secrets.token_bytes(16)
     )
@@ -64,12 +64,11 @@ def add(  # noqa: PLR0913 - one parameter per option.
         ro_port=ro_port,
         ca_file="" if cluster.tls.mode == "off" else "ca.crt",
         nodes={
-            node: (cluster.node(node).host, cluster.node(node).peer_router_port)
-            for node in cluster.members
+            n: (cluster.node(n).host, cluster.node(n).peer_router_port) for n in cluster.members
         },
     )
     bundle = cluster.directory / bundles.BUNDLES / f"app-router.{name}"
-    run_to_end(_store_record(cluster, record, may_replace=replace))
+    run_to_end(_store(cluster, record, may_replace=replace))
     bundles.write_file(bundle / FILE_NAME, tomlkit.dumps(msgspec.to_builtins(router_file)).encode())
     if router_file.ca_file:
         authorities = (cluster.directory / cluster.tls.ca_file).read_bytes()
@@ -81,7 +80,7 @@ def add(  # noqa: PLR0913 - one parameter per option.
         echo(f"run `primacy app-router run {FILE_NAME}` there, and connect to 127.0.0.1:{rw_port}.")
 
 
-def _check_options(config: Config, roles: list[str], *, is_one_port: bool) -> None:
+def _check(config: Config, roles: list[str], *, is_one_port: bool) -> None:
     if config.router.mode != "session":
         raise Rejected(
             "a router on an application's host needs session mode",
@@ -100,12 +99,12 @@ def _check_options(config: Config, roles: list[str], *, is_one_port: bool) -> No
             )
 
 
-async def _store_record(config: Config, record: AppRouterRecord, *, may_replace: bool) -> None:
+async def _store(config: Config, record: AppRouterRecord, *, may_replace: bool) -> None:
     key = APP_ROUTERS_PREFIX + record.name
     async with store_of(config) as store:
-        existing, mod = await read(store, key, AppRouterRecord)
+        known, mod = await read(store, key, AppRouterRecord)
         put = Txn((unchanged(key, mod),), (Put(key, encoded(record)),))
-        if (existing and not may_replace) or not (await store.txn(put)).is_success:
+        if (known and not may_replace) or not (await store.txn(put)).is_success:
             raise Conflict(
                 f"the router {record.name} exists",
                 hint="Use --replace to revoke its key and write a new bundle.",
@@ -138,13 +137,11 @@ def show(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
         async with store_of(loaded(config)) as store:
             return await read_prefix(store, APP_ROUTERS_PREFIX, AppRouterRecord)
 
-    registered = run_to_end(records()).values()
+    found = run_to_end(records()).values()
     if as_json:
-        echo_json([{"name": each.name, "roles": list(each.roles)} for each in registered])
+        echo_json([{"name": each.name, "roles": list(each.roles)} for each in found])
     else:
-        console().print(
-            table(("name", "roles"), [[r.name, ", ".join(r.roles)] for r in registered])
-        )
+        console().print(table(("name", "roles"), [[r.name, ", ".join(r.roles)] for r in found]))
 
 
 @app.command()

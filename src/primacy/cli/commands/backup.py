@@ -121,7 +121,7 @@ def list_backups(
     label = archive.label
     catalog = _complete_catalog(archive)
     if not catalog.bases:
-        run_to_end(_announce_change(access))
+        run_to_end(_announce(access))
     discarded = [each for old in archive.discarded(catalog) for each in _ranges(old)]
     facts = {**_contents(catalog), "discarded": discarded}
     if as_json:
@@ -189,12 +189,12 @@ def _contents(catalog: Catalog) -> dict[str, Any]:
         for each in catalog.bases
     ]
     # A range that stops before the archive's end is followed by a gap.
-    gap_starts = [each.last for each in catalog.ranges if each.last.sequence < catalog.end.sequence]
+    ends = [each.last for each in catalog.ranges if each.last.sequence < catalog.end.sequence]
     return {
         "stored_bytes": catalog.stored_bytes,
         "ranges": _ranges(catalog),
         "backups": backups,
-        "gaps": [description for description, _ in map(catalog.gap_after, gap_starts)],
+        "gaps": [catalog.gap_after(each)[0] for each in ends],
         "clock_steps": [described(each) for each in steps_in(catalog)[-STEPS_SHOWN:]],
         "problems": catalog.problems,
     }
@@ -224,25 +224,22 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     archive = access.archive
     catalog = access.archive.catalog()
     # A chosen backup is verified up to the end of the log that can be replayed from it.
-    end_sequences = [
-        catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base
-    ]
-    # A base backup is *whole* if it has its parts and the log that makes it consistent.
+    ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
     if base is None and catalog.whole_bases and catalog.whole_bases[-1].id in catalog.doubts:
         base = catalog.whole_bases[-1].id  # A restore would avoid it.
     try:
-        plan = plan_restore(catalog, Target(end_sequences[0] if end_sequences else None), base)
+        plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
         with large_files_in(scratch or large_files_directory()):
             engine, look_up = access.restorer(), access.live_look_up()
             point, verdict = inspection.verify(
                 archive, plan, engine, scratch, progress_printer(), look_up=look_up
             )
     except PrimacyError:  # The cluster then lists the archive, and reports what is missing.
-        run_to_end(_announce_change(access))
+        run_to_end(_announce(access))
         raise
     try:
         faults.record(archive, plan.base.id, verdict, access.feature_level())
-        run_to_end(_announce_change(access))
+        run_to_end(_announce(access))
     except Unavailable as error:
         complain(f"warning: the verification was not recorded: {error.what}")
     position, summary = str(point.position), verdict.summary
@@ -301,8 +298,7 @@ def find(  # noqa: PLR0913 - one parameter per option.
         echo_json({"matches": matches, "total": total})
     elif matches:
         rows = [
-            [match["before"], match["time"], "; ".join(match["statements"])[:STATEMENT_WIDTH]]
-            for match in matches
+            [m["before"], m["time"], "; ".join(m["statements"])[:STATEMENT_WIDTH]] for m in matches
         ]
         console().print(table(("position before", "committed", "statement"), rows))
         echo(f"\nShowing {len(rows)} of {total}. To restore to just before the last one:")
@@ -343,30 +339,23 @@ def prune(  # noqa: PLR0913 - one parameter per option.
     catalog = access.archive.catalog()
     cutoff_s, now_s = retention.period(catalog, retention_days, SystemClock().wall_s())
     if dry_run:
-        objects = retention.unneeded(access.archive, catalog, cutoff_s, now_s)
-    elif objects := retention.prune(access.archive, catalog, cutoff_s, now_s, progress_printer()):
-        run_to_end(_announce_change(access))
-    backups: list[Any] = [each.id for each in catalog.all_manifests if each.name in objects]
-    size = sum(each.size_bytes for each in objects.values())
+        names = retention.unneeded(access.archive, catalog, cutoff_s, now_s)
+    elif names := retention.prune(access.archive, catalog, cutoff_s, now_s, progress_printer()):
+        run_to_end(_announce(access))
+    backups: list[Any] = [each.id for each in catalog.all_manifests if each.name in names]
+    size = sum(each.size_bytes for each in names.values())
     if as_json:
         echo_json(
-            {
-                "backups": backups,
-                "objects": len(objects),
-                "size_bytes": size,
-                "dry_run": dry_run,
-            }
+            {"backups": backups, "objects": len(names), "size_bytes": size, "dry_run": dry_run}
         )
         return
     verb = "Would delete" if dry_run else "Deleted"
-    echo(
-        f"{verb} {len(objects)} objects ({decimal(size)}); backups: {', '.join(backups) or 'none'}."
-    )
+    echo(f"{verb} {len(names)} objects ({decimal(size)}); backups: {', '.join(backups) or 'none'}.")
     if oldest := retention.oldest_needed(catalog, cutoff_s):
         echo(f"The oldest point that is kept is {format_time(oldest.time_s)}.")
 
 
-async def _announce_change(access: Opened) -> None:
+async def _announce(access: Opened) -> None:
     """Tell a running cluster that its archive has changed. Otherwise it notices that later."""
     if access.config is not None and access.is_configured:
         with suppress(PrimacyError, OSError):

@@ -66,17 +66,17 @@ def copy(  # noqa: PLR0913 - one parameter per option.
     policy = Policy(
         name=name or "", days=days, months=months, max_age_s=max_age, is_dry_run=dry_run
     )
-    _check_options(source, destination, policy)
+    _check(source, destination, policy)
     heartbeat = read_url(heartbeat_file) if heartbeat_file else ""
     passphrase = passphrase_of(Backup(key_file=str(key_file or "")), Path())
     target = _destination(destination, to_credentials_file)
 
     def attempt() -> Outcome:
-        archive = _source(source, key_file, credentials_file)
-        run = CopyRun(archive, target, passphrase, progress_printer())
+        found = _source(source, key_file, credentials_file)
+        run = CopyRun(found, target, passphrase, progress_printer())
         return run.run(policy, SystemClock().wall_s())
 
-    outcome = _with_retries(attempt)
+    outcome = _planned_again(attempt)
     if heartbeat and not (dry_run or outcome.problems):
         from primacy.health.notify.channels import send_heartbeat
 
@@ -86,7 +86,7 @@ def copy(  # noqa: PLR0913 - one parameter per option.
     raise typer.Exit(1 if outcome.problems else 0)
 
 
-def _with_retries(attempt: Callable[[], Outcome]) -> Outcome:
+def _planned_again(attempt: Callable[[], Outcome]) -> Outcome:
     """Repeat an attempt that misses an object, which the cluster may have merged or pruned.
 
     The error of the last attempt is raised.
@@ -97,15 +97,15 @@ def _with_retries(attempt: Callable[[], Outcome]) -> Outcome:
     return attempt()
 
 
-def _check_options(source: str, destination: str, policy: Policy) -> None:
+def _check(source: str, destination: str, policy: Policy) -> None:
     if policy.name and (policy.days or policy.months):
         raise Rejected("a run with --name deletes nothing", hint="Leave --days and --months out.")
     if policy.months and not policy.days:
         raise Rejected("without --days, all copies are kept", hint="Add --days, such as --days 7.")
-    # Paths are compared only if the two URLs have the same options after their question marks.
-    urls = [parse_location(each).url.partition("?") for each in (source, destination)]
-    outer, inner = sorted(f"{path.rstrip('/')}/" for path, _, _ in urls)
-    if len({query for _, _, query in urls}) == 1 and inner.startswith(outer):
+    # Each is a URL split at its question mark. With equal options, compare the paths.
+    one, other = (parse_location(each).url.partition("?") for each in (source, destination))
+    paths = sorted(f"{each[0].rstrip('/')}/" for each in (one, other))
+    if one[2] == other[2] and paths[1].startswith(paths[0]):
         hint = "Choose a destination that the cluster cannot write to."
         raise Rejected("the archive and the destination contain each other", hint=hint)
 
@@ -119,12 +119,10 @@ def _source(url: str, key_file: Path | None, credentials_file: Path | None) -> S
     """Return the archive to copy. Its function opens a shard's folder, or for "" the URL itself."""
     database = database_archive(url, None, key_file, credentials_file)
     # For a sharded database, take the name of the shard whose archive has the restore points.
-    map_shard = database.holder.partition("?")[0].rpartition("/")[2] if database else ""
+    holder = database.holder.partition("?")[0].rpartition("/")[2] if database else ""
     return Source(
-        lambda shard: (
-            opened(below(url, shard) if shard else url, None, key_file, credentials_file).archive
-        ),
-        map_shard,
+        lambda it: opened(below(url, it) if it else url, None, key_file, credentials_file).archive,
+        holder,
     )
 
 
@@ -169,8 +167,8 @@ def _copies(
 ) -> tuple[Destination, dict[str, Copy]]:
     """Return the destination and its complete copies. There are none if `url` is an archive."""
     destination = _destination(url, files_for(url, config, None, credentials_file)[1])
-    records = {} if destination.is_archive() else destination.read(_warn)
-    return destination, {name: each for name, each in records.items() if each is not None}
+    found = {} if destination.is_archive() else destination.read(_warn)
+    return destination, {name: each for name, each in found.items() if each is not None}
 
 
 def chosen_copy(

@@ -69,14 +69,8 @@ def parse_import(words: list[str]) -> ImportRequest:
     if len(names) != 2 or names[0].startswith(("|", "-")) or not re.fullmatch("[0-9]{1,9}", skip):
         raise Rejected("the arguments of .import are invalid", hint=USAGE)
     path = path_named(names[0])
-    return ImportRequest(
-        path,
-        table=names[1],
-        skipped_lines=int(skip),
-        encoding=options.get("encoding", ""),
-        is_csv="csv" in options,
-        has_decimal_points="decimal-point" in options,
-    )
+    flags = ("csv" in options, "decimal-point" in options)
+    return ImportRequest(path, names[1], int(skip), options.get("encoding", ""), *flags)
 
 
 def import_csv(
@@ -107,7 +101,7 @@ def import_csv(
 @contextmanager
 def _atomically(connection: Connection) -> Iterator[None]:
     """Use a transaction without the usual time limits, or a savepoint in the user's own."""
-    starts_transaction = not connection.in_transaction
+    is_own = not connection.in_transaction
     limit_s = connection.session_state.pragmas.get(TIME_LIMIT, 0)
     connection.execute(f"PRAGMA {TIME_LIMIT} = {TIME_LIMIT_MAX_S}")
     connection.execute("SAVEPOINT import")
@@ -116,7 +110,7 @@ def _atomically(connection: Connection) -> Iterator[None]:
         connection.execute("RELEASE import")
     except BaseException:
         with suppress(Error):  # The server has rolled the transaction back itself.
-            if starts_transaction:
+            if is_own:
                 connection.rollback()
             else:
                 connection.execute("ROLLBACK TO import")
@@ -137,10 +131,10 @@ class _Loader:
         self._table = table
         self._name = name
         self._columns: list[str] = []
-        self._numeric_indexes: list[int] = []
+        self._numeric_places: list[int] = []
         """The indexes of the numeric columns in `_columns`."""
         self._is_point_ambiguous = is_point_ambiguous
-        self._reported_doubts: set[tuple[int, str]] = set()
+        self._noted: set[tuple[int, str]] = set()
 
     def load(self, records: Iterator[Record]) -> int:
         """Insert all records, and return the number of rows. A record is (line number, values)."""
@@ -154,7 +148,7 @@ class _Loader:
         batch: list[_Row] = []
         count = chars = 0
         for line, values in records:
-            batch.append((line, self._checked_row(line, values)))
+            batch.append((line, self._fitted(line, values)))
             chars += sum(map(len, values)) + len(values)
             if len(batch) >= BATCH_ROWS or chars >= BATCH_CHARS:
                 count += self._insert(batch)
@@ -174,13 +168,11 @@ class _Loader:
             self._create_table(line, header)
             return True
         by_name = {name.lower(): name for name in types}
-        named_columns = [by_name[each.lower()] for each in header if each.lower() in by_name]
-        is_header = len(set(named_columns)) == len(header)
+        named = [by_name[each.lower()] for each in header if each.lower() in by_name]
+        is_header = len(set(named)) == len(header)
         # If at least half of the values name columns, the line is probably a faulty header.
-        if not is_header and len(named_columns) * 2 >= len(header):
-            unknown = next(
-                (each for each in header if each.lower() not in by_name), named_columns[0]
-            )
+        if not is_header and len(named) * 2 >= len(header):
+            unknown = next((each for each in header if each.lower() not in by_name), named[0])
             raise Rejected(
                 printable(
                     f"{self._name}, line {line} looks like a header, but {unknown[:60]!r} is"
@@ -188,9 +180,9 @@ class _Loader:
                 ),
                 hint="Correct it, or leave the line out with --skip to fill the columns in order.",
             )
-        self._columns = named_columns if is_header else list(types)
-        self._numeric_indexes = [
-            index for index, name in enumerate(self._columns) if _NUMERIC_TYPE.search(types[name])
+        self._columns = named if is_header else list(types)
+        self._numeric_places = [
+            place for place, name in enumerate(self._columns) if _NUMERIC_TYPE.search(types[name])
         ]
         if is_header:
             complain(f"note: line {line} of {self._name} names the columns, and is not a row")
@@ -210,7 +202,7 @@ class _Loader:
                 )
 
     def _create_table(self, line: int, header: list[str]) -> None:
-        self._columns = [each or f"column_{index}" for index, each in enumerate(header, 1)]
+        self._columns = [each or f"column_{place}" for place, each in enumerate(header, 1)]
         seen = set()
         for name in self._columns:
             if name.lower() in seen:
@@ -222,7 +214,7 @@ class _Loader:
         columns = ", ".join(f"{quoted_name(each)} TEXT" for each in self._columns)
         self._connection.execute(f"CREATE TABLE {quoted_name(self._table)} ({columns})")
 
-    def _checked_row(self, line: int, values: list[str]) -> list[str | None]:
+    def _fitted(self, line: int, values: list[str]) -> list[str | None]:
         """Return the row to insert, after checking its width and its numbers.
 
         Empty values beyond the last column are dropped. Spreadsheets add them for cells that were
@@ -235,17 +227,17 @@ class _Loader:
                 hint=f"Nothing was loaded. Check that line and the separator. {_SKIP_TITLE}",
             )
         row: list[str | None] = [*values[:width]]
-        for index in self._numeric_indexes:
-            if not (value := values[index].strip()):
-                row[index] = None  # As empty text, it would be greater than every number.
+        for place in self._numeric_places:
+            if not (value := values[place].strip()):
+                row[place] = None  # As empty text, it would be greater than every number.
             elif not _SAFE_NUMBER.fullmatch(value):
-                self._check_number(line, index, values[index])
+                self._check_number(line, place, values[place])
         return row
 
-    def _check_number(self, line: int, index: int, value: str) -> None:
+    def _check_number(self, line: int, place: int, value: str) -> None:
         """Refuse a formatted number. Report other doubts once for each column."""
         is_plain = _PLAIN_NUMBER.fullmatch(value)
-        where = f"{self._name}, line {line}: the column {self._columns[index]}"
+        where = f"{self._name}, line {line}: the column {self._columns[place]}"
         if not is_plain and _FORMATTED_NUMBER.fullmatch(value):
             raise Rejected(
                 printable(f"{where} would store {value[:60]!r} as text"),
@@ -263,8 +255,8 @@ class _Loader:
             )
         else:
             return
-        if (index, how) not in self._reported_doubts:
-            self._reported_doubts.add((index, how))
+        if (place, how) not in self._noted:
+            self._noted.add((place, how))
             complain(printable(f"note: {where} stores {value[:60]!r} {how}"))
 
     def _insert(self, batch: list[_Row]) -> int:

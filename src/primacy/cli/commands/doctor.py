@@ -33,26 +33,19 @@ def doctor(
     if unknown := skipped.difference(names):
         raise Rejected(f"there is no check {min(unknown)!r}", hint=f"Checks: {', '.join(names)}.")
     results = run_to_end(run_checks(current_config(config)))
-    kept_results = [entry for entry in results if entry.name not in skipped]
+    kept_results = [each for each in results if each.name not in skipped]
     checks = summarise(kept_results)
     to_fix = findings(kept_results)
-    statuses = [entry.status for entry in checks]
+    statuses = [each.status for each in checks]
     is_ok = set(statuses) <= {"ok"} if strict else "critical" not in statuses
     if is_json:
         echo_json(msgspec.to_builtins({"ok": is_ok, "checks": checks, "findings": to_fix}))
     else:
-        # Each check gets a row for each of its findings, or one row of its own if it has none.
         rows = [
-            [
-                entry.name,
-                entry.status,
-                entry.message + (entry.remedy and f"\nRemedy: {entry.remedy}"),
-            ]
+            [each.name, each.status, each.message + (each.remedy and f"\nRemedy: {each.remedy}")]
             for check in checks
-            for entry in [finding for finding in to_fix if finding.name == check.name] or [check]
+            for each in [one for one in to_fix if one.name == check.name] or [check]
         ]
         console().print(table(("check", "status", "finding"), rows))
-        echo(
-            "\n" + ", ".join(f"{entry}: {statuses.count(entry)}" for entry in sorted(set(statuses)))
-        )
+        echo("\n" + ", ".join(f"{each}: {statuses.count(each)}" for each in sorted(set(statuses))))
     raise typer.Exit(0 if is_ok else 1)

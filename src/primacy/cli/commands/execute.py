@@ -103,10 +103,9 @@ def _check_no_database(path: Path) -> None:
     The program would stop seeing that data, and a process without the redirection would write to
     it.
     """
-    if (data_file := placeholder.local_data(path)) is not None:
+    if (local := placeholder.local_data(path)) is not None:
         raise Rejected(
-            f"{_shown(data_file)} exists, so the file cannot be redirected",
-            hint=placeholder.MOVE_AWAY,
+            f"{_shown(local)} exists, so the file cannot be redirected", hint=placeholder.MOVE_AWAY
         )
 
 
@@ -115,14 +114,14 @@ def _update_placeholders(urls: dict[Path, str]) -> None:
 
     An empty cluster then looks like a missing file, so that the program's installer can run.
     """
-    paths_with_data = [path for path, url in urls.items() if _may_have_data(url)]
-    for path in paths_with_data:
+    existing = [path for path, url in urls.items() if _may_have_data(url)]
+    for path in existing:
         if not path.parent.is_dir():
             raise Rejected(
                 f"the directory of {_shown(path)} does not exist", hint="Create it first."
             )
     for path in urls:
-        if path in paths_with_data:
+        if path in existing:
             placeholder.write(path)
         else:
             placeholder.remove(path)
@@ -139,13 +138,11 @@ def _may_have_data(url: str) -> bool:
 
 def _environment(urls: dict[Path, str]) -> dict[str, str]:
     environment = dict(os.environ)  # noqa: TID251 - it is passed on.
-    inherited = json.loads(environment.get(VARIABLE, "[]"))
-    redirections = [
-        {"path": str(p), "url": url, "directory": str(Path.cwd())} for p, url in urls.items()
-    ]
+    outer = json.loads(environment.get(VARIABLE, "[]"))
+    own = [{"path": str(p), "url": url, "directory": str(Path.cwd())} for p, url in urls.items()]
     search_path = [str(Path(startup.__file__).parent), environment.get("PYTHONPATH", "")]
     return environment | {
-        VARIABLE: json.dumps([*inherited, *redirections]),
+        VARIABLE: json.dumps([*outer, *own]),
         "PYTHONPATH": os.pathsep.join(filter(None, search_path)),
     }
 

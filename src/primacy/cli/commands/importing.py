@@ -91,11 +91,11 @@ def import_(  # noqa: PLR0913 - one parameter per option.
 
     Give its URL to copy and follow it, then run --cutover. Every step can be repeated.
     """
-    is_beginning = url is not None and not cancel
+    begins = url is not None and not cancel
     choices = _choices(database, exclude_schema or [], exclude_extension or [])
-    if [is_beginning, status, cutover, cancel].count(True) != 1:
+    if [begins, status, cutover, cancel].count(True) != 1:
         raise Rejected("give exactly one of URL, --status, --cutover and --cancel", hint=_BEGIN)
-    if (dry_run or offline or choices) and not is_beginning:
+    if (dry_run or offline or choices) and not begins:
         raise Rejected("these options apply only when an import begins", hint=_BEGIN)
     cluster = _postgresql_cluster(config)
     from primacy.operations.importing import checks, servers, steps
@@ -119,15 +119,15 @@ def import_(  # noqa: PLR0913 - one parameter per option.
                 # This exits after a dry run, or if an obstacle was found.
                 _print_verdict(verdict, command, as_json=as_json, is_dry_run=dry_run)
                 _confirm(yes=yes, is_offline=offline)
-        job = steps.Import(cluster.directory, record, target, report, max_pause_s)
+        work = steps.Import(cluster.directory, record, target, report, max_pause_s)
         if cutover or offline:
-            _cut_over(job, is_offline=offline, as_json=as_json)
+            _cut_over(work, is_offline=offline, as_json=as_json)
         elif cancel:
-            _cancel(job, as_json=as_json)
+            _cancel(work, as_json=as_json)
         else:
-            if is_beginning:
-                job.begin()
-            _print_status(job.status(compares_definitions=not is_new), as_json=as_json)
+            if begins:
+                work.begin()
+            _print_status(work.status(compares_definitions=not is_new), as_json=as_json)
 
 
 def _choices(database: str, schemas: list[str], extensions: list[str]) -> dict[str, Any]:
@@ -189,24 +189,21 @@ def _record(
 
     password = {"password": read_first_line(password_file)} if password_file else {}
     if url is None:
-        stored = read_record(directory)
-        return replace(stored, source=stored.source | password), False
-    requested = replace(Record(source=parse_source(url) | password, is_offline=False), **choices)
+        begun = read_record(directory)
+        return replace(begun, source=begun.source | password), False
+    given = replace(Record(source=parse_source(url) | password, is_offline=False), **choices)
     try:
-        stored = read_record(directory)
+        begun = read_record(directory)
     except (NotFound, Corrupt):  # The checks will find an import that is under way.
-        return requested, True
-    is_same_login = (stored.address, stored.source["user"]) == (
-        requested.address,
-        requested.source["user"],
-    )
-    if not is_same_login or replace(stored, **choices) != stored:
-        kind = "offline" if stored.is_offline else "online"
+        return given, True
+    is_same_login = (begun.address, begun.source["user"]) == (given.address, given.source["user"])
+    if not is_same_login or replace(begun, **choices) != begun:
+        kind = "offline" if begun.is_offline else "online"
         raise Conflict(
-            f"an {kind} import of {stored.address} has begun, with another URL or other options",
+            f"an {kind} import of {begun.address} has begun, with another URL or other options",
             hint="Finish it, or run `primacy import --cancel`.",
         )
-    return replace(stored, source=stored.source | requested.source), False
+    return replace(begun, source=begun.source | given.source), False
 
 
 def _dry_run_command(
@@ -220,8 +217,8 @@ def _dry_run_command(
     port, query = login.pop("port", "5432"), urlencode(login, safe="/", quote_via=quote)
     words = [f"postgresql://{user}@{host}:{port}/{database}?{query}".rstrip("?"), "--dry-run"]
     words += ["--offline"] if record.is_offline else []
-    option_values = {"config": config, "password-file": password_file, "database": record.database}
-    words += [f"--{name}={choice}" for name, choice in option_values.items() if choice]
+    given = {"config": config, "password-file": password_file, "database": record.database}
+    words += [f"--{name}={choice}" for name, choice in given.items() if choice]
     words += [f"--exclude-schema={name}" for name in record.excluded_schemas]
     words += [f"--exclude-extension={name}" for name in record.excluded_extensions]
     return shlex.join(["primacy", "import", *words, *verdict.suggested_options])
@@ -233,8 +230,8 @@ def _print_verdict(
     """Print the findings of the checks, and exit unless the import is to begin."""
     findings = verdict.findings
     is_ready = not any(each.is_blocking for each in findings)
-    must_exit = is_dry_run or not is_ready
-    if as_json and must_exit:
+    is_last = is_dry_run or not is_ready
+    if as_json and is_last:
         listed = msgspec.to_builtins(findings)
         echo_json({"is_ready": is_ready, "findings": listed, "suggested_command": command})
     else:
@@ -245,11 +242,11 @@ def _print_verdict(
         if command:
             show("Try this next, unless it leaves out something that your application needs:")
             show(f"  {printable(command)}")
-        if must_exit:
+        if is_last:
             show(
                 f"The database {'can' if is_ready else 'cannot'} be imported. Nothing was changed."
             )
-    if must_exit:
+    if is_last:
         raise typer.Exit(0 if is_ready else 1)
 
 
@@ -259,18 +256,18 @@ def _confirm(*, yes: bool, is_offline: bool) -> None:
         raise Rejected("nothing was changed", hint="To begin without being asked, pass --yes.")
 
 
-def _cut_over(job: "Import", *, is_offline: bool, as_json: bool) -> None:
+def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
     """Run the cutover, after the copy if the import is offline. Then clean up and report."""
     try:
         if is_offline:
-            job.begin()
-        result = job.cut_over()
+            work.begin()
+        result = work.cut_over()
     except BaseException:
-        if job.is_source_closed():
+        if work.is_source_closed():
             complain("warning: the source still refuses writes. Repeat this, or use --cancel.")
         raise
     _print_cutover(result, complain if as_json else echo)
-    result = replace(result, warnings=[*result.warnings, *job.clean_up()])
+    result = replace(result, warnings=[*result.warnings, *work.clean_up()])
     for each in result.warnings:
         complain(printable(f"warning: {each}"))
     if as_json:
@@ -308,8 +305,8 @@ def _print_cutover(result: "Cutover", show: Callable[[str], None]) -> None:
         show(printable(f"These roles cannot log in until they have a password: {names}"))
 
 
-def _cancel(job: "Import", *, as_json: bool) -> None:
-    job.cancel()
+def _cancel(work: "Import", *, as_json: bool) -> None:
+    work.cancel()
     if as_json:
         echo_json({"state": "cancelled"})
     else:

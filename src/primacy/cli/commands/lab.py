@@ -85,15 +85,15 @@ def _print_elections(sizes: list[int], seeds: int, *, as_json: bool) -> None:
     columns = ["n", "scenario", "algorithm", "messages", "theory", "time", "leaders"]
     cells = [
         [
-            str(row.nodes),
-            row.scenario,
-            row.algorithm,
-            str(row.messages),
-            row.theory,
-            f"{row.time_to_leader_s:.2f} s",
-            str(row.max_leaders),
+            str(r.nodes),
+            r.scenario,
+            r.algorithm,
+            str(r.messages),
+            r.theory,
+            f"{r.time_to_leader_s:.2f} s",
+            str(r.max_leaders),
         ]
-        for row in rows
+        for r in rows
     ]
     console().print(table(columns, cells))
     echo(
@@ -113,12 +113,7 @@ def _print_detectors(seeds: int, *, as_json: bool) -> None:
         echo_json(msgspec.to_builtins(rows))
         return
     cells = [
-        [
-            row.scenario,
-            row.detector,
-            f"{row.false_alarms_per_hour:.1f}",
-            f"{row.time_to_detect_s:.2f} s",
-        ]
-        for row in rows
+        [r.scenario, r.detector, f"{r.false_alarms_per_hour:.1f}", f"{r.time_to_detect_s:.2f} s"]
+        for r in rows
     ]
     console().print(table(["scenario", "detector", "false alarms per hour", "detection"], cells))

@@ -189,49 +189,40 @@ class _Job:
         default_s = max(GRACE_S, self.options.ttl_s)
         grace_s = default_s if self.grace_s is None else self.grace_s
         command = Command(self.argv, grace_s=grace_s, leftovers=self.leftovers)
-        held_lock: HeldLock[asyncio.Event] | None = None
+        # `extend` is called with the lease's new end after each renewal.
+        held: HeldLock[asyncio.Event] | None = None
 
-        # This is called with the lease's new end after each renewal.
         def extend(deadline_s: float) -> None:
-            if held_lock is not None:
+            if held is not None:
                 command.set_deadline(
-                    term_at_s=deadline_s - TERM_SHARE * held_lock.ttl_s,
-                    kill_at_s=deadline_s - KILL_SHARE * held_lock.ttl_s,
+                    term_at_s=deadline_s - TERM_SHARE * held.ttl_s,
+                    kill_at_s=deadline_s - KILL_SHARE * held.ttl_s,
                 )
 
         options = replace(self.options, on_lost=lambda _: command.stop(BROKEN_GRACE_S))
         async with hold(backend, options, SystemClock(), on_extended=extend) as acquired:
-            held_lock = acquired
-            extend(held_lock.deadline_boottime_s)
-            self._announce(announcement, held_lock.token)
-            code = await command.run({TOKEN_VARIABLE: str(held_lock.token)})
+            held = acquired
+            extend(held.deadline_boottime_s)
+            self._announce(announcement, held.token)
+            code = await command.run({TOKEN_VARIABLE: str(held.token)})
             if code is not None:
                 return code
-            return (
-                held_lock.lost_reason
-                or held_lock.keeper.obstacle
-                or "its lease was not renewed in time"
-            )
+            return held.lost_reason or held.keeper.obstacle or "its lease was not renewed in time"
 
     async def _refuse_nesting(self, backend: LockBackend) -> None:
-        """Raise `Conflict` if an ancestor of this process holds the lock.
-
-        That `primacy lock` waits for this process, so a wait without a time limit would never end.
-        """
+        """Do not wait for ever for a `primacy lock` that is waiting for this process."""
         name = self.options.name
-        is_nested = TOKEN_VARIABLE in os.environ  # noqa: TID251 - it is not a setting.
-        if self.options.timeout_s is not None or not is_nested:
+        is_inner = TOKEN_VARIABLE in os.environ  # noqa: TID251 - it is not a setting.
+        if self.options.timeout_s is not None or not is_inner:
             return
         backend.check_name(name)
         with suppress(Unavailable, OutcomeUnknown, ValueError, OSError):
             holder = await backend.holder(name)
             # A holder describes itself as HOST:PID.
             host, _, pid = (holder.value if holder else "").rpartition(":")
-            holder_process = ProcessName(int(pid), process_start_time(int(pid)) or 0)
-            is_descendant = holder_process != own_name() and own_name() in family(
-                holder_process, with_session=False
-            )
-            if host == socket.gethostname() and is_descendant:
+            outer = ProcessName(int(pid), process_start_time(int(pid)) or 0)
+            is_below = outer != own_name() and own_name() in family(outer, with_session=False)
+            if host == socket.gethostname() and is_below:
                 raise Conflict(
                     f"this command already runs under {printable(name)}",
                     hint="Locks are not re-entrant.",

@@ -130,8 +130,7 @@ def add(  # noqa: PLR0913 - one parameter per option.
         key: False for key, is_off in (("voter", non_voter), ("database", witness)) if is_off
     }
     tables = {
-        name: own_keys | shared_keys
-        for name, own_keys in _parse_nodes(nodes, needs_host=True).items()
+        name: own_keys | shared_keys for name, own_keys in _tables(nodes, needs_host=True).items()
     }
     assign_ports(loaded(config), tables, base_port)
     change = NodeChange(action="add", nodes=tables, acks=_acks(acks))
@@ -175,7 +174,7 @@ def replace(  # noqa: PLR0913 - one parameter per option.
     is_json: JsonOption = False,
 ) -> None:
     """Let a node whose disk is lost rejoin under the same name with an empty one."""
-    change = NodeChange(action="replace", nodes=_parse_nodes([node], needs_host=False))
+    change = NodeChange(action="replace", nodes=_tables([node], needs_host=False))
     deploy_options = Options(
         destinations=destinations_of(ssh),
         user=ssh_user,
@@ -199,9 +198,7 @@ def address(
     """Change the address of a node that keeps its data. Only that node restarts."""
     # None deletes each port that is set individually, so that all count up from the new base.
     ports = {} if base_port is None else dict.fromkeys(PORT_OFFSETS) | {"base_port": base_port}
-    tables = {
-        name: own_keys | ports for name, own_keys in _parse_nodes([node], needs_host=True).items()
-    }
+    tables = {name: own_keys | ports for name, own_keys in _tables([node], needs_host=True).items()}
     change = NodeChange(action="address", nodes=tables)
     _run(config, change, None if no_wait else timeout_s, is_json=is_json)
 
@@ -214,7 +211,7 @@ def _load_with_tunnels(config_path: Path | None) -> Config:
     return config
 
 
-def _parse_nodes(arguments: list[str], *, needs_host: bool) -> dict[str, Table]:
+def _tables(arguments: list[str], *, needs_host: bool) -> dict[str, Table]:
     """Parse `NAME=HOST` arguments into each node's table of the configuration."""
     tables: dict[str, Table] = {}
     for argument in arguments:
@@ -279,35 +276,35 @@ def _run(
     In a local cluster, this also starts the new nodes once the job reports that it waits for them.
     """
     path = path_of(config_path)
-    old_config = _load_with_tunnels(config_path)
+    before = _load_with_tunnels(config_path)
     show = complain if is_json else echo
 
     def prepare(change: NodeChange) -> None:
         """Check the file, open tunnels to any new hosts, and write their bundles."""
         _refuse_secrets(path, change.text)
         if change.action != "remove":
-            reach(checked(change.first_text(change.text), old_config.directory))
+            reach(checked(change.first_text(change.text), before.directory))
         if change.action != "remove" and not is_deployed:
             for name in change.nodes:
-                show(_write_bundle(change, name, old_config.directory))
+                show(_write_bundle(change, name, before.directory))
 
-    nodes_to_start = set(change.nodes) if change.action in ("add", "replace") else set()
+    unstarted = set(change.nodes) if change.action in ("add", "replace") else set()
 
     def report(line: str) -> None:
         show(line)
-        if nodes_to_start and WAIT_FOR in line and is_local(old_config.directory):
-            for name in nodes_to_start:
-                existing(old_config.directory).start(NodeId(name))
-            nodes_to_start.clear()
+        if unstarted and WAIT_FOR in line and is_local(before.directory):
+            for name in unstarted:
+                existing(before.directory).start(NodeId(name))
+            unstarted.clear()
 
     job = run_to_end(
         change_nodes(path, change, prepare=prepare, report=report, timeout_s=timeout_s)
     )
     print_result(job, is_json=is_json)
     if job.is_finished:
-        _print_notes(old_config, loaded(config_path))
-    if change.action in ("remove", "replace") and not is_local(old_config.directory):
-        complain(f"note: {SHUT_OUT if old_config.tls.mode != 'off' else SHUT_OUT_WITHOUT_TLS}")
+        _print_notes(before, loaded(config_path))
+    if change.action in ("remove", "replace") and not is_local(before.directory):
+        complain(f"note: {SHUT_OUT if before.tls.mode != 'off' else SHUT_OUT_WITHOUT_TLS}")
 
 
 def _print_notes(before: Config, after: Config) -> None:

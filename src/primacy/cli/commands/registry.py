@@ -36,14 +36,13 @@ def list_instances(
 ) -> None:
     """List the healthy instances, including the cluster's primary and replicas."""
 
-    async def work(open_store: Store) -> None:
-        instances = await Registry(open_store).instances(service)
+    async def work(opened: Store) -> None:
+        found = await Registry(opened).instances(service)
         if as_json:
-            echo_json({"instances": msgspec.to_builtins(instances)})
+            echo_json({"instances": msgspec.to_builtins(found)})
         else:
             echo(
-                "\n".join(f"{each.service:<16} {each.address}" for each in instances)
-                or "No instances."
+                "\n".join(f"{each.service:<16} {each.address}" for each in found) or "No instances."
             )
 
     _run(chosen_store(store, config), work)
@@ -69,8 +68,8 @@ def register(  # noqa: PLR0913 - one parameter per option.
     check = check if http is None else http_check(http)
     report = partial(_report, instance, as_json=as_json)
 
-    async def work(open_store: Store) -> None:
-        await Registry(open_store).keep_registered(instance, check, ttl_s=ttl_s, on_change=report)
+    async def work(opened: Store) -> None:
+        await Registry(opened).keep_registered(instance, check, ttl_s=ttl_s, on_change=report)
 
     _run(chosen_store(store, config), work)
 
@@ -87,10 +86,7 @@ def heartbeat(
 ) -> None:
     """List an instance for the next --ttl seconds, and exit."""
     instance = _instance(service, address)
-    _run(
-        chosen_store(store, config),
-        lambda open_store: Registry(open_store).heartbeat(instance, ttl_s=ttl_s),
-    )
+    _run(chosen_store(store, config), lambda s: Registry(s).heartbeat(instance, ttl_s=ttl_s))
     _report(instance, "passing", as_json=as_json)
 
 
@@ -105,7 +101,7 @@ def deregister(
 ) -> None:
     """Remove an instance until its next heartbeat."""
     instance = _instance(service, address)
-    _run(chosen_store(store, config), lambda open_store: Registry(open_store).deregister(instance))
+    _run(chosen_store(store, config), lambda opened: Registry(opened).deregister(instance))
     _report(instance, "removed", as_json=as_json)
 
 
@@ -121,14 +117,11 @@ def dns(
     """Answer A, AAAA and SRV queries for the registered services."""
     from primacy.coordination.recipes.registry_dns import DnsServer, Zone  # Slow to import.
 
-    instance = _instance("dns", listen)
+    own = _instance("dns", listen)
     zone = Zone(domain)
-    address = Address(instance.host, instance.port)
-    ready = partial(_report, instance, "serving", as_json=as_json)
-    _run(
-        chosen_store(store, config),
-        lambda open_store: DnsServer(open_store, zone).run(address, ready),
-    )
+    address = Address(own.host, own.port)
+    ready = partial(_report, own, "serving", as_json=as_json)
+    _run(chosen_store(store, config), lambda opened: DnsServer(opened, zone).run(address, ready))
 
 
 def _instance(service: str, address: str) -> Instance:

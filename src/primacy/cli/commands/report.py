@@ -35,15 +35,13 @@ def report(
 
     Run it on the affected host, because only local logs are included.
     """
-    cluster = current_config(config)
+    found = current_config(config)
     stamp = when(SystemClock().wall_s()).replace(" ", "T").replace(":", "")
-    target = output or Path(f"primacy-report-{cluster.cluster.name}-{stamp}Z.tar.gz")
-    entries = [*run_to_end(cluster_entries(cluster)), *host_entries(cluster, path_of(config))]
-    size = write_archive(target, entries, Redactor(known_secrets(cluster)))
-    if other_nodes := [each for each in cluster.members if not _has_log(each, entries)]:
-        complain(
-            f"note: no log of {', '.join(other_nodes)} is on this host. Run this on theirs too."
-        )
+    target = output or Path(f"primacy-report-{found.cluster.name}-{stamp}Z.tar.gz")
+    entries = [*run_to_end(cluster_entries(found)), *host_entries(found, path_of(config))]
+    size = write_archive(target, entries, Redactor(known_secrets(found)))
+    if lacking := [each for each in found.members if not _has_log(each, entries)]:
+        complain(f"note: no log of {', '.join(lacking)} is on this host. Run this on theirs too.")
     if is_json:
         echo_json({"path": str(target), "bytes": size, "files": [each.name for each in entries]})
     else:

@@ -95,7 +95,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
             "give --output PATH or --in-place. --yes and --dry-run need the latter"
         )
     epoch, sequence = (None, None) if to_position is None else parse_position(to_position)
-    time_s = None if to_time is None else _parse_target_time(to_time, as_json=as_json)
+    time_s = None if to_time is None else _instant(to_time, as_json=as_json)
     goal = Goal(epoch=epoch, sequence=sequence, time_s=time_s, base_id=base)
     if output is None:
         from primacy.cli.commands.restore_in_place import restore_in_place
@@ -122,7 +122,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         )
     restoring.check_output(output)
     with large_files_in(output.parent):
-        _restore_to_output(opened(url, config, *files), goal, output, as_json=as_json)
+        _restore_copy(opened(url, config, *files), goal, output, as_json=as_json)
 
 
 def _check_in_place(*unused: object) -> None:
@@ -134,7 +134,7 @@ def _check_in_place(*unused: object) -> None:
         )
 
 
-def _restore_to_output(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
+def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
     archive = access.archive
     target = goal.target
     # Each restore in place begins a new history in the archive. Take the one with the goal.
@@ -153,9 +153,9 @@ def _restore_to_output(access: Opened, goal: Goal, output: Path, *, as_json: boo
     point = result.point
     # The store's keys as of the restored point, with the engine and its settings. They are saved in
     # a *companion* file beside the output.
-    store_keys = result.keys
-    warnings: list[Any] = [*point.warnings, *catalog.restore_warnings, *store_keys.warnings]
-    if any(key == MAP_KEY for key, _ in store_keys.keys):
+    keys = result.keys
+    warnings: list[Any] = [*point.warnings, *catalog.restore_warnings, *keys.warnings]
+    if any(key == MAP_KEY for key, _ in keys.keys):
         warnings.append(
             "this is one cluster of a sharded database; to restore all shards to one point, give"
             " the URL that contains their archives"
@@ -168,32 +168,30 @@ def _restore_to_output(access: Opened, goal: Goal, output: Path, *, as_json: boo
             {
                 "output": str(output.resolve()),
                 "cluster": archive.label.cluster,
-                "engine": store_keys.engine,
+                "engine": keys.engine,
                 "backup": result.base.id,
                 "target_time": None if target.time_s is None else format_time(target.time_s),
                 "position": str(point.position),
                 "time": time,
                 "store_file": str(companion(output)),
-                "store_keys": len(store_keys.keys),
-                "settings": store_keys.settings,
+                "store_keys": len(keys.keys),
+                "settings": keys.settings,
                 "warnings": warnings,
             }
         )
         return
     echo(f"Restored {output} to position {point.position} ({time}) from backup {result.base.id}.")
-    echo(printable(f"It has the data of the {store_keys.engine} cluster {archive.label.cluster}."))
-    echo(
-        f"The store's keys ({len(store_keys.keys)}) are in {companion(output)}; keep it alongside."
-    )
-    if store_keys.settings:
-        settings = ", ".join(f"{name} = {text}" for name, text in store_keys.settings.items())
+    echo(printable(f"It has the data of the {keys.engine} cluster {archive.label.cluster}."))
+    echo(f"The store's keys ({len(keys.keys)}) are in {companion(output)}; keep it alongside.")
+    if keys.settings:
+        settings = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())
         echo(printable(f"A cluster that starts from it gets these settings too: {settings}."))
     echo(f"To start a cluster: primacy up --from {shlex.quote(str(output))} --dir NEW-DIRECTORY")
-    if store_keys.engine != "sqlite":
+    if keys.engine != "sqlite":
         echo("For a staging copy, add --isolate, which turns off subscriptions and scheduled jobs.")
 
 
-def _parse_target_time(text: str, *, as_json: bool) -> float:
+def _instant(text: str, *, as_json: bool) -> float:
     """Parse a time, and print how it was understood before anything is restored."""
     instant = parse_time(text, SystemClock().wall_s())
     line = f"Restoring to {instant.isoformat(' ')} ({instant.tzname()})"

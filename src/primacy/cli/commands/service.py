@@ -91,9 +91,9 @@ def install(  # noqa: PLR0913 - one parameter per option.
     is_this_host = unit_dir == UNIT_DIR
     if has_database and not installed_files(paths, unit_dir):
         _check_programs(cluster, node, is_strict=is_this_host and not is_dry)
-    # An AppArmor profile may apply to this program. It is "" if there is none.
-    confined_program = adapter.confined_program(cluster) if has_database and is_this_host else ""
-    apparmor_changes = plan_rules(confined_program, paths.agent_unit, paths.state_dir, _warn)
+    # This is the program to which an AppArmor profile may apply, or "" for none.
+    server = adapter.confined_program(cluster) if has_database and is_this_host else ""
+    apparmor_changes = plan_rules(server, paths.agent_unit, paths.state_dir, _warn)
     rule_files = {change.local_file: change.text for change in apparmor_changes}
     if is_dry:
         _show(Plan(plan.files | rule_files, plan.masks), is_json=is_json)
@@ -142,10 +142,8 @@ def uninstall(  # noqa: PLR0913 - one parameter per option.
     paths = unit_paths(cluster, node, path_of(config))
     systemctl = systemctl_of(unit_dir)
     removed = installed_files(paths, unit_dir)
-    confined_program = adapter_for(cluster).confined_program(cluster)
-    apparmor_changes = (
-        plan_removal(confined_program, paths.agent_unit) if unit_dir == UNIT_DIR else []
-    )
+    server = adapter_for(cluster).confined_program(cluster)
+    apparmor_changes = plan_removal(server, paths.agent_unit) if unit_dir == UNIT_DIR else []
     if not is_dry:
         refuse_while_running(paths, systemctl)
         for change in apparmor_changes:
@@ -232,11 +230,11 @@ def _warn(text: str) -> None:
 def _check_programs(config: Config, node: str, *, is_strict: bool) -> None:
     """Look for the programs as the units will, which do not get the PATH of this shell."""
     variables = os.environ  # noqa: TID251 - the engines search PATH through `shutil.which`.
-    shell_path, variables["PATH"] = os.pathsep.join(os.get_exec_path()), SEARCH_PATH
+    own_path, variables["PATH"] = os.pathsep.join(os.get_exec_path()), SEARCH_PATH
     try:
         problems = new_host_problems(config)
     finally:
-        variables["PATH"] = shell_path
+        variables["PATH"] = own_path
     if problems and is_strict:
         raise ConfigRejected(f"node {node} cannot start here", tuple(problems))
     for problem in problems:

@@ -26,8 +26,7 @@ from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, Sessions
 COLUMNS = ("router", "user", "database", "client", "port", "server", "state", "would move")
 CAUSES_SHOWN = TABLES_SHOWN = 20
 
-# What a switchover does if only the primary has an object. The key is the harm to that object:
-# "destroyed" if its last copy would be dropped, and "stranded" if it would stay behind.
+# By the harm to an object that only the primary has: its last copy is dropped, or it stays behind.
 _OUTCOMES = {
     "destroyed": "A switchover waits for a failover slot's copy, and is refused without it.",
     "stranded": 'A switchover is refused while cluster.on_left_behind is "refuse".',
@@ -109,20 +108,17 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
     It affects those on the primary and on its target, which without `to` can be any replica.
     """
     affected_sessions = [
-        session
-        for session in answer.sessions
-        if session.port == "rw" or to is None or session.server in (to, answer.primary)
+        s
+        for s in answer.sessions
+        if s.port == "rw" or to is None or s.server in (to, answer.primary)
     ]
     verdicts = Counter(each.would_move for each in affected_sessions)
     causes = Counter(
-        (session.user, session.database, session.reason, session.detail)
-        for session in affected_sessions
-        if session.would_move is False
+        (s.user, s.database, s.reason, s.detail) for s in affected_sessions if s.would_move is False
     )
     # The primary's router has listed the unlogged tables, so the warning would only repeat that.
     lists_tables = any(
-        router.router == answer.primary and router.mode == "session" and not router.problem
-        for router in answer.routers
+        r.router == answer.primary and r.mode == "session" and not r.problem for r in answer.routers
     )
     return SwitchoverCheck(
         primary=answer.primary,
@@ -130,8 +126,8 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
         would_end=verdicts[False],
         unknown=verdicts[None],
         in_transaction=sum(
-            session.state in ("active", "in-transaction") and session.would_move is not False
-            for session in affected_sessions
+            s.state in ("active", "in-transaction") and s.would_move is not False
+            for s in affected_sessions
         ),
         causes=[
             Cause(count=count, user=user, database=database, reason=reason, detail=detail)
@@ -161,11 +157,10 @@ def _print_check(check: SwitchoverCheck) -> None:
     if check.in_transaction:
         echo(f"busy: {check.in_transaction} must finish a statement or transaction within drain_s")
     if check.emptied_tables:
-        omitted_count = len(check.emptied_tables) - TABLES_SHOWN
+        more = len(check.emptied_tables) - TABLES_SHOWN
         names = ", ".join(check.emptied_tables[:TABLES_SHOWN])
         echo(
-            f"unlogged data that would be lost: {names}"
-            + (f" and {omitted_count} more" if omitted_count > 0 else "")
+            f"unlogged data that would be lost: {names}" + (f" and {more} more" if more > 0 else "")
         )
     for loss in check.left_behind:
         fate = "lost" if loss.harm == "destroyed" else "left behind"
@@ -181,16 +176,14 @@ def _print_check(check: SwitchoverCheck) -> None:
 
 def _finish(routers: list[RouterAnswer], *, is_json: bool) -> None:
     """Mention routers in tcp mode, and exit with 1 if a router's answer is missing."""
-    tcp_counts = [
-        f"{each.router}: {each.tcp_connections}" for each in routers if each.mode == "tcp"
-    ]
-    if tcp_counts and not is_json:
+    tcp = [f"{each.router}: {each.tcp_connections}" for each in routers if each.mode == "tcp"]
+    if tcp and not is_json:
         echo(
             "the routers are in tcp mode, so they know no sessions, and a switchover closes their"
-            f" connections to the primary (open connections at {', '.join(tcp_counts)})"
+            f" connections to the primary (open connections at {', '.join(tcp)})"
         )
-    incomplete = [each for each in routers if each.problem]
-    for each in () if is_json else incomplete:
+    missing = [each for each in routers if each.problem]
+    for each in () if is_json else missing:
         complain(f"the answer is incomplete for the router {each.router}: {each.problem}")
-    if incomplete:
+    if missing:
         raise typer.Exit(1)

@@ -170,11 +170,11 @@ class Shell:
                 ".import does not work on a sharded database",
                 hint="Use COPY through the gateway, or executemany() of the Python driver.",
             )
-        uses_comma = request.is_csv or not self._separator
-        separator = "," if uses_comma else self._separator
+        is_usual = request.is_csv or not self._separator
+        separator = "," if is_usual else self._separator
         if len(separator) != 1 or separator in '"\r\n':
             raise Rejected("the separator must be one character", hint="Change it with .separator.")
-        is_fixed = self._is_separator_chosen and not uses_comma
+        is_fixed = self._is_separator_chosen and not is_usual
         count = import_csv(connection, request, separator, is_fixed=is_fixed)
         if self._is_json:
             echo_json({"rows_affected": count}, is_compact=True)
@@ -204,7 +204,7 @@ class Shell:
         return self._connection.execute(sql)
 
     def _show(self, cursor: Cursor) -> None:
-        names = [name for name, *_ in cursor.description or ()]
+        names = [each[0] for each in cursor.description or ()]
         if self._is_json:
             names = unique_names(names)
             for row in cursor:
@@ -219,7 +219,7 @@ class Shell:
 
     def _show_separated(self, rows: Iterable[Iterable[Value]]) -> None:
         for row in rows:
-            cells = [(self._null or "") if each is None else _unquoted_text(each) for each in row]
+            cells = [(self._null or "") if each is None else _plain(each) for each in row]
             if self._mode == "csv":
                 line = io.StringIO()
                 csv.writer(line, delimiter=self._separator).writerow(cells)
@@ -232,33 +232,31 @@ class Shell:
         rows = [*([] if self._has_headers is False else [names]), *cursor.fetchmany(ROWS_PER_BLOCK)]
         while rows:
             cells = [[shown(self._null if each is None else each) for each in row] for row in rows]
-            for index, column in enumerate(zip(*cells, strict=True)):
-                widths[index] = max(widths[index], *map(_cell_width, column))
+            for place, column in enumerate(zip(*cells, strict=True)):
+                widths[place] = max(widths[place], *map(_width, column))
             echo("\n".join(_aligned(row, widths) for row in cells))
             rows = cursor.fetchmany(ROWS_PER_BLOCK)
 
 
 def _show_array(names: list[str], rows: Iterable[Row]) -> None:
     """Print one JSON array, as the `sqlite3` shell does."""
-    prefix = "["
+    lead = "["
     for row in rows:
-        sys.stdout.write(prefix + json.dumps(dict(zip(names, map(as_json, row), strict=True))))
-        prefix = ",\n"
-    echo("[]" if prefix == "[" else "]")
+        sys.stdout.write(lead + json.dumps(dict(zip(names, map(as_json, row), strict=True))))
+        lead = ",\n"
+    echo("[]" if lead == "[" else "]")
 
 
-def _unquoted_text(value: Value) -> str:
+def _plain(value: Value) -> str:
     return literal(value) if isinstance(value, bytes) else str(value)
 
 
-def _cell_width(cell: str) -> int:
+def _width(cell: str) -> int:
     return min(COLUMN_WIDTH_MAX, cell_len(cell[:COLUMN_WIDTH_MAX]))
 
 
 def _aligned(row: list[str], widths: list[int]) -> str:
-    padded = [
-        cell + " " * (width - _cell_width(cell)) for cell, width in zip(row, widths, strict=True)
-    ]
+    padded = [cell + " " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True)]
     return "  ".join([*padded[:-1], row[-1]])
 
 

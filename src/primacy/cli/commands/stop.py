@@ -32,29 +32,26 @@ def stop(
 
     This stops the agent, the router and the database, and their systemd units if there are any.
     """
-    cluster = loaded(config)
+    found = loaded(config)
     path = path_of(config).absolute()
-    names = cluster.members if node is None else [node]
-    running_nodes = [name for name in names if node_processes(cluster.state_dir(name), name, path)]
-    if len(running_nodes) > 1:
+    names = found.members if node is None else [node]
+    running = [name for name in names if node_processes(found.state_dir(name), name, path)]
+    if len(running) > 1:
         raise Rejected(
-            f"several nodes run on this host: {', '.join(running_nodes)}",
+            f"several nodes run on this host: {', '.join(running)}",
             hint="Choose one with --node, or stop a whole local cluster with `primacy down`.",
         )
     successor = None
-    for name in running_nodes:
-        if run_to_end(is_needed_for_majority(cluster, name)):
+    for name in running:
+        if run_to_end(is_needed_for_majority(found, name)):
             complain(f"warning: without {name} the store has no majority, so writes stop")
         successor = run_to_end(
-            hand_over(cluster, name, timeout_s=timeout_s, force=force, note=complain)
+            hand_over(found, name, timeout_s=timeout_s, force=force, note=complain)
         )
-        run_to_end(shut_down(cluster, name, path))
+        run_to_end(shut_down(found, name, path))
     if as_json:
-        echo_json({"stopped": list(running_nodes), "new_primary": successor})
-    elif running_nodes:
-        echo(
-            f"Stopped {running_nodes[0]}."
-            + (f" The primary is now {successor}." if successor else "")
-        )
+        echo_json({"stopped": list(running), "new_primary": successor})
+    elif running:
+        echo(f"Stopped {running[0]}." + (f" The primary is now {successor}." if successor else ""))
     else:
         echo(f"{'No node is' if node is None else f'Node {node} is not'} running on this host.")

@@ -38,10 +38,8 @@ PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line
 def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the SQL users and the store users with their rights."""
     cluster = current_config(config)
-    sql_users = sorted(
-        _with_records(cluster, lambda records: users.sql_users(cluster, records)).items()
-    )
-    store_users = _with_records(cluster, lambda records: users.store_users(records.store)).items()
+    sql = sorted(_run(cluster, lambda records: users.sql_users(cluster, records)).items())
+    store = _run(cluster, lambda records: users.store_users(records.store)).items()
     if as_json:
         sql_json: Json = [
             {
@@ -49,11 +47,9 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
                 "is_read_only": user.is_read_only,
                 "has_old_password": bool(user.old_verifier),
             }
-            for name, user in sql_users
+            for name, user in sql
         ]
-        store_json = [
-            {"name": name, "read": each.read, "write": each.write} for name, each in store_users
-        ]
+        store_json = [{"name": name, "read": g.read, "write": g.write} for name, g in store]
         echo_json({"sql": sql_json, "store": store_json})
         return
     rows = [
@@ -62,9 +58,9 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
             "SQL, two passwords" if user.old_verifier else "SQL",
             "read-only" if user.is_read_only else "read-write",
         ]
-        for name, user in sql_users
+        for name, user in sql
     ]
-    rows += [[name, "store", _described(grants)] for name, grants in store_users]
+    rows += [[name, "store", _described(grants)] for name, grants in store]
     console().print(table(("user", "kind", "rights"), rows))
 
 
@@ -121,15 +117,13 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
     verifier = new_verifier(password) if password_file else None
 
     def change(user: User | None) -> User:
-        current = _require_user(name, user)
-        is_read_only = current.is_read_only if read_only is None else read_only
+        was = _existing(name, user)
+        rights = was.is_read_only if read_only is None else read_only
         if keep_old:
-            return _with_second_password(name, current, password)._replace(
-                is_read_only=is_read_only
-            )
+            return _with_second_password(name, was, password)._replace(is_read_only=rights)
         # A new password without --keep-old also ends any older one.
-        old_verifier = None if verifier or drop_old else current.old_verifier
-        return User(verifier or current.verifier, is_read_only, old_verifier)
+        old = None if verifier or drop_old else was.old_verifier
+        return User(verifier or was.verifier, rights, old)
 
     _change_sql(config, name, change, "Changed", as_json=as_json)
 
@@ -139,7 +133,7 @@ def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOpti
     """Remove a SQL user and close its connections."""
 
     def change(user: User | None) -> None:  # A result of None removes the user.
-        _require_user(name, user)
+        _existing(name, user)
 
     _change_sql(config, name, change, "Removed", as_json=as_json)
 
@@ -157,9 +151,9 @@ def grant(
     if not read and not write:
         raise Rejected("no prefix was given", hint="Use --read PREFIX or --write PREFIX.")
 
-    def change(current: Grants) -> Grants:
-        reads = {*current.read, *(read or ())}
-        writes = {*current.write, *(write or ())}
+    def change(was: Grants) -> Grants:
+        reads = {*was.read, *(read or ())}
+        writes = {*was.write, *(write or ())}
         return Grants(tuple(sorted(reads)), tuple(sorted(writes)))
 
     _change_grants(config, name, change, as_json=as_json)
@@ -175,15 +169,15 @@ def revoke(
 ) -> None:
     """Take key prefixes away from a store user, also on its open connections."""
 
-    def change(current: Grants) -> Grants:
+    def change(was: Grants) -> Grants:
         # Without --prefix, nothing is left.
-        remaining = Grants(
-            tuple(each for each in current.read if prefix not in (None, each)),
-            tuple(each for each in current.write if prefix not in (None, each)),
+        left = Grants(
+            tuple(each for each in was.read if prefix not in (None, each)),
+            tuple(each for each in was.write if prefix not in (None, each)),
         )
-        if remaining == current:
+        if left == was:
             raise NotFound(f"{name} has no such grant", hint="See `primacy user list`.")
-        return remaining
+        return left
 
     _change_grants(config, name, change, as_json=as_json)
 
@@ -203,9 +197,7 @@ def _change_sql(
     `password` is a generated one that must be shown.
     """
     cluster = current_config(config)
-    pending = _with_records(
-        cluster, lambda records: users.change_sql_user(cluster, records, name, change)
-    )
+    pending = _run(cluster, lambda records: users.change_sql_user(cluster, records, name, change))
     if cluster.users_path is None and cluster.tls.mode != "require":
         complain(
             "note: clients can still connect without a password."
@@ -224,9 +216,7 @@ def _change_grants(
 ) -> None:
     cluster = current_config(config)
     name = checked_file_name(name)
-    grants = _with_records(
-        cluster, lambda records: users.change_grants(records.store, name, change)
-    )
+    grants = _run(cluster, lambda records: users.change_grants(records.store, name, change))
     if cluster.tls.mode != "require":
         complain('note: until tls.mode = "require", a client without a certificate has all rights.')
     if as_json:
@@ -235,7 +225,7 @@ def _change_grants(
         echo(f"{name}: {_described(grants)}")
 
 
-def _with_records(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
+def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     async def run() -> T:
         async with store_of(config) as store:
             return await work(Records(store, config.base_secret(), SystemClock()))
@@ -243,7 +233,7 @@ def _with_records(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     return run_to_end(run())
 
 
-def _require_user(name: str, user: User | None) -> User:
+def _existing(name: str, user: User | None) -> User:
     if user is None:
         raise NotFound(f"there is no SQL user {name!r}", hint="See `primacy user list`.")
     return user
@@ -254,15 +244,15 @@ def _with_second_password(name: str, user: User, password: str) -> User:
 
     The new verifier has the same salt, so that an unchanged password is recognised.
     """
-    verifier = verifier_of(password, salt=user.verifier.salt, iterations=user.verifier.iterations)
-    if verifier == user.verifier:
+    new = verifier_of(password, salt=user.verifier.salt, iterations=user.verifier.iterations)
+    if new == user.verifier:
         return user  # The command was repeated.
     if user.old_verifier is not None:
         raise Rejected(
             f"user {name} already has two passwords",
             hint=f"When no client uses the older one, run `primacy user set {name} --drop-old`.",
         )
-    return User(verifier, user.is_read_only, user.verifier)
+    return User(new, user.is_read_only, user.verifier)
 
 
 def _described(grants: Grants) -> str:

@@ -75,14 +75,13 @@ class _AuditedStore:
         """
         call = _CALL.get()
         is_change = any(op.key.startswith(PREFIX) for op in txn.then if not isinstance(op, Range))
-        free_parts = TXN_PARTS_MAX - len(txn.compares) - len(txn.then) - len(txn.otherwise)
-        if call is None or call.is_recorded or not is_change or free_parts < 3:
+        remaining = TXN_PARTS_MAX - len(txn.compares) - len(txn.then) - len(txn.otherwise)
+        if call is None or call.is_recorded or not is_change or remaining < 3:
             return await self._store.txn(txn)
         entry = ChangeAnswer(at_s=self._clock.wall_s(), who=call.who, action=call.action)
         items = (await self._store.range(AUDIT_PREFIX, is_prefix=True)).items
-        # All but the newest `ENTRIES_MAX` - 1 entries have to go, to leave room for the new one.
-        surplus = sorted(items, key=lambda each: each.create)[: 1 - ENTRIES_MAX]
-        oldest = surplus[:2]
+        # The first slice keeps those that leave no room for a new entry within `ENTRIES_MAX`.
+        oldest = sorted(items, key=lambda each: each.create)[: 1 - ENTRIES_MAX][:2]
         put = Put(AUDIT_PREFIX + secrets.token_hex(8), encoded(entry))
         then = (*txn.then, put, *(Delete(each.key) for each in oldest))
         result = await self._store.txn(Txn(txn.compares, then, txn.otherwise))

@@ -40,11 +40,11 @@ async def list_diverged(store: Store) -> DivergedListAnswer:
 
 async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
     """Return the entry with this id, or raise `NotFound`."""
-    records = list((await read_prefix(store, DIVERGED_PREFIX, DivergedRecord)).values())
-    for record in records:
+    known = list((await read_prefix(store, DIVERGED_PREFIX, DivergedRecord)).values())
+    for record in known:
         if record.ident == ident:
             return diverged_answer(record)
-    names = ", ".join(each.ident for each in records) or "none"
+    names = ", ".join(each.ident for each in known) or "none"
     raise NotFound(f"there is no diverged entry {ident!r}", hint=f"Known entries: {names}.")
 
 
@@ -63,19 +63,16 @@ async def dismiss(context: ControlContext, ident: str | None) -> DivergedListAns
         record = decoded(DivergedRecord, item.value)
         if record.dismissed_wall_s or (ident is not None and record.ident != ident):
             continue
-        dismissed_record = msgspec.structs.replace(record, dismissed_wall_s=context.clock.wall_s())
-        result = await context.store.txn(
-            Txn(
-                compares=(unchanged(item.key, item.mod),),
-                then=(Put(item.key, encoded(dismissed_record)),),
-            )
+        seen = msgspec.structs.replace(record, dismissed_wall_s=context.clock.wall_s())
+        written = await context.store.txn(
+            Txn(compares=(unchanged(item.key, item.mod),), then=(Put(item.key, encoded(seen)),))
         )
-        if not result.is_success:
+        if not written.is_success:
             raise Conflict(
                 f"{record.ident} was just updated by its node",
                 hint="Review it again, then dismiss it.",
             )
-        dismissed.append(diverged_answer(dismissed_record))
+        dismissed.append(diverged_answer(seen))
     return DivergedListAnswer(diverged=dismissed)
 
 
@@ -104,7 +101,7 @@ def read_text(answer: DivergedAnswer) -> DivergedTextAnswer:
     path = saved if saved.suffix == ".txt" else saved.parent / READABLE_NAME
     try:
         with path.open(encoding="utf-8", errors="replace") as file:
-            text = "".join(_shortened(line) for line in itertools.islice(file, LINES_SHOWN_MAX))
+            text = "".join(_shown(line) for line in itertools.islice(file, LINES_SHOWN_MAX))
             return DivergedTextAnswer(facts=answer, text=text, more_lines=sum(1 for _ in file))
     except FileNotFoundError:
         raise Unavailable(
@@ -117,7 +114,7 @@ def read_text(answer: DivergedAnswer) -> DivergedTextAnswer:
         ) from error
 
 
-def _shortened(line: str) -> str:
+def _shown(line: str) -> str:
     more = len(line) - LINE_SHOWN_MAX
     return line if more <= 0 else f"{line[:LINE_SHOWN_MAX]}... ({more} characters more)\n"
 

@@ -100,20 +100,12 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
         elif _is_first_start(snapshot):
             remedy = "Start the missing nodes. If they run, open the ports between the hosts."
         yield _problem(
-            FindingCode.NO_MAJORITY,
-            "availability",
-            "critical",
-            _describe_no_majority(snapshot),
-            remedy,
+            FindingCode.NO_MAJORITY, "availability", "critical", _no_majority(snapshot), remedy
         )
     elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
         remedy = _no_primary_remedy(snapshot)
         yield _problem(
-            FindingCode.NO_PRIMARY,
-            "availability",
-            "critical",
-            _describe_no_primary(snapshot),
-            remedy,
+            FindingCode.NO_PRIMARY, "availability", "critical", _no_primary(snapshot), remedy
         )
     if snapshot.pause is not None:
         why = f" ({snapshot.pause.reason})" if snapshot.pause.reason else ""
@@ -155,28 +147,24 @@ def _of_held_replica(snapshot: ClusterStatus) -> Iterator[Finding]:
     It is a problem only if another data node is lost and the primary is missing or unhealthy,
     because finishing the upgrade would let the replica stand in. Otherwise it is a reminder.
     """
-    if (held_replica := snapshot.held) is None or not snapshot.has_majority:
+    if (held := snapshot.held) is None or not snapshot.has_majority:
         return
-    lost_nodes = [
-        node
-        for node in snapshot.members
-        if node not in {held_replica, *snapshot.stores, *snapshot.witnesses}
-    ]
-    if lost_nodes and (snapshot.primary is None or node_problem(snapshot, snapshot.primary.node)):
-        message = f"{held_replica} {HELD}, so it cannot stand in for {_names(lost_nodes)}"
-        remedy = f"Start {_names(lost_nodes)}, or run `primacy upgrade --finish`."
+    lost = [n for n in snapshot.members if n not in {held, *snapshot.stores, *snapshot.witnesses}]
+    if lost and (snapshot.primary is None or node_problem(snapshot, snapshot.primary.node)):
+        message = f"{held} {HELD}, so it cannot stand in for {_names(lost)}"
+        remedy = f"Start {_names(lost)}, or run `primacy upgrade --finish`."
         yield _problem(FindingCode.HELD_REPLICA_NEEDED, "availability", "critical", message, remedy)
     else:
         remedy = "Run `primacy upgrade --finish`, or go back with `--rollback --accept-loss`."
-        yield Finding("versions", "warning", f"{held_replica} {HELD}", remedy)
+        yield Finding("versions", "warning", f"{held} {HELD}", remedy)
 
 
 def _of_nodes(snapshot: ClusterStatus) -> Iterator[Finding]:
     for node in snapshot.members:
-        if problem := node_problem(snapshot, node):
-            severity: Severity = "critical" if role(snapshot, node) is Role.PRIMARY else "warning"
-            message = f"{node}: {problem.description}"
-            yield _problem(problem.code, "availability", severity, message, problem.remedy, node)
+        if found := node_problem(snapshot, node):
+            status: Severity = "critical" if role(snapshot, node) is Role.PRIMARY else "warning"
+            message = f"{node}: {found.description}"
+            yield _problem(found.code, "availability", status, message, found.remedy, node)
         if is_reporting(snapshot, node):
             for each in snapshot.nodes[node].findings:
                 message = f"{node}: {each.message}"
@@ -216,13 +204,9 @@ def _of_policy(snapshot: ClusterStatus) -> Iterator[Finding]:
 
 
 def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
-    """Report writes that are lost or at risk, saved diverged data, and routers that are cut off."""
+    """Report writes that may be lost or are at risk, and routers that cannot reach the primary."""
     last = snapshot.last  # The history record of the newest epoch.
-    if (
-        last is not None
-        and last.may_have_lost
-        and not _has_former_primary_rejoined(snapshot, last.epoch)
-    ):
+    if last is not None and last.may_have_lost and not _is_settled(snapshot, last.epoch):
         yield _problem(
             FindingCode.WRITES_MAY_BE_LOST,
             "durability",
@@ -246,13 +230,11 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
         line = diverged_line(diverged_answer(record))
         if record.why_replaced:
             # The entry is about replaced data. These reasons do not point to a faulty disk.
-            harmless_reasons = (BY_OPERATOR, SUSPECTED_DONOR, BEFORE_HORIZON.text)
-            is_disk_sound = any(each in record.why_replaced for each in harmless_reasons)
-            first_step = (
-                "Save what you need" if is_disk_sound else f"Check the disk of {record.node}"
-            )
+            harmless = (BY_OPERATOR, SUSPECTED_DONOR, BEFORE_HORIZON.text)
+            is_sound = any(each in record.why_replaced for each in harmless)
+            first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
             remedy = (
-                f"{first_step}. Then run `primacy diverged dismiss"
+                f"{first}. Then run `primacy diverged dismiss"
                 f" {record.ident}`{', which deletes the kept files' if record.path else ''}."
             )
         code = FindingCode.REPLACED_DATA_KEPT if record.why_replaced else FindingCode.DIVERGED_SAVED
@@ -283,7 +265,7 @@ def _of_requests(snapshot: ClusterStatus) -> Iterator[Finding]:
         yield _problem(FindingCode.FAILOVER_PENDING, "availability", "warning", message, remedy)
 
 
-def _has_former_primary_rejoined(snapshot: ClusterStatus, epoch: Epoch) -> bool:
+def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
     """Whether the former primary has rejoined.
 
     By then its diverged transactions have been saved, and are reported separately.
@@ -297,7 +279,7 @@ def _is_first_start(snapshot: ClusterStatus) -> bool:
     return bool(snapshot.stores) and not any(each.term for each in snapshot.stores.values())
 
 
-def _describe_no_majority(snapshot: ClusterStatus) -> str:
+def _no_majority(snapshot: ClusterStatus) -> str:
     if snapshot.external_store:
         return f"{snapshot.external_store} does not answer. Writes stop when the lease expires"
     if snapshot.untrusted and not snapshot.stores:
@@ -322,16 +304,16 @@ def _describe_no_majority(snapshot: ClusterStatus) -> str:
     return cause + source
 
 
-def _describe_no_primary(snapshot: ClusterStatus) -> str:
+def _no_primary(snapshot: ClusterStatus) -> str:
     record = snapshot.durability
     why = "`primacy why` shows what each node is waiting for"
     # Nodes that are waiting for the same thing are listed once.
-    node_by_activity = {
+    waiting = {
         each.doing: each.node
         for each in snapshot.nodes.values()
         if each.doing and is_reporting(snapshot, each.node)
     }
-    why = "".join(f"{node}: {doing}. " for doing, node in node_by_activity.items()) + why
+    why = "".join(f"{node}: {doing}. " for doing, node in waiting.items()) + why
     if record is None or not record.is_degraded:
         return f"there is no primary now. {why}"
     return (

@@ -31,22 +31,22 @@ from primacy.replication.records import (
 
 async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
     """Return the last `limit` epochs and changes, oldest first."""
-    listing = await read_all(store, HISTORY_PREFIX)
-    records = sorted((decoded(HistoryRecord, each.value) for each in listing.items), key=_epoch)
+    found = await read_all(store, HISTORY_PREFIX)
+    past = sorted((decoded(HistoryRecord, each.value) for each in found.items), key=_epoch)
     reports = [
         decoded(EndReport, each.value) for each in (await read_all(store, CAUSES_PREFIX)).items
     ]
     # Pair each epoch's record with the one before it, which the cause of the change refers to.
-    pairs = list(zip([None, *records], records, strict=False))[-limit:]
+    pairs = list(zip([None, *past], past, strict=False))[-limit:]
     # Each router counts by epoch the sessions that it has moved or ended. Add them up.
     sessions: dict[int, SessionCounts] = defaultdict(SessionCounts)
-    for by_epoch in (await read_prefix(store, SESSIONS_PREFIX, dict[int, SessionCounts])).values():
-        for epoch, counts in by_epoch.items():
+    for of_router in (await read_prefix(store, SESSIONS_PREFIX, dict[int, SessionCounts])).values():
+        for epoch, counts in of_router.items():
             sessions[epoch] += counts
     return HistoryAnswer(
         epochs=[
-            epoch_answer(each, *cause_of(each, previous, reports), sessions=sessions[each.epoch])
-            for previous, each in pairs
+            epoch_answer(each, *cause_of(each, before, reports), sessions=sessions[each.epoch])
+            for before, each in pairs
         ],
         changes=await read_changes(store, limit=limit),
     )
@@ -56,25 +56,23 @@ async def read_decisions(
     store: Store, roster: Roster, *, last: int, node: str | None = None
 ) -> dict[NodeId, list[Decision]]:
     """Return the most recent decisions of `node`, or of every node."""
-    nodes = roster.members if node is None else (roster.node(node),)
+    wanted = roster.members if node is None else (roster.node(node),)
     prefix = DECISIONS_PREFIX if node is None else f"{DECISIONS_PREFIX}{node}/"
     newest = newest_decisions((await read_prefix(store, prefix, Decision)).values(), last)
-    return {name: newest.get(name, []) for name in nodes}
+    return {name: newest.get(name, []) for name in wanted}
 
 
 def newest_decisions(decisions: Iterable[Decision], count: int) -> dict[NodeId, list[Decision]]:
     """Return the last `count` decisions of each node, oldest first."""
-    by_node: dict[NodeId, list[Decision]] = {}
+    made: dict[NodeId, list[Decision]] = {}
     for each in sorted(decisions, key=lambda decision: (decision.node, decision.number)):
-        by_node.setdefault(each.node, []).append(each)
-    return {node: of_node[-count:] for node, of_node in by_node.items()}
+        made.setdefault(each.node, []).append(each)
+    return {node: of_node[-count:] for node, of_node in made.items()}
 
 
 def decisions_answer(decisions: Mapping[NodeId, list[Decision]]) -> DecisionsAnswer:
     return DecisionsAnswer(
-        nodes={
-            node: [decision_answer(each) for each in of_node] for node, of_node in decisions.items()
-        }
+        nodes={node: [decision_answer(each) for each in made] for node, made in decisions.items()}
     )
 
 

@@ -92,26 +92,24 @@ def unreplicated_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
         if side[:1] != [origin]:
             continue
         others = opponents(mark, snapshot.suspects)
-        also_replaced = (
-            f", which also replaces the data of {', '.join(side[1:])}" if side[1:] else ""
-        )
+        copies = f", which also replaces the data of {', '.join(side[1:])}" if side[1:] else ""
         names = ", ".join(others)
-        difference, first_step = f"from which {names} may differ", ""
+        how, first = f"from which {names} may differ", ""
         # A majority has voted against the origin, but replicas can share a mistake.
         if mark.is_vote:
-            difference = f"which differs from that of {names}, and either side may be wrong"
-            first_step = (
+            how = f"which differs from that of {names}, and either side may be wrong"
+            first = (
                 "Each side may have rows that you need, so first save those of every table that"
                 " `primacy verify` lists. "
             )
         yield Finding(
             "writers",
             "critical",
-            f"clients have seen the data of {origin}, {difference}: {mark.detail}",
-            f"{first_step}{_how_to_keep(snapshot, side, others)}. To discard it, run"
-            f" `primacy reinit {origin} --yes`{also_replaced}. If you have backups, then run"
-            " `primacy backup create`. If the copies are equal after all, or once you have dropped"
-            " what differs, `primacy verify` clears this.",
+            f"clients have seen the data of {origin}, {how}: {mark.detail}",
+            f"{first}{_how_to_keep(snapshot, side, others)}. To discard it, run `primacy reinit"
+            f" {origin} --yes`{copies}. If you have backups, then run `primacy backup create`. If"
+            " the copies are equal after all, or once you have dropped what differs, `primacy"
+            " verify` clears this.",
             is_problem=True,
             code=FindingCode.UNREPLICATED_CHANGE,
             item=origin,
@@ -123,9 +121,9 @@ def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeI
     steps = [f"`primacy reinit {node} --yes`" for node in others]
     if snapshot.primary is None or snapshot.primary.node not in side:
         # A node with a `mismatch` has stopped applying, because the log does not fit its rows.
-        stopped_nodes = {node for node, status in snapshot.nodes.items() if status.mismatch}
-        running_nodes = [node for node in side if node not in stopped_nodes]
-        if not running_nodes:
+        stopped = {node for node, status in snapshot.nodes.items() if status.mismatch}
+        running = [node for node in side if node not in stopped]
+        if not running:
             return "It cannot take over, since it has stopped, so copy any rows that you need"
-        steps.insert(0, f"`primacy switchover --to {running_nodes[0]}`")
+        steps.insert(0, f"`primacy switchover --to {running[0]}`")
     return f"To keep it, run {', then '.join(steps)}"

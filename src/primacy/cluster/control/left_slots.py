@@ -35,42 +35,39 @@ def left_slot_findings(snapshot: ClusterStatus) -> Iterator[Finding]:
     """Warn about each slot that was left behind and is missing or was created again."""
     if snapshot.primary is None or snapshot.primary.node not in snapshot.nodes:
         return
-    primary_slots = slots_of(snapshot.nodes[snapshot.primary.node])
-    slots_by_warning: dict[tuple[str, str], list[str]] = defaultdict(list)
+    present = slots_of(snapshot.nodes[snapshot.primary.node])
+    groups: dict[tuple[str, str], list[str]] = defaultdict(list)
     for name, slot in _left_slots(snapshot).items():
         if slot.what.startswith(PHYSICAL_SLOT):
-            if name not in primary_slots:
-                slots_by_warning[_LEFT, "Create the physical slot again on the primary."].append(
-                    slot.what
-                )
-        elif name not in primary_slots:
-            slots_by_warning[_LEFT, _remedy(snapshot, name, slot.former)].append(slot.what)
-        elif not (primary_slots[name].is_copy and slot.epoch == snapshot.epoch):
-            # The slot exists again. Only a copy that the present primary was promoted with is
-            # harmless: it became ready between that node's last report and its promotion.
-            slots_by_warning[_CREATED_AGAIN, _COPY_AGAIN].append(slot.what)
-    for (message, remedy), descriptions in slots_by_warning.items():
+            if name not in present:
+                groups[_LEFT, "Create the physical slot again on the primary."].append(slot.what)
+        elif name not in present:
+            groups[_LEFT, _remedy(snapshot, name, slot.former)].append(slot.what)
+        elif not (present[name].is_copy and slot.epoch == snapshot.epoch):
+            # Otherwise the copy became ready between the node's last report and its promotion.
+            groups[_CREATED_AGAIN, _COPY_AGAIN].append(slot.what)
+    for (message, remedy), descriptions in groups.items():
         yield Finding("database", "warning", f"{message}: {named(descriptions)}", remedy)
 
 
 def _left_slots(snapshot: ClusterStatus) -> dict[str, _LeftSlot]:
     """Go through the history, and return the slots that are still left behind, by name."""
-    left_slots: dict[str, _LeftSlot] = {}
+    left: dict[str, _LeftSlot] = {}
     former = None
     for change in snapshot.history:
         # `own_slots` are the slots that the new primary had kept, other than synchronised copies.
-        returned_names = {
+        returned = {
             name
             for name in change.own_slots
-            if name in left_slots and left_slots[name].former in (change.node, None)
+            if name in left and left[name].former in (change.node, None)
         }
-        left_slots = {name: slot for name, slot in left_slots.items() if name not in returned_names}
+        left = {name: slot for name, slot in left.items() if name not in returned}
         if snapshot.read_at_s - change.wall_s < LOSS_SHOWN_FOR_S:
             for what in change.left_behind:
-                if (name := slot_name(what)) and name not in returned_names:
-                    left_slots.setdefault(name, _LeftSlot(what, change.epoch, former))
+                if (name := slot_name(what)) and name not in returned:
+                    left.setdefault(name, _LeftSlot(what, change.epoch, former))
         former = change.node
-    return left_slots
+    return left
 
 
 def _remedy(snapshot: ClusterStatus, name: str, former: NodeId | None) -> str:
@@ -80,8 +77,8 @@ def _remedy(snapshot: ClusterStatus, name: str, former: NodeId | None) -> str:
     the original.
     """
     status = snapshot.nodes.get(former) if former else None
-    kept_slot = slots_of(status).get(name) if status else None
-    if kept_slot is None or kept_slot.is_copy:
+    kept = slots_of(status).get(name) if status else None
+    if kept is None or kept.is_copy:
         return "The slot is gone, so its consumer needs a new slot and a new copy of the data."
     return (
         f"Node {former} has kept the slot. Its consumer can resume without a gap after"

@@ -65,27 +65,25 @@ def role(snapshot: ClusterStatus, node: NodeId) -> Role:
 
 def health(snapshot: ClusterStatus, node: NodeId) -> str:
     """Return `ok` or a description of the node's problem."""
-    problem = node_problem(snapshot, node)
-    if problem is None:
+    found = node_problem(snapshot, node)
+    if found is None:
         return HELD if node == snapshot.held else "ok"
-    return problem.description
+    return found.description
 
 
 def node_problem(snapshot: ClusterStatus, node: NodeId) -> NodeProblem | None:
     """Return the node's first problem, or None if it is healthy."""
-    member = snapshot.stores.get(node)
-    if member is None:
+    store = snapshot.stores.get(node)
+    if store is None:
         return _of_unreachable(snapshot, node)
-    if member.excluded_reason is not None:
+    if store.excluded_reason is not None:
         # The member may not vote. Its reason ends with this advice if the node can be replaced.
-        replace_advice = REPLACE_NODE.format(node)
-        can_replace = member.excluded_reason.endswith(
-            replace_advice
-        )  # Paxos cannot change its members.
+        replace = REPLACE_NODE.format(node)
+        can_replace = store.excluded_reason.endswith(replace)  # Paxos cannot change its members.
         return NodeProblem(
             FindingCode.VOTE_REFUSED,
-            f"may not vote: {member.excluded_reason}",
-            f"{replace_advice}." if can_replace else "Put its disk back, or see `primacy recover`.",
+            f"may not vote: {store.excluded_reason}",
+            f"{replace}." if can_replace else "Put its disk back, or see `primacy recover`.",
         )
     return None if role(snapshot, node) is Role.WITNESS else _of_data_node(snapshot, node)
 
@@ -143,8 +141,8 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
     silence = f"has not reported for {age_s:.0f} s (last state: {status.state})"
     member = snapshot.stores[node]
     # The number of revisions by which its member is behind the most advanced one.
-    lag = max(each.revision for each in snapshot.stores.values()) - member.revision
-    if not snapshot.external_store and (member.leader is None or lag > REVISIONS_BEHIND_MAX):
+    missing = max(each.revision for each in snapshot.stores.values()) - member.revision
+    if not snapshot.external_store and (member.leader is None or missing > REVISIONS_BEHIND_MAX):
         return NodeProblem(
             FindingCode.AGENT_CUT_OFF,
             f"{silence}: its agent answers, but receives nothing from the store's leader",
@@ -174,7 +172,7 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
             " reported to be newer than all nodes, accept the loss of the missing writes with"
             f" `primacy failover --accept-loss {node}`, naming every node with an older copy."
         )
-    elif has_intact and _needs_every_replica(snapshot):
+    elif has_intact and _is_needed(snapshot):
         remedy = (
             f"{'' if mark.is_by_operator else 'Check its disk. '}Writes need this node, so it is"
             f" not copied by itself. First {DEGRADE_ADVICE} Then run `primacy reinit {node} --yes`,"
@@ -193,11 +191,13 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
     return NodeProblem(FindingCode.DATA_SUSPECTED, describe(mark), remedy)
 
 
-def _needs_every_replica(snapshot: ClusterStatus) -> bool:
+def _is_needed(snapshot: ClusterStatus) -> bool:
     """Whether there are replicas and the policy needs an acknowledgement from every one of them."""
     policy = snapshot.policy or snapshot.configured
-    replica_count = len({*snapshot.members} - snapshot.witnesses) - 1
-    return policy is not None and policy.acks >= replica_count > 0
+    return (
+        # The number of replicas is that of the data nodes, less the primary.
+        policy is not None and policy.acks >= len({*snapshot.members} - snapshot.witnesses) - 1 > 0
+    )
 
 
 def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
@@ -280,7 +280,7 @@ def _of_primary(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
         or snapshot.durability.epoch != snapshot.epoch
     ):
         state = "disabled" if status.is_read_only or not snapshot.durability else "not enabled yet"
-        remedy = _remedy_while_opening(snapshot, status)
+        remedy = _while_opening(snapshot, status)
         return NodeProblem(FindingCode.WRITES_DISABLED, f"writes are {state}{blocker}", remedy)
     silent_s = _heartbeat_age_s(snapshot, status)
     is_explained = finding_of(
@@ -302,25 +302,25 @@ def _of_blocked(snapshot: ClusterStatus, primary: NodeStatus) -> NodeProblem:
     `blocked_on` is the whole sync set. The members that keep up are not blamed, and are named in
     the remedy as the nodes that would still have the writes.
     """
-    current_members = [node for node in primary.blocked_on if _keeps_up(snapshot, node, primary)]
-    if snapshot.durability is None or len(current_members) >= snapshot.durability.acks:
-        current_members = []  # The reports do not show which of them fail to acknowledge.
-    to_blame = ", ".join(node for node in primary.blocked_on if node not in current_members)
-    holders = f"the primary and {', '.join(current_members)}" if current_members else "the primary"
-    first_step = "Start or repair a replica."
+    able = [node for node in primary.blocked_on if _keeps_up(snapshot, node, primary)]
+    if snapshot.durability is None or len(able) >= snapshot.durability.acks:
+        able = []  # The reports do not show which of them fail to acknowledge.
+    waiting = ", ".join(node for node in primary.blocked_on if node not in able)
+    holders = f"the primary and {', '.join(able)}" if able else "the primary"
+    first = "Start or repair a replica."
     if primary.blocked_on and all(_is_connected(snapshot, node) for node in primary.blocked_on):
-        first_step = (
+        first = (
             "The replicas are connected. If they are receiving a large transaction, wait for it."
             " Otherwise check their disks and links."
         )
     return NodeProblem(
         FindingCode.WRITES_BLOCKED,
-        f"blocked: {primary.waiting_commits} writes wait for {to_blame or 'an acknowledgement'}",
-        f"{first_step} {_how_writes_continue(snapshot, holders)}",
+        f"blocked: {primary.waiting_commits} writes wait for {waiting or 'an acknowledgement'}",
+        f"{first} {_going_on(snapshot, holders)}",
     )
 
 
-def _how_writes_continue(snapshot: ClusterStatus, holders: str) -> str:
+def _going_on(snapshot: ClusterStatus, holders: str) -> str:
     """Say how writes can continue without the missing replicas, and who would have them."""
     policy = snapshot.policy or snapshot.configured
     if policy is not None and policy.on_timeout == "degrade":
@@ -328,7 +328,7 @@ def _how_writes_continue(snapshot: ClusterStatus, holders: str) -> str:
     return f"To accept writes that exist only on {holders}, {DEGRADE_ADVICE}"
 
 
-def _remedy_while_opening(snapshot: ClusterStatus, primary: NodeStatus) -> str:
+def _while_opening(snapshot: ClusterStatus, primary: NodeStatus) -> str:
     """Return the remedy for a primary that has not enabled writes.
 
     If it has written the first row of its epoch but not yet recorded a sync set, it is waiting for
@@ -343,7 +343,7 @@ def _remedy_while_opening(snapshot: ClusterStatus, primary: NodeStatus) -> str:
         if node != primary.node and each.received.epoch == snapshot.epoch
     ]
     names = f"the primary and {', '.join(holders)}" if holders else "the primary"
-    return f"Start or repair a replica. {_how_writes_continue(snapshot, names)}"
+    return f"Start or repair a replica. {_going_on(snapshot, names)}"
 
 
 def _is_connected(snapshot: ClusterStatus, node: NodeId) -> bool:

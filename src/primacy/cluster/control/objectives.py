@@ -53,8 +53,7 @@ def measure(
 
 def describe(objective: ObjectiveAnswer) -> str:
     measured = "" if objective.measured_s is None else f", measured {objective.measured_s:g} s"
-    verdict_if_met = "met" if measured else "not measured"
-    verdict = "MISSED" if not objective.is_met else verdict_if_met
+    verdict = "MISSED" if not objective.is_met else "met" if measured else "not measured"
     name = objective.name.upper()
     return f"{name} {objective.target_s:g} s: {verdict}{measured} ({objective.detail})"
 
@@ -67,14 +66,14 @@ def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -
     record = store.durability
     if record is None:
         return ObjectiveAnswer("rpo", target_s, None, is_met=True, detail="no primary was seen")
-    nodes_by_kind = {}
+    groups = {}
     if record.acks == 0:
-        nodes_by_kind["asynchronous replica"] = set(objectives.replicas) - {record.primary.node}
+        groups["asynchronous replica"] = set(objectives.replicas) - {record.primary.node}
     if objectives.dr_nodes:
-        nodes_by_kind["disaster-recovery node"] = set(objectives.dr_nodes)
+        groups["disaster-recovery node"] = set(objectives.dr_nodes)
     worst_s = 0.0
     detail = "every acknowledged write is on a replica"
-    for kind, nodes in nodes_by_kind.items():
+    for kind, nodes in groups.items():
         lags = [(_lag_s(store, node), node) for node in nodes & store.nodes.keys()]
         if not lags:
             return ObjectiveAnswer("rpo", target_s, None, is_met=False, detail=f"no {kind} reports")
@@ -83,9 +82,9 @@ def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -
             worst_s = lag_s
             detail = f"the lag of the {kind} {node}"
     # A lag of zero at this moment does not promise that no write can be lost.
-    if nodes_by_kind and target_s == 0:
+    if groups and target_s == 0:
         detail = "asynchronous replication cannot guarantee it"
-    is_met = not nodes_by_kind or (target_s > 0 and worst_s <= target_s)
+    is_met = not groups or (target_s > 0 and worst_s <= target_s)
     return ObjectiveAnswer("rpo", target_s, round(worst_s, 1), is_met, detail)
 
 

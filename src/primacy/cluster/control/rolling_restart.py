@@ -74,8 +74,8 @@ class Progress:
 
 
 def parts_of(*, databases: bool, agents: bool) -> tuple[tasks.Kind, ...]:
-    is_requested = {"restart-agent": agents, "restart-database": databases}
-    return tuple(part for part in PARTS if is_requested.get(part))
+    wanted = {"restart-agent": agents, "restart-database": databases}
+    return tuple(part for part in PARTS if wanted.get(part))
 
 
 async def restart(  # noqa: PLR0913  # All but one are keywords.
@@ -96,8 +96,8 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     prevent the restart. Raises `Conflict` if the restart may not begin, and otherwise the error of
     the failed step.
     """
-    ordered_parts = tuple(part for part in PARTS if part in parts)
-    if not ordered_parts:
+    wanted = tuple(part for part in PARTS if part in parts)
+    if not wanted:
         raise Rejected("nothing to restart", hint="Use --databases, --agents, or both.")
     if len(context.roster.data_nodes) < 2:
         raise Rejected(
@@ -109,10 +109,9 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         async with watch_records(context) as watch:
             expected = expected_members(watch.view()) - context.roster.cascaded
             procedure = _RollingRestart(
-                context, watch, ordered_parts, expected, progress, timeout_s, report
+                context, watch, wanted, expected, progress, timeout_s, report
             )
-            named_nodes = [only] if only else ()
-            procedure.excuse(context.roster.data_nodes if may_cure else named_nodes)
+            procedure.excuse(context.roster.data_nodes if may_cure else [only] if only else ())
             if only is None:
                 await procedure.restart_all(in_place=in_place)
             else:
@@ -186,20 +185,16 @@ class _RollingRestart:
         if "restart-agent" in self.parts:
             for witness in sorted(self.context.roster.witnesses):
                 await self.restart_witness(witness)
-        remaining_nodes = sorted(
-            self.context.roster.data_nodes, key=lambda node: node not in self.excused
-        )
-        while remaining_nodes:
+        left = sorted(self.context.roster.data_nodes, key=lambda node: node not in self.excused)
+        while left:
             primary = self.watch.view().primary
-            node = next(
-                (each for each in remaining_nodes if primary is None or each != primary.node), None
-            )
+            node = next((each for each in left if primary is None or each != primary.node), None)
             if node is None:
-                node = remaining_nodes[0]
+                node = left[0]
                 if not in_place:
                     await self.switch_away_from(node)
             await self.restart_data_node(node)
-            remaining_nodes.remove(node)
+            left.remove(node)
 
     async def restart_one(self, node: NodeId) -> None:
         if self.check_safe() == node:
@@ -234,8 +229,8 @@ class _RollingRestart:
         """List what is unhealthy, ignoring the excused replicas and the degradation they cause."""
         roster = self.context.roster
         nodes = [node for node in roster.data_nodes if node not in self.excused]
-        all_problems = health_problems(view, nodes, self.expected, roster.ack_sites)
-        return [each for each in all_problems if not (self.excused and each == DEGRADED)]
+        found = health_problems(view, nodes, self.expected, roster.ack_sites)
+        return [each for each in found if not (self.excused and each == DEGRADED)]
 
     def check_safe(self) -> NodeId:
         """Return the primary, or raise `Conflict` if a restart is not safe now."""
@@ -246,21 +241,20 @@ class _RollingRestart:
                 f"cannot start the restart: {'; '.join(problems)}",
                 hint="Fix these problems first. See `primacy status`.",
             )
-        held_replica = held_node(view)
-        # Count the replicas that can acknowledge while one restarts. `acks_max` is their number
-        # while all are running, and a held replica is stopped too.
-        running_count = max(0, self.context.roster.acks_max - 1 - (held_replica is not None))
+        held = held_node(view)
+        # Count the replicas that can acknowledge while one restarts. A replica that is held at the
+        # old version after an upgrade is stopped too.
+        # `acks_max` is their number while all are running.
+        left = max(0, self.context.roster.acks_max - 1 - (held is not None))
         acks = 0 if view.durability is None else view.durability.acks
         policy = view.policy or self.context.roster.durability
         may_degrade = policy is not None and policy.on_timeout == "degrade"
-        if "restart-database" in self.parts and acks > running_count and not may_degrade:
-            first_step = (
-                "Run `primacy upgrade --finish`, or" if held_replica else "To let writes go on,"
-            )
+        if "restart-database" in self.parts and acks > left and not may_degrade:
+            first = "Run `primacy upgrade --finish`, or" if held else "To let writes go on,"
             raise Conflict(
-                f"cannot start the restart: writes need {acks} acknowledgement(s), but only"
-                f" {running_count} replica(s) would be running",
-                hint=f"{first_step} {DEGRADE_ADVICE}",
+                f"cannot start the restart: writes need {acks} acknowledgement(s), but only {left}"
+                " replica(s) would be running",
+                hint=f"{first} {DEGRADE_ADVICE}",
             )
         return view.primary.node
 
@@ -328,8 +322,8 @@ class _RollingRestart:
             outcome = await requests.switchover(
                 self.context, to=None, timeout_s=self.timeout_s, report=ignore_progress
             )
-        new_primary = await tasks.primary_of(self.context)
-        self.progress.switched_to = new_primary
+        new = await tasks.primary_of(self.context)
+        self.progress.switched_to = new
         self.report(outcome.detail)
         await self.wait_until_healthy()
 
@@ -374,9 +368,9 @@ class RecordWatch:
 
     async def load(self) -> Revision:
         """Read all records, and return the revision from which to watch."""
-        listing = await read_all(self._context.store, PREFIX)
-        self._records.load(listing.items, listing.revision, self._context.clock.now_s())
-        return Revision(listing.revision + 1)
+        found = await read_all(self._context.store, PREFIX)
+        self._records.load(found.items, found.revision, self._context.clock.now_s())
+        return Revision(found.revision + 1)
 
     async def run(self, revision: Revision) -> None:
         """Watch until cancelled. If the watch fails, `until` raises its error."""
@@ -402,13 +396,9 @@ class RecordWatch:
 
     async def caught_up(self, within_s: float) -> None:
         """Wait until the records reach the store's current revision."""
-        current_revision = (await self._context.store.range(PRIMARY_KEY)).revision
+        now = (await self._context.store.range(PRIMARY_KEY)).revision
         await self.until(
-            lambda _: (
-                ""
-                if self._records.revision >= current_revision
-                else "waiting for updates from the store"
-            ),
+            lambda _: "" if self._records.revision >= now else "waiting for updates from the store",
             within_s,
         )
 

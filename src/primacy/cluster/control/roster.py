@@ -62,11 +62,8 @@ class Roster:
         """How many replicas can acknowledge, whichever node is primary."""
         nodes = self.voting_data_nodes
         primaries = set(nodes) - self.never_promote
-        same_site_counts = [
-            sum(shares_site(self.ack_sites, primary, replica) for replica in nodes)
-            for primary in primaries
-        ]
-        return len(nodes) - 1 - max(same_site_counts, default=0)
+        near = [sum(shares_site(self.ack_sites, one, each) for each in nodes) for one in primaries]
+        return len(nodes) - 1 - max(near, default=0)
 
     @property
     def witnesses(self) -> frozenset[NodeId]:

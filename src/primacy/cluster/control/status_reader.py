@@ -63,10 +63,10 @@ async def read_items(store: Store, *, is_serializable: bool = False) -> list[Key
 
     items: list[KeyValue] = []
     # The reads run at the same time, because each may take two round trips between regions.
-    for listing in await asyncio.gather(*map(read, (*KEYS, *PREFIXES)), return_exceptions=True):  # noqa: TID251 - a group would wrap the errors.
-        if isinstance(listing, BaseException):
-            raise listing
-        items += listing.items
+    for found in await asyncio.gather(*map(read, (*KEYS, *PREFIXES)), return_exceptions=True):  # noqa: TID251 - a group would wrap the errors.
+        if isinstance(found, BaseException):
+            raise found
+        items += found.items
     return items
 
 
@@ -138,10 +138,8 @@ async def poll_members(
 
 async def _read_stale_copy(base: ClusterStatus, singles: Mapping[NodeId, Store]) -> ClusterStatus:
     """Read the possibly stale local copy of the most advanced reachable member."""
-    members_by_progress = sorted(
-        base.stores.values(), key=lambda each: each.applied_index, reverse=True
-    )
-    for status in members_by_progress:
+    furthest = sorted(base.stores.values(), key=lambda each: each.applied_index, reverse=True)
+    for status in furthest:
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 items = await read_items(singles[status.node], is_serializable=True)

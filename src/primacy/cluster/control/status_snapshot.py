@@ -115,8 +115,8 @@ class ClusterStatus:
     @property
     def leader(self) -> NodeId | None:
         """The store's leader, according to the member with the highest term."""
-        informed = [each for each in self.stores.values() if each.leader is not None]
-        return max(informed, key=lambda each: each.term).leader if informed else None
+        known = [each for each in self.stores.values() if each.leader is not None]
+        return max(known, key=lambda each: each.term).leader if known else None
 
     @property
     def lease_left_s(self) -> float | None:
@@ -136,64 +136,62 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
     `base` has what does not come from the keys: the configuration and the members' own states.
     """
     by_key = {item.key: item for item in items}
-    statuses = [
-        _decode(NodeStatus, item) for key, item in by_key.items() if key.startswith(NODES_PREFIX)
+    nodes = [
+        _read(NodeStatus, item) for key, item in by_key.items() if key.startswith(NODES_PREFIX)
     ]
-    history = sorted(
+    past = sorted(
         (
-            _decode(HistoryRecord, item)
+            _read(HistoryRecord, item)
             for key, item in by_key.items()
             if key.startswith(HISTORY_PREFIX)
         ),
         key=lambda each: each.epoch,
     )
     reports = (
-        _decode(EndReport, item) for key, item in by_key.items() if key.startswith(CAUSES_PREFIX)
+        _read(EndReport, item) for key, item in by_key.items() if key.startswith(CAUSES_PREFIX)
     )
     # Find out why the previous epoch ended, from the last two epochs and the nodes' reports.
-    cause = cause_of(history[-1], history[-2], reports) if len(history) > 1 else Cause()
-    marks = [_decode(SuspectRecord, each) for each in items if each.key.startswith(SUSPECTS_PREFIX)]
-    primary_item = by_key.get(PRIMARY_KEY)
-    epoch_item = by_key.get(EPOCH_KEY)
-    upgrade = _decode_optional(UpgradeRecord, by_key.get(UPGRADE_KEY))
+    cause = cause_of(past[-1], past[-2], reports) if len(past) > 1 else Cause()
+    marks = [_read(SuspectRecord, each) for each in items if each.key.startswith(SUSPECTS_PREFIX)]
+    primary = by_key.get(PRIMARY_KEY)
+    epoch = by_key.get(EPOCH_KEY)
+    upgrade = _read_if(UpgradeRecord, by_key.get(UPGRADE_KEY))
     return replace(
         base,
-        epoch=Epoch(0) if epoch_item is None else Epoch(_decode(int, epoch_item)),
-        primary=None if primary_item is None else _decode(PrimaryRecord, primary_item),
-        primary_lease=NO_LEASE if primary_item is None else primary_item.lease,
-        durability=_decode_optional(DurabilityRecord, by_key.get(DURABILITY_KEY)),
-        policy=_decode_optional(DurabilityPolicy, by_key.get(POLICY_KEY)),
+        epoch=Epoch(0) if epoch is None else Epoch(_read(int, epoch)),
+        primary=None if primary is None else _read(PrimaryRecord, primary),
+        primary_lease=NO_LEASE if primary is None else primary.lease,
+        durability=_read_if(DurabilityRecord, by_key.get(DURABILITY_KEY)),
+        policy=_read_if(DurabilityPolicy, by_key.get(POLICY_KEY)),
         policy_mod=by_key[POLICY_KEY].mod if POLICY_KEY in by_key else Revision(0),
         diverged=_undismissed(items),
         router_problems=_router_problems(items, by_key.get(PRIMARY_KEY)),
         held=upgrade.held if upgrade is not None and upgrade.holds else None,
-        pause=_decode_optional(Pause, by_key.get(PAUSE_KEY)),
-        switchover=_decode_optional(SwitchoverRequest, by_key.get(SWITCHOVER_KEY)),
-        proofs=_decode_optional(Proofs, by_key.get(PROOF_KEY)),
-        failover=_decode_optional(FailoverRequest, by_key.get(FAILOVER_KEY)),
-        nodes={each.node: each for each in statuses},
+        pause=_read_if(Pause, by_key.get(PAUSE_KEY)),
+        switchover=_read_if(SwitchoverRequest, by_key.get(SWITCHOVER_KEY)),
+        proofs=_read_if(Proofs, by_key.get(PROOF_KEY)),
+        failover=_read_if(FailoverRequest, by_key.get(FAILOVER_KEY)),
+        nodes={each.node: each for each in nodes},
         suspects=current_suspects(
-            {each.node: each for each in marks}, {each.node: each.incarnation for each in statuses}
+            {each.node: each for each in marks}, {each.node: each.incarnation for each in nodes}
         ),
         unreplicated=tuple(each for each in marks if each.seen_on == each.node and each.is_origin),
-        history=tuple(history),
-        comparison=_comparison(base, by_key.get(SUMMARY_KEY), statuses),
-        migration=_decode_optional(Migration, by_key.get(MIGRATION_KEY)),
-        last=history[-1] if history else None,
+        history=tuple(past),
+        comparison=_comparison(base, by_key.get(SUMMARY_KEY), nodes),
+        migration=_read_if(Migration, by_key.get(MIGRATION_KEY)),
+        last=past[-1] if past else None,
         cause=cause.text,
         cause_code=cause.code,
-        former=history[-2].node if len(history) > 1 else None,
+        former=past[-2].node if len(past) > 1 else None,
     )
 
 
 def _comparison(
     base: ClusterStatus, item: KeyValue | None, nodes: Sequence[NodeStatus]
 ) -> Summary | None:
-    reported_incarnations = {each.node: each.incarnation for each in nodes}
-    incarnations = {
-        node: reported_incarnations.get(node) for node in base.members if node not in base.witnesses
-    }
-    return None if item is None else as_of_now(_decode(Summary, item), incarnations)
+    known = {each.node: each.incarnation for each in nodes}
+    incarnations = {node: known.get(node) for node in base.members if node not in base.witnesses}
+    return None if item is None else as_of_now(_read(Summary, item), incarnations)
 
 
 def _router_problems(items: Sequence[KeyValue], primary: KeyValue | None) -> tuple[str, ...]:
@@ -206,14 +204,12 @@ def _router_problems(items: Sequence[KeyValue], primary: KeyValue | None) -> tup
 
 
 def _undismissed(items: Sequence[KeyValue]) -> tuple[DivergedRecord, ...]:
-    records = [
-        _decode(DivergedRecord, each) for each in items if each.key.startswith(DIVERGED_PREFIX)
-    ]
-    undismissed = [each for each in records if not each.dismissed_wall_s]
-    return tuple(sorted(undismissed, key=lambda each: (each.wall_s, each.ident)))
+    found = [_read(DivergedRecord, each) for each in items if each.key.startswith(DIVERGED_PREFIX)]
+    left = [each for each in found if not each.dismissed_wall_s]
+    return tuple(sorted(left, key=lambda each: (each.wall_s, each.ident)))
 
 
-def _decode(kind: type[R], item: KeyValue) -> R:
+def _read(kind: type[R], item: KeyValue) -> R:
     try:
         return decoded(kind, item.value)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
@@ -223,5 +219,5 @@ def _decode(kind: type[R], item: KeyValue) -> R:
         ) from error
 
 
-def _decode_optional(kind: type[R], item: KeyValue | None) -> R | None:
-    return None if item is None else _decode(kind, item)
+def _read_if(kind: type[R], item: KeyValue | None) -> R | None:
+    return None if item is None else _read(kind, item)

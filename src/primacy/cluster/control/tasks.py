@@ -81,13 +81,9 @@ async def perform(
     report: Report = ignore_progress,
 ) -> RequestOutcome:
     """Submit a task for the node's current instance and wait for the outcome."""
-    instance = await _instance(context, node, kind)
+    of = await _instance(context, node, kind)
     task = NodeTask(
-        request_id=secrets.token_hex(8),
-        node=node,
-        kind=kind,
-        of=instance,
-        wall_s=context.clock.wall_s(),
+        request_id=secrets.token_hex(8), node=node, kind=kind, of=of, wall_s=context.clock.wall_s()
     )
     return await ask(context.store, node_key(TASKS_PREFIX, node), task, timeout_s, report)
 
@@ -100,25 +96,25 @@ async def _instance(context: ControlContext, node: NodeId, kind: Kind) -> str:
     if node in context.roster.witnesses:
         return await _witness_instance(context, node)
     status = await status_of(context, node)
-    instance = {
+    of = {
         "reinit": status.incarnation or "",
         "restart-database": str(status.server_start),
         "restart-agent": status.agent,
     }[kind]
-    if not instance or (kind == "restart-database" and status.state != "running"):
+    if not of or (kind == "restart-database" and status.state != "running"):
         raise Conflict(
             f"cannot run {kind} on {node} now: its server is {status.state}",
             hint="See `primacy status`. The agent may already be repairing the node.",
         )
-    return instance
+    return of
 
 
 async def _witness_instance(context: ControlContext, node: NodeId) -> str:
     """Identify a witness's agent by its report on the configuration, since it has no status."""
-    config_report, _ = await read(context.store, node_key(CONFIG_SEEN_PREFIX, node), ConfigSeen)
-    if config_report is None:
+    seen, _ = await read(context.store, node_key(CONFIG_SEEN_PREFIX, node), ConfigSeen)
+    if seen is None:
         raise _not_reported(node)
-    return config_report.agent
+    return seen.agent
 
 
 def data_node(context: ControlContext, name: str) -> NodeId:

@@ -54,8 +54,8 @@ def _next_step(view: View, policy: Policy) -> Plan:
     """Handle the states in which the role does not matter, and otherwise plan by role."""
     if view.node not in policy.data_nodes:
         return wait("a witness: it votes and holds no data")
-    if (step_down := _end_without_data(view)) is not None:
-        return step_down
+    if (ending := _end_without_data(view)) is not None:
+        return ending
     if view.engine.state is ServerState.FOREIGN:
         return wait(f"the data directory was not created by primacy: {view.engine.detail}")
     if not view.is_store_current:
@@ -63,8 +63,8 @@ def _next_step(view: View, policy: Policy) -> Plan:
             "the store has not responded for a full lease: it has no majority or is unreachable"
         )
     # A restore in place or a major upgrade replaces the data, whatever this node's role is.
-    if (data_step := plan_after_switch(view, policy) or plan_conversion(view, policy)) is not None:
-        return data_step
+    if (replacing := plan_after_switch(view, policy) or plan_conversion(view, policy)) is not None:
+        return replacing
     return _with_damage(view, policy, _by_role(view, policy))
 
 
@@ -77,17 +77,15 @@ def _with_damage(view: View, policy: Policy, step: Plan) -> Plan:
     """
     if isinstance(step.action, GiveUp | Kill | Demote):
         return step
-    damage_step = plan_damage(view, policy)
-    if damage_step is None:
+    first = plan_damage(view, policy)
+    if first is None:
         return step if step.action else plan_discard(view) or step
-    is_failing = type(damage_step.action).__name__ in view.failures
+    is_failing = type(first.action).__name__ in view.failures
     # If the action for damage keeps failing, a harmless step may go ahead. So may a clone, unless
     # that action is the one that sets the old data aside.
-    is_harmless = step.action is not None and not isinstance(step.action, Clone | ForgetOldData)
-    is_safe_clone = isinstance(step.action, Clone) and not isinstance(
-        damage_step.action, KeepOldData
-    )
-    return step if is_failing and (is_harmless or is_safe_clone) else damage_step
+    may_go_on = step.action is not None and not isinstance(step.action, Clone | ForgetOldData)
+    is_requested = isinstance(step.action, Clone) and not isinstance(first.action, KeepOldData)
+    return step if is_failing and (may_go_on or is_requested) else first
 
 
 def _by_role(view: View, policy: Policy) -> Plan:

@@ -95,18 +95,18 @@ def _report_own(view: View, policy: Policy) -> Plan | None:
     # `seen_on` is the node on which clients have seen a change that was not replicated. In such a
     # dispute, a `reinit` decides against this node's side only on the primary, or on the first node
     # that has the change. On any other replica it is an ordinary request for a copy.
-    is_ordinary_reinit = (
+    is_ordinary = (
         mark is not None
         and mark.seen_on
         and not view.is_primary
         and origins(mark.seen_on, view.store.suspects)[:1] != [view.node]
     )
-    if mark is not None and not is_ordinary_reinit and has_pending_reinit(view, view.node):
+    if mark is not None and not is_ordinary and has_pending_reinit(view, view.node):
         detail = f"{BY_OPERATOR}: {mark.detail}"
         return act(ReportDamage(cause="damaged", detail=detail, reason=detail))
-    if len(policy.data_nodes) > 1 and (shortfall := own_shortfall(view)):
-        reason = f"its data is an older copy: {shortfall}"
-        return act(ReportDamage(cause="older", detail=shortfall, reason=reason))
+    if len(policy.data_nodes) > 1 and (lost := own_shortfall(view)):
+        reason = f"its data is an older copy: {lost}"
+        return act(ReportDamage(cause="older", detail=lost, reason=reason))
     return None
 
 
@@ -119,17 +119,15 @@ def is_mismatch_open(view: View) -> bool:
     if not store.tracks_damage or not view.engine.replication.mismatch or store.is_wrong(view.node):
         return False
     # The next record to apply is dropped if a later epoch begins at it or before it.
-    later_starts = [
-        each.first_sequence for each in store.branches.values() if each.epoch > end.epoch
-    ]
-    return min(later_starts, default=end.sequence + 1) > view.engine.applied.sequence + 1
+    later = [each.first_sequence for each in store.branches.values() if each.epoch > end.epoch]
+    return min(later, default=end.sequence + 1) > view.engine.applied.sequence + 1
 
 
 def has_dropped_records(view: View) -> bool:
     """Whether the mismatch may be in records that a later epoch lacks."""
     end = view.damage.mismatch_by
-    later_branches = (each for each in view.store.branches.values() if each.epoch > end.epoch)
-    return any(each.first_sequence <= end.sequence for each in later_branches)
+    later = (each for each in view.store.branches.values() if each.epoch > end.epoch)
+    return any(each.first_sequence <= end.sequence for each in later)
 
 
 def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
@@ -162,22 +160,20 @@ def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
 def _sides(view: View, policy: Policy, author: Member) -> tuple[tuple[Member, ...], ...]:
     """Return the copies that agree with the record's author, and those that agree with this one."""
     store, mismatch = view.store, view.engine.replication.mismatch
-    mismatch_end = view.damage.mismatch_by
-    # A node that has applied the log up to `mismatch_end` has also applied the mismatched record.
-    # That holds only while this server runs, and if no later epoch may have dropped the record.
-    is_end_reliable = view.engine.state is ServerState.RUNNING and not has_dropped_records(view)
-    author_side, own_side = [], [member_of(view, view.node)]
+    end = view.damage.mismatch_by
+    # Only then does a node that has applied the log up to `end` prove to have passed the record.
+    is_exact = view.engine.state is ServerState.RUNNING and not has_dropped_records(view)
+    passed, stopped = [], [member_of(view, view.node)]
     for node in policy.data_nodes:
         status = store.nodes.get(node)
         if node == view.node or status is None or status.incarnation is None:
             continue
         member = member_of(view, node)
-        has_passed = is_end_reliable and status.applied >= mismatch_end > view.engine.applied
         if status.mismatch == mismatch:
-            own_side.append(member)
-        elif member == author or has_passed:
-            author_side.append(member)
-    return tuple(author_side), tuple(own_side)
+            stopped.append(member)
+        elif member == author or (is_exact and status.applied >= end > view.engine.applied):
+            passed.append(member)
+    return tuple(passed), tuple(stopped)
 
 
 def unless_unreplicated(view: View, step: Plan) -> Plan:

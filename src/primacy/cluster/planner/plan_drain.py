@@ -25,24 +25,18 @@ def plan_drain(
     """
     busy = _unreported(view, nodes, request)
     reason = f"open transactions on {busy} may finish first"
-    return _wait_for(reason, policy.drain_s - waited_s) if busy and policy.drain_s else None
+    return _wait(reason, policy.drain_s - waited_s) if busy and policy.drain_s else None
 
 
 def plan_departures(view: View, policy: Policy, target: NodeId) -> Plan | None:
-    """Let idle sessions leave before a switchover begins, so that they do not prolong its pause.
-
-    The routers of this node and the target have a limited time to report. One that asks for more
-    time extends the wait, up to the request's `departures_s`.
-    """
+    """Let idle sessions leave before a switchover begins, so that they do not prolong its pause."""
     store, nodes = view.store, (view.node, target)
     busy = _unreported(view, nodes, store.switchover_mod)
     if not busy or not policy.drain_s:
         return None
-    report_timeout_s = (
-        min(policy.drain_s, store.switchover.departures_s) if store.switchover else 0.0
-    )
-    left_s = max(report_timeout_s - store.switchover_for_s, departures_left_s(store))
-    return _wait_for(f"idle sessions leave {busy} first", left_s)
+    report_s = min(policy.drain_s, store.switchover.departures_s) if store.switchover else 0.0
+    left_s = max(report_s - store.switchover_for_s, departures_left_s(store))
+    return _wait(f"idle sessions leave {busy} first", left_s)
 
 
 def departures_left_s(store: StoreView) -> float:
@@ -57,6 +51,5 @@ def _unreported(view: View, nodes: Iterable[NodeId], request: Revision) -> str:
     return " and ".join(node for node in nodes if view.store.drained.get(node) != request)
 
 
-def _wait_for(reason: str, left_s: float) -> Plan | None:
-    """Plan a wait of `left_s`, or return None if that time has run out."""
+def _wait(reason: str, left_s: float) -> Plan | None:
     return wait(reason, look_again_s=left_s) if left_s > 0 else None

@@ -1,23 +1,29 @@
 """The part of an election that guards against older copies (rules 5(a) and 5(d)).
 
 A server that has restarted may have come back with older files, and the store cannot show the loss
-of its last fraction of a second. So the *former primary*, the one named in the durability record,
-compares its log with the others' before it returns, and restarted members compare theirs with the
-former primary's. They wait only for nodes that are up, and only for a limited time, so an election
-needs no more nodes than it otherwise does.
+of its last fraction of a second. So the former primary compares its log with the others' before it
+returns, and restarted members compare theirs with the former primary's. They wait only for nodes
+that are up, and only for a limited time, so an election needs no more nodes than it otherwise does.
 
-`plan_vacant.py` passes this node's seal as `own` to one of three functions. Each returns None if it
-has nothing to add:
+A *seal* is a node's promise to receive no more of the old epoch, with the position at which its log
+ends. `plan_vacant.py` passes this node's seal as `own` to one of three functions. Each returns None
+if it has nothing to add:
 
-- `plan_yield` makes the former primary wait for a node that has more log. Otherwise, rule 5(a) lets
-  it return if it has not truncated its log.
-- `judge_successor` allows that node to be promoted. This is rule 5(d).
+- `plan_yield` makes the former primary wait for a node that has more.
+- `judge_successor` allows that node to be promoted.
 - `plan_deference` makes a replica wait for a former primary that has more.
 
-A seal `is_broken` if its node cannot apply all that it has received, `is_cut` if the node has
-truncated its log, and `is_restarted` if its server has not replicated since it started.
-`store.tracks_damage` says that the feature level allows these comparisons. The rules are numbered
-as in docs/contributors/protocols/failover.md.
+A seal `is_broken` if its node cannot apply all that it has received, and `is_cut` if the node has
+truncated its log. The `heirs` of the durability record are the nodes that have been elected under
+it and have not completed their promotion.
+
+The rules are numbered as in docs/contributors/protocols/failover.md. Rule 5(a) lets the *former
+primary*, the one named in the durability record, return if it has not truncated its log and no node
+that is up has more. Rule 5(d) promotes a node that has the former primary's whole sealed log.
+
+A seal `is_restarted` if the server has not replicated since it started. `tracks_damage` says that
+all nodes understand the records about older copies, and `vacant_for_s` is the time without a
+primary.
 """
 
 from primacy.cluster.actions import Plan, wait
@@ -44,8 +50,7 @@ def current_seal(view: View, node: NodeId) -> SealNote | None:
 def is_doubtful(view: View, record: DurabilityRecord) -> bool:
     """Whether a restarted member has sealed, so that the former primary may have more than all.
 
-    The result is False if the former primary is among the record's `heirs`, which means that it has
-    been elected again and has failed to complete that promotion.
+    A former primary that has already been elected again and has failed is not asked twice.
     """
     seals = (current_seal(view, each.node) for each in record.members)
     is_restarted = any(seal is not None and seal.is_restarted for seal in seals)
@@ -80,8 +85,8 @@ def _is_up(view: View, policy: Policy, node: NodeId) -> bool:
 
 def rivals(view: View, policy: Policy) -> list[NodeId]:
     """The other nodes that could be promoted in place of the former primary."""
-    barred_nodes = policy.never_promote | policy.passive | {view.node}
-    return [node for node in policy.data_nodes if node not in barred_nodes]
+    barred = policy.never_promote | policy.passive | {view.node}
+    return [node for node in policy.data_nodes if node not in barred]
 
 
 def _goes_before(view: View, seal: SealNote, former: SealNote) -> bool:
@@ -99,8 +104,8 @@ def _goes_before(view: View, seal: SealNote, former: SealNote) -> bool:
 def plan_yield(view: View, policy: Policy, own: SealNote) -> Plan | None:
     """Plan for the sealed former primary while another node may have more of its epoch."""
     others = rivals(view, policy)
-    if (seal_wait := wait_for_seals(view, policy, others)) is not None:
-        return seal_wait
+    if (waiting := wait_for_seals(view, policy, others)) is not None:
+        return waiting
     for node in others:
         seal = current_seal(view, node)
         if seal is not None and _is_up(view, policy, node) and _goes_before(view, seal, own):
@@ -119,12 +124,8 @@ def judge_successor(view: View, policy: Policy, own: SealNote) -> Verdict | None
     record = view.store.durability
     if record is None or view.node in policy.passive:
         return None
-    former_seal = _intact_former_seal(view, record)
-    if (
-        former_seal is None
-        or former_seal.node == view.node
-        or not _goes_before(view, own, former_seal)
-    ):
+    former = _sound_former(view, record)
+    if former is None or former.node == view.node or not _goes_before(view, own, former):
         return None
     others = rivals(view, policy)
     if wait_for_seals(view, policy, others) is not None:
@@ -135,13 +136,13 @@ def judge_successor(view: View, policy: Policy, own: SealNote) -> Verdict | None
             return None
     return Verdict(
         is_allowed=True,
-        counted=(former_seal.node, own.node),
+        counted=(former.node, own.node),
         reason=f"{own.node} is at {own.received}, and has all that the former primary "
-        f"{former_seal.node} has at {former_seal.received}",
+        f"{former.node} has at {former.received}",
     )
 
 
-def _intact_former_seal(view: View, record: DurabilityRecord) -> SealNote | None:
+def _sound_former(view: View, record: DurabilityRecord) -> SealNote | None:
     """The seal of the former primary, if rule 5(a) says that it has every acknowledged write.
 
     The result is also None if a restart has left that node with less than it is known to have had.
@@ -164,22 +165,17 @@ def plan_deference(view: View, policy: Policy, own: SealNote) -> Plan | None:
         return None
     if Member(node, status.incarnation) != record.primary or not _is_up(view, policy, node):
         return None
-    if (seal_wait := wait_for_seals(view, policy, [node])) is not None:
-        return seal_wait
-    former_seal = _intact_former_seal(view, record)
+    if (waiting := wait_for_seals(view, policy, [node])) is not None:
+        return waiting
+    former = _sound_former(view, record)
     backed_off_s = back_off_s(
         view.store.recent_failover_count, free_count=policy.failovers_before_back_off
     )
     # The former primary needs time to seal, to sit out any delay of failovers, and to claim.
     left_s = SEALS_WITHIN_S + backed_off_s + policy.lease_ttl_s - view.store.vacant_for_s
-    if (
-        former_seal is None
-        or former_seal.is_broken
-        or former_seal.received <= own.received
-        or left_s <= 0
-    ):
+    if former is None or former.is_broken or former.received <= own.received or left_s <= 0:
         return None
     return wait(
-        f"{node} goes first: it is at {former_seal.received}, {view.node} at {own.received}",
+        f"{node} goes first: it is at {former.received}, {view.node} at {own.received}",
         look_again_s=min(left_s, policy.tie_wait_s),
     )

@@ -110,10 +110,8 @@ def plan_prerequisites(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
         case ServerState.HUNG:
             if reason := lasting_hang(view, policy):
                 return give_up(epoch, reason)
-            pause_note = ", and a pause holds back the failover until `primacy resume`"
-            text = "the database does not answer" + (
-                pause_note if view.store.pause is not None else ""
-            )
+            held = ", and a pause holds back the failover until `primacy resume`"
+            text = "the database does not answer" + (held if view.store.pause is not None else "")
             return wait(text, look_again_s=policy.lease_ttl_s / 10)
         case ServerState.RUNNING:
             # A closed epoch cannot be opened again, so only a new election can follow.
@@ -159,7 +157,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     3. Once enough replicas have the row, record them as the sync set.
     4. If the policy is to degrade and its timeout has passed, record those that have it.
     """
-    own_member = Member(view.node, view.incarnation or Incarnation(""))
+    own = Member(view.node, view.incarnation or Incarnation(""))
     holders = [node for node in ack_nodes(view, policy) if _has_received(view, node, row)]
     for node in sorted(view.engine.sending.excluded):
         if is_known_not_to_acknowledge(view, policy, node, row.epoch):
@@ -168,9 +166,9 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             )
     has_timed_out = policy.on_timeout == "degrade" and view.waited_for_row_s >= policy.timeout_s
     if len(holders) >= policy.acks or has_timed_out:
-        member_nodes = holders if policy.acks else []
-        # This returns a node outside `member_nodes` that might acknowledge, or None.
-        outsider = may_acknowledge(view, policy, row.epoch, member_nodes)
+        recorded = holders if policy.acks else []
+        # This returns a node outside `recorded` that might acknowledge, or None.
+        outsider = may_acknowledge(view, policy, row.epoch, recorded)
     else:
         outsider = _likely_outsider(view, policy, row.epoch)
     if outsider is not None:
@@ -185,7 +183,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
         members = tuple(member_of(view, node) for node in holders) if policy.acks else ()
         record = DurabilityRecord(
             epoch=row.epoch,
-            primary=own_member,
+            primary=own,
             acks=policy.acks,
             members=members,
             is_lossy=policy.acks == 0,
@@ -198,9 +196,9 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             )
         )
     if has_timed_out:
-        degraded_record = DurabilityRecord(
+        degraded = DurabilityRecord(
             epoch=row.epoch,
-            primary=own_member,
+            primary=own,
             acks=len(holders),
             members=tuple(member_of(view, node) for node in holders),
             is_degraded=not holders,
@@ -208,7 +206,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
         who = f"only {', '.join(holders)}" if holders else "no replica"
         goal = f"acks = {len(holders)}" if holders else "asynchronous replication"
         reason = f"{who} received the epoch row within {policy.timeout_s:.1f} s: degrade to {goal}"
-        return act(Swap(record=degraded_record, base_mod=view.store.durability_mod, reason=reason))
+        return act(Swap(record=degraded, base_mod=view.store.durability_mod, reason=reason))
     return wait(
         f"the epoch row {row} must reach {policy.acks} replica(s) and has reached "
         f"{len(holders)}: waiting for "
@@ -223,16 +221,12 @@ def _likely_outsider(view: View, policy: Policy, epoch: Epoch) -> NodeId | None:
     That is usually the former primary, whose exclusion would otherwise prolong the pause in writes.
     This applies only while the members of the inherited sync set may acknowledge early.
     """
-    connected_nodes = {*ack_nodes(view, policy)} & {*view.engine.sending.receivers}
-    inherited_record = view.store.durability
-    if (
-        inherited_record is None
-        or view.store.claimed_for_s >= EARLY_FOR_S
-        or len(connected_nodes) < policy.acks
-    ):
+    connected = {*ack_nodes(view, policy)} & {*view.engine.sending.receivers}
+    inherited = view.store.durability
+    if inherited is None or view.store.claimed_for_s >= EARLY_FOR_S or len(connected) < policy.acks:
         return None
-    members = {each.node for each in inherited_record.members}
-    return may_acknowledge(view, policy, epoch, connected_nodes | members)
+    members = {each.node for each in inherited.members}
+    return may_acknowledge(view, policy, epoch, connected | members)
 
 
 def _has_received(view: View, node: NodeId, row: Position) -> bool:

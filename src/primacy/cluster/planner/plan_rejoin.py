@@ -103,8 +103,8 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_copy_requested(view, policy, record):
         return plan_clone(view, policy, record, REQUESTED)
     failed_starts = view.failures.get(Start.__name__, 0)
-    is_hopeless = keeps_failing(view) and may_be_replaced(view, policy, record)
     # `is_copy_useless` says that the cause of the failure is outside the data, such as a setting.
+    is_hopeless = keeps_failing(view) and may_be_replaced(view, policy, record)
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         text = f"its server could not start {failed_starts} times"
         return plan_clone(view, policy, record, Reason(ReasonCode.REPLICA_CANNOT_START, text))
@@ -119,25 +119,25 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         return act(
             Start(
                 as_primary=True,
-                reason=f"{_describe_count(diverged)} are saved; they are committed, so "
+                reason=f"{_counted(diverged)} are saved; they are committed, so "
                 "a restart cannot remove them",
             )
         )
     durability = view.store.durability
-    is_in_durability_record = durability is not None and (
+    is_named = durability is not None and (
         durability.primary.node == view.node or durability.names(view.node, view.incarnation)
     )
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.state_for_s
-    if is_in_durability_record and not is_settled(view, record) and left_s > 0:
+    if is_named and not is_settled(view, record) and left_s > 0:
         return wait(
-            f"{_describe_count(diverged)} would be truncated, but epoch {record.epoch} "
+            f"{_counted(diverged)} would be truncated, but epoch {record.epoch} "
             f"has no durability record yet: the server stays down for {left_s:.1f} s more",
             look_again_s=left_s,
         )
     return act(
         Start(
             as_primary=False,
-            reason=f"{_describe_count(diverged)} are saved, and will be truncated or rewound",
+            reason=f"{_counted(diverged)} are saved, and will be truncated or rewound",
         )
     )
 
@@ -148,10 +148,10 @@ def keeps_failing(view: View) -> bool:
     return failed_starts >= HOPELESS_STARTS or view.progress.early_exits >= HOPELESS_EXITS
 
 
-def _describe_count(diverged: Diverged) -> str:
+def _counted(found: Diverged) -> str:
     """Count the application's transactions as `status` does, and primacy's own beside them."""
-    internal_text = f" and {diverged.own_count} of primacy's own" if diverged.own_count else ""
-    return f"{diverged.count - diverged.own_count} diverged transaction(s){internal_text}"
+    own = f" and {found.own_count} of primacy's own" if found.own_count else ""
+    return f"{found.count - found.own_count} diverged transaction(s){own}"
 
 
 def is_spare(view: View, record: PrimaryRecord) -> bool:
@@ -166,22 +166,21 @@ def is_spare(view: View, record: PrimaryRecord) -> bool:
 
 def may_be_replaced(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     """Whether a node that cannot follow the primary may give up its data for a copy."""
-    return is_spare(view, record) or _is_needed_for_writes(view, policy, record)
+    return is_spare(view, record) or _is_needed(view, policy, record)
 
 
 def is_copy_requested(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     """Whether to carry out a `reinit` now. A working replica first leaves the sync set."""
     is_broken = Start.__name__ in view.failures or view.engine.replication.error is not None
     is_stranded = is_broken and has_pending_reinit(view, view.node)
-    return is_to_be_copied(view) or (is_stranded and _is_needed_for_writes(view, policy, record))
+    return is_to_be_copied(view) or (is_stranded and _is_needed(view, policy, record))
 
 
-def _is_needed_for_writes(view: View, policy: Policy, record: PrimaryRecord) -> bool:
+def _is_needed(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     """Whether the primary has every acknowledged write, but too few replicas to acknowledge more.
 
-    The primary then cannot record a sync set that omits this node, so waiting for `is_spare` would
-    never end. The primary's election shows that it has those writes, unless its data is suspected.
-    The result is also False while another node is being copied.
+    It can then record no sync set that would make this node spare. Its election shows that it has
+    those writes, unless its data is suspected. One node is copied at a time.
     """
     primary = view.store.nodes.get(record.node)
     if primary is None or primary.applied.epoch != record.epoch or _is_doubted(view, record.node):
@@ -222,7 +221,7 @@ def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str 
             found=diverged,
             primary=record.node,
             epoch=record.epoch,
-            reason=f"{_describe_count(diverged)} are saved and will be undone without a new copy",
+            reason=f"{_counted(diverged)} are saved and will be undone without a new copy",
         )
     )
 
@@ -248,7 +247,7 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.error_for_s
     if left_s > 0:
         return wait(
-            f"{_describe_count(diverged)} are saved; they will be undone once "
+            f"{_counted(diverged)} are saved; they will be undone once "
             f"this node has left the sync set, at the latest in {left_s:.1f} s",
             look_again_s=left_s,
         )
@@ -294,17 +293,18 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
     mark = store.suspects.get(view.node)
     if mark is None or not mark.is_wrong or mark.incarnation != view.incarnation:
         return None
-    is_safe = is_settled(view, record) or _is_needed_for_writes(view, policy, record)
+    is_safe = is_settled(view, record) or _is_needed(view, policy, record)
     if not is_safe or store.pause is not None or copy_delay_s(view) > 0:
         return None
     if engine.state is ServerState.STOPPED:
         is_examined = record.epoch in view.diverged or SaveDiverged.__name__ in view.failures
         if not is_examined:
             return None  # Diverged transactions are saved first, if the log can be read.
-        cannot_replicate = Start.__name__ in view.failures or record.epoch not in view.diverged
+        is_useless = Start.__name__ in view.failures or record.epoch not in view.diverged
     else:
-        cannot_replicate = engine.replication.error is not None
-    if not (cannot_replicate or is_spare(view, record)) or engine.state is ServerState.HUNG:
+        is_useless = engine.replication.error is not None
+    # `is_useless` means that the node cannot work as a replica with this data.
+    if not (is_useless or is_spare(view, record)) or engine.state is ServerState.HUNG:
         return None
     if _is_doubted(view, record.node) and _intact_replica(view, policy, record) is None:
         return None
@@ -334,10 +334,10 @@ def _avoid_primary(
 ) -> Plan | None:
     """Plan a clone from another node than the suspected primary, if one is or will be available."""
     why = reason.text
-    if (intact_donor := _intact_replica(view, policy, record)) is not None:
-        choice = f"copying from {intact_donor}, because the data of {record.node} is suspected"
-        return _clone(intact_donor, reason, choice)
-    future_donors = [
+    if (intact := _intact_replica(view, policy, record)) is not None:
+        choice = f"copying from {intact}, because the data of {record.node} is suspected"
+        return _clone(intact, reason, choice)
+    coming = [
         node
         for node, status in view.store.nodes.items()
         if node in policy.data_nodes
@@ -347,9 +347,9 @@ def _avoid_primary(
         and not is_silent(view, policy, node)
     ]
     left_s = INTACT_DONOR_WITHIN_S - view.store.suspects_for_s
-    if not future_donors or left_s <= 0:
+    if not coming or left_s <= 0:
         return None
-    names = ", ".join(future_donors)
+    names = ", ".join(coming)
     return wait(f"{why}: the data of {record.node} is suspected, so it waits for {names}", left_s)
 
 
@@ -367,27 +367,25 @@ def plan_clone(view: View, policy: Policy, record: PrimaryRecord, reason: Reason
        set is not recorded yet.
     """
     why = reason.text
-    primary_status = view.store.nodes.get(record.node)
-    is_ready = primary_status is not None and primary_status.state == "running"
-    if primary_status is None or not is_ready or primary_status.applied.epoch < record.epoch:
+    donor = view.store.nodes.get(record.node)
+    is_ready = donor is not None and donor.state == "running"
+    if donor is None or not is_ready or donor.applied.epoch < record.epoch:
         return wait(f"{why}: it will be cloned once {record.node} has begun epoch {record.epoch}")
-    if _is_doubted(view, record.node) and (step := _avoid_primary(view, policy, record, reason)):
-        return step
+    if _is_doubted(view, record.node) and (other := _avoid_primary(view, policy, record, reason)):
+        return other
     durability = view.store.durability
     if durability is None or durability.epoch != record.epoch:
         return _clone(record.node, reason, "the sync set is not recorded yet")
-    spare_replica = _choose_donor(view, policy, record, durability)
+    spare = _choose_donor(view, policy, record, durability)
     # Alternate between the replica and the primary after every `FAILURES_PER_DONOR` failures.
-    if spare_replica is not None and view.failures.get(Clone.__name__, 0) // FAILURES_PER_DONOR % 2:
+    if spare is not None and view.failures.get(Clone.__name__, 0) // FAILURES_PER_DONOR % 2:
         choice = "copying from the primary, as copies from a replica have failed"
         return _clone(record.node, reason, choice)
-    if spare_replica is None:
+    if spare is None:
         return _clone(record.node, reason, "copying from the primary, as no replica can be spared")
-    if durability.names(spare_replica, view.store.nodes[spare_replica].incarnation):
-        return wait(
-            f"{why}: {spare_replica} leaves the sync set to serve as the donor", donor=spare_replica
-        )
-    return _clone(spare_replica, reason, f"copying from the replica {spare_replica}")
+    if durability.names(spare, view.store.nodes[spare].incarnation):
+        return wait(f"{why}: {spare} leaves the sync set to serve as the donor", donor=spare)
+    return _clone(spare, reason, f"copying from the replica {spare}")
 
 
 def _choose_donor(
@@ -397,7 +395,7 @@ def _choose_donor(
 
     Enough members must still acknowledge without it and without other nodes' donors.
     """
-    acknowledging_nodes = [
+    acknowledging = [
         each.node
         for each in durability.members
         if _is_healthy(view, policy, record, each.node) and view.store.nodes[each.node].acknowledges
@@ -407,20 +405,18 @@ def _choose_donor(
         for node, status in view.store.nodes.items()
         if node != view.node and status.donor is not None and not is_silent(view, policy, node)
     }
-    candidates = [
+    fit = [
         node
         for node in policy.data_nodes
         if node not in (view.node, record.node, *busy_donors, *policy.delayed)
         and not _is_doubted(view, node)
         and _is_healthy(view, policy, record, node)
         and _is_version_usable(view, record, node)
-        and len([each for each in acknowledging_nodes if each != node and each not in busy_donors])
+        and len([each for each in acknowledging if each != node and each not in busy_donors])
         >= durability.acks
     ]
-    member_nodes = {each.node for each in durability.members}
-    return min(
-        candidates, key=lambda node: (node in member_nodes, policy.weight(node), node), default=None
-    )
+    named = {each.node for each in durability.members}
+    return min(fit, key=lambda node: (node in named, policy.weight(node), node), default=None)
 
 
 def _is_version_usable(view: View, record: PrimaryRecord, donor: NodeId) -> bool:

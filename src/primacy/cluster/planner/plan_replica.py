@@ -82,9 +82,9 @@ def plan_replica(view: View, policy: Policy) -> Plan:
     record = view.store.primary
     if record is None:
         return wait("no primary record")
-    step_down = _end_old_epoch(view, record)
-    if step_down is not None:
-        return step_down
+    ending = _end_old_epoch(view, record)
+    if ending is not None:
+        return ending
     if view.engine.is_disk_full:
         return wait(f"{DISK_FULL}: it follows {record.node} again once there is space")
     if view.host.disk.error and view.engine.state is ServerState.STOPPED:
@@ -158,12 +158,12 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
     """
     lease_epoch = view.lease.epoch if view.lease else Epoch(0)
     page_epoch = view.page.epoch if view.page.state != "closed" else Epoch(0)
-    old_epoch = max(lease_epoch, page_epoch)
+    old = max(lease_epoch, page_epoch)
     is_running = view.engine.state in (ServerState.RUNNING, ServerState.HUNG)
-    if old_epoch == 0:
-        accepts_writes = is_running and not view.engine.is_read_only
+    if old == 0:
+        accepts = is_running and not view.engine.is_read_only
         text = f"it accepts writes although {record.node} is the primary"
-        return kill(ReasonCode.REPLICA_WRITABLE, text) if accepts_writes else None
+        return kill(ReasonCode.REPLICA_WRITABLE, text) if accepts else None
     is_quiet = (
         view.engine.state is ServerState.RUNNING
         and view.engine.is_read_only
@@ -172,20 +172,20 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
     if is_quiet or view.engine.has_handed_over:
         return act(
             Demote(
-                epoch=old_epoch,
+                epoch=old,
                 reason=f"{record.node} is the primary of epoch {record.epoch}, and writes are "
                 "disabled here",
             )
         )
     text = f"{record.node} is the primary of epoch {record.epoch}"
-    return give_up(old_epoch, Reason(ReasonCode.SUPERSEDED, text))
+    return give_up(old, Reason(ReasonCode.SUPERSEDED, text))
 
 
 def _unless_paused(view: View, step: Plan) -> Plan:
     """Suppress truncating, rewinding and cloning during a pause. Replication continues."""
     # Starting as a replica may truncate the log.
-    may_truncate = isinstance(step.action, Start) and not step.action.as_primary
-    if view.store.pause is None or not (may_truncate or isinstance(step.action, Clone | Rewind)):
+    cuts = isinstance(step.action, Start) and not step.action.as_primary
+    if view.store.pause is None or not (cuts or isinstance(step.action, Clone | Rewind)):
         return step
     return wait(f"paused: no rejoins; then: {step.reason}")
 
@@ -201,16 +201,13 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     """Whether a replication error has lasted long enough to discard the unapplied log.
 
     Without a durability record for this epoch the wait is longer. It is still bounded, because the
-    primary may need this node in order to store that record. A node that may be replaced skips the
-    longer wait in two cases:
-
-    - The log that it needs has been purged. It is merely behind, and has nothing that the primary
-      lacks.
-    - The primary can never store that record unless a replica gets a new copy.
+    primary may need this node in order to store that record. A node that is merely too far behind
+    has nothing that the primary lacks, so it does not keep the primary waiting. Nor does a node
+    without whose new copy the primary can never store that record.
     """
     timeout_s = ERROR_CONFIRMED_AFTER_S
-    is_blocking_writes = writes_need_a_copy(view, policy, record.node, policy.acks)
-    is_urgent = view.engine.replication.is_purged or is_blocking_writes
+    is_awaited = writes_need_a_copy(view, policy, record.node, policy.acks)
+    is_urgent = view.engine.replication.is_purged or is_awaited
     if not (is_settled(view, record) or (is_urgent and may_be_replaced(view, policy, record))):
         timeout_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
     return view.error_for_s >= timeout_s
@@ -228,45 +225,41 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     replication = view.engine.replication
     source = upstream_of(view, policy, record)
     # An upstream has purged log that this node needs, but the next upstream may still have it.
-    may_find_log_elsewhere = replication.is_purged and replication.upstream != source.upstream
+    is_elsewhere = replication.is_purged and replication.upstream != source.upstream
     is_diverged = replication.is_diverged and not view.is_salvage_hopeless
-    is_broken = replication.error is not None and not is_diverged and not may_find_log_elsewhere
-    is_reinit_due = is_copy_requested(view, policy, record)
-    needs_copy = is_broken and not view.engine.is_copy_useless and not is_reinit_due
+    is_broken = replication.error is not None and not is_diverged and not is_elsewhere
+    is_requested = is_copy_requested(view, policy, record)
+    needs_copy = is_broken and not view.engine.is_copy_useless and not is_requested
     if needs_copy and view.store.pause is None and _is_repair_due(view, policy, record):
         return plan_repair_by_copy(view, policy, record)
     if view.engine.needs_salvage:
         return _salvage(view, policy, record)
-    takeover_step = _catch_up_in_version(view, record) or _take_over(view, policy, record)
-    if takeover_step is not None:
-        return takeover_step
+    taking_over = _catch_up_in_version(view, record) or _take_over(view, policy, record)
+    if taking_over is not None:
+        return taking_over
     is_attached = (
         view.engine.following_epoch == record.epoch and replication.upstream == source.upstream
     )
     # An applier error prevents attaching to any upstream, so the local log is repaired first.
-    is_state_confirmed = is_attached or _is_repair_due(view, policy, record)
-    if is_state_confirmed and replication.is_diverged and view.store.pause is None:
+    is_known = is_attached or _is_repair_due(view, policy, record)
+    if is_known and replication.is_diverged and view.store.pause is None:
         if view.diverged.get(record.epoch) is None:
             text = f"diverged: {replication.error}; its logs are read first"
             return kill(ReasonCode.DIVERGED, text)
         return plan_diverged(view, policy, record, replication.error)
-    if is_reinit_due:
+    if is_requested:
         return plan_clone(view, policy, record, REQUESTED)
     is_cascaded = source.upstream != record.node
-    should_acknowledge = _should_acknowledge(view, record, may_be_early=not is_cascaded)
-    if not is_attached or _has_wrong_ack_mode(view, should_acknowledge=should_acknowledge):
-        verb = (
-            "this node acknowledges"
-            if should_acknowledge
-            else "this node follows without acknowledging"
-        )
+    wanted = _should_acknowledge(view, record, may_be_early=not is_cascaded)
+    if not is_attached or _has_wrong_ack_mode(view, wanted=wanted):
+        verb = "this node acknowledges" if wanted else "this node follows without acknowledging"
         via = f", through {source.upstream}" if is_cascaded else ""
         why = f" ({source.reason})" if policy.upstreams else ""
         return act(
             Follow(
                 primary=record.node,
                 epoch=record.epoch,
-                acknowledge=should_acknowledge,
+                acknowledge=wanted,
                 upstream=source.upstream if is_cascaded else None,
                 reason=f"{record.node} is the primary of epoch {record.epoch}; {verb}{via}{why}",
             )
@@ -285,9 +278,9 @@ def _catch_up_in_version(view: View, record: PrimaryRecord) -> Plan | None:
     if upgrade is None or not is_due(upgrade, engine.version, engine.bin_dir):
         return None
     primary = view.store.nodes.get(record.node)
-    new_series = series_of(upgrade.version)
+    wanted = series_of(upgrade.version)
     # Go on only if this server's major version is known and older, and the primary has the new one.
-    if not () < series_of(engine.version) < new_series == series(primary):
+    if not () < series_of(engine.version) < wanted == series(primary):
         return None
     reason = f"version {engine.version} cannot follow {record.node}, which runs {upgrade.version}"
     return act(SwitchPrograms(bin_dir=upgrade.bin_dir, reason=reason))
@@ -314,8 +307,8 @@ def _unknown_clients(view: View, policy: Policy, record: PrimaryRecord) -> tuple
     primary_status = view.store.nodes.get(record.node)
     if primary_status is None:
         return ()
-    accounts = set(primary_status.unexpected_clients) - set(policy.data_nodes) - view.locked_out
-    return tuple(sorted(accounts))
+    named = set(primary_status.unexpected_clients) - set(policy.data_nodes) - view.locked_out
+    return tuple(sorted(named))
 
 
 def _should_acknowledge(view: View, record: PrimaryRecord, *, may_be_early: bool) -> bool:
@@ -330,20 +323,18 @@ def _should_acknowledge(view: View, record: PrimaryRecord, *, may_be_early: bool
     return is_current and durability.names(view.node, view.incarnation)
 
 
-def _has_wrong_ack_mode(view: View, *, should_acknowledge: bool) -> bool:
+def _has_wrong_ack_mode(view: View, *, wanted: bool) -> bool:
     """Whether the replica has to attach again, to begin or to stop acknowledging.
 
     A member of the inherited sync set that began early (see `may_acknowledge_early`) goes on while
     it receives the log, however long the promotion takes.
     """
     replication = view.engine.replication
-    if should_acknowledge:
+    if wanted:
         return replication.is_receiving and not replication.acknowledges
     is_healthy = replication.is_receiving and replication.error is None
-    may_keep_acknowledging = (
-        is_healthy and view.store.level >= Level.V6 and is_inherited_member(view)
-    )
-    return replication.acknowledges and not may_keep_acknowledging
+    goes_on = is_healthy and view.store.level >= Level.V6 and is_inherited_member(view)
+    return replication.acknowledges and not goes_on
 
 
 def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:

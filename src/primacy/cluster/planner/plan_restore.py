@@ -72,10 +72,10 @@ def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | No
     end = restore.stopped_at
     if not view.engine.is_read_only:
         # Waiting commits keep writes from being disabled, and may need another sync set.
-        transition = view.transition
+        change = view.transition
         step = (
-            plan_transition(view, policy, record, transition)
-            if transition
+            plan_transition(view, policy, record, change)
+            if change
             else plan_sync_set(view, policy, record)
         )
         if step.action is not None:
@@ -92,47 +92,44 @@ def is_discarded(view: View) -> bool:
     its log ends in the old one. A later epoch in the log proves nothing: a MySQL replica that ran
     without its agent appends the new history's transactions to its old data.
     """
-    first_epoch = view.store.first_epoch
+    first = view.store.first_epoch
     if view.engine.state is ServerState.ABSENT:
         return False
-    return (
-        max(view.engine.sealed_epoch, view.copied_epoch) < first_epoch
-        or 0 < view.data_epoch < first_epoch
-    )
+    return max(view.engine.sealed_epoch, view.copied_epoch) < first or 0 < view.data_epoch < first
 
 
 def plan_after_switch(view: View, policy: Policy) -> Plan | None:
     """Plan for a node that cannot take part in the new history yet, or else return None."""
-    first_epoch = view.store.first_epoch
+    first = view.store.first_epoch
     primary = view.store.primary
-    if not first_epoch:
+    if not first:
         return None
-    if is_discarded(view) and (stop_step := _stop_server(view)) is not None:
-        return stop_step
+    if is_discarded(view) and (stopping := _stop_server(view)) is not None:
+        return stopping
     if _own_attempt(view) is not None and (step := _as_restoring_node(view)) is not None:
         return step
-    if primary is not None and primary.epoch < first_epoch:
+    if primary is not None and primary.epoch < first:
         return wait(f"the history of epoch {primary.epoch} has ended: its lease must end first")
     return _replace_data(view, policy) if is_discarded(view) else None
 
 
 def plan_first_election(view: View) -> Plan | None:
     """Plan without a primary while the new history has no durability record (rule 5)."""
-    if not _is_new_history_starting(view):
+    if not _is_starting(view):
         return None
     if _own_attempt(view) is None:
         return wait("a restore in place is in progress: only the restoring node can be elected")
     if view.store.pause is not None:
         return wait("paused: the restored data starts after `primacy resume`")
-    reason = f"{view.node} has {_describe_source(view)}"
+    reason = f"{view.node} has {_source(view)}"
     return act(Claim(epoch=Epoch(view.store.epoch + 1), kind=claim_kind(view.store), reason=reason))
 
 
-def _describe_source(view: View) -> str:
+def _source(view: View) -> str:
     return SOURCES[view.store.restore.source if view.store.restore else "archive"]
 
 
-def _is_new_history_starting(view: View) -> bool:
+def _is_starting(view: View) -> bool:
     """Whether the switch has happened and the new history has no durability record yet."""
     durability = view.store.durability
     return durability is not None and durability.epoch < view.store.first_epoch
@@ -143,17 +140,17 @@ def _own_attempt(view: View) -> RestoreRecord | None:
     record = view.store.restore
     if record is None or record.node != view.node or record.failure or not record.first_epoch:
         return None
-    return record if _is_new_history_starting(view) else None
+    return record if _is_starting(view) else None
 
 
 def _stop_server(view: View) -> Plan | None:
     """Plan to step down, kill the server and release the lease. Return None once all is done."""
-    led_epoch = max(
+    led = max(
         view.lease.epoch if view.lease else Epoch(0),
         view.page.epoch if view.page.state != "closed" else Epoch(0),
     )
-    if led_epoch:
-        return give_up(led_epoch, Reason(ReasonCode.DATA_DISCARDED, DISCARDED))
+    if led:
+        return give_up(led, Reason(ReasonCode.DATA_DISCARDED, DISCARDED))
     if view.engine.state is not ServerState.STOPPED:
         return kill(ReasonCode.DATA_DISCARDED, DISCARDED)
     return None if view.lease is None else act(DropLease(reason=DISCARDED))
@@ -161,13 +158,11 @@ def _stop_server(view: View) -> Plan | None:
 
 def _as_restoring_node(view: View) -> Plan | None:
     """Plan to install the restored data or to report a failure, or return None to go on."""
-    first_epoch = view.store.first_epoch
+    first = view.store.first_epoch
     if view.engine.state is ServerState.ABSENT or is_discarded(view):
-        if view.store.epoch >= first_epoch:  # Other nodes may have cloned what it had before.
+        if view.store.epoch >= first:  # Other nodes may have cloned what it had before.
             return act(FailRestore(reason="the restored data is gone"))
-        return act(
-            Reseed(epoch=first_epoch, reason=f"replacing its data with {_describe_source(view)}")
-        )
+        return act(Reseed(epoch=first, reason=f"replacing its data with {_source(view)}"))
     if view.engine.is_disk_full:
         return act(FailRestore(reason=DISK_FULL))
     if view.failures.get(Start.__name__, 0) >= HOPELESS_STARTS:
@@ -182,8 +177,8 @@ def _replace_data(view: View, policy: Policy) -> Plan:
     if upgrade is not None and view.node in upgrade.awaited:
         # The primary would wait for this node to stop, and this node for a primary to clone from.
         return act(FailUpgrade(reason="it has no copy of the current data yet"))
-    if not view.engine.is_disk_full and (reuse_step := plan_reuse(view)) is not None:
-        return reuse_step
+    if not view.engine.is_disk_full and (reusing := plan_reuse(view)) is not None:
+        return reusing
     if primary is None or primary.node == view.node:
         text = f"{DISCARDED}: it cannot be elected, and waits for a primary to clone from"
         return wait(text, code=ReasonCode.DATA_DISCARDED)

@@ -52,28 +52,26 @@ def why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> Reason | None:
     # The deadline page knows this epoch, so the server has already run in it.
     if view.page.closed_epoch >= epoch or view.page.epoch == epoch:
         return Reason(ReasonCode.DATABASE_EXITED, "the database exited; a new election is required")
-    old_record = view.store.durability
+    before = view.store.durability
     # Without a durability record, no promotion has completed, and one node may win every time.
-    won_count = view.store.epoch_version if old_record is None else epoch - old_record.epoch
+    won_count = view.store.epoch_version if before is None else epoch - before.epoch
     # The limits below grow with the number of elections since a promotion last completed.
-    limit_factor = max(1, won_count)
+    attempts = max(1, won_count)
     others = (node for node in policy.data_nodes if node != view.node)
     are_others_alive = view.store.pause is None and any(
         not is_silent(view, policy, node, unheard_s=math.inf) for node in others
     )
     successors = (
-        _running_members(view, policy, old_record)
-        if are_others_alive and old_record is not None
-        else []
+        _running_members(view, policy, before) if are_others_alive and before is not None else []
     )
-    if successors and view.blocked_for_s >= policy.hung_kill_after_s * limit_factor:
+    if successors and view.blocked_for_s >= policy.hung_kill_after_s * attempts:
         return Reason(
             ReasonCode.START_TOO_SLOW,
             f"its server has been down for {view.blocked_for_s:.0f} s, and "
             f"{', '.join(successors)} can take over",
         )
     failed_starts = view.failures.get(Start.__name__, 0)
-    if not are_others_alive or failed_starts < STARTS_PER_CLAIM * limit_factor:
+    if not are_others_alive or failed_starts < STARTS_PER_CLAIM * attempts:
         return None
     text = f"its server could not start {failed_starts} times: another node may take over"
     return Reason(ReasonCode.START_FAILED, text)
@@ -160,7 +158,7 @@ def _disk_full(view: View, policy: Policy, record: DurabilityRecord) -> Reason |
     if not view.engine.is_disk_full:
         return None
     available = [each.node for each in record.members if acknowledges(view, record, each)]
-    if not _can_elect(available, record) or not _can_others_write(view, policy, record):
+    if not _can_seal(available, record) or not _can_others_write(view, policy, record):
         return None
     return Reason(ReasonCode.DISK_FULL, f"{DISK_FULL}: {', '.join(available)} can take over")
 
@@ -189,39 +187,35 @@ def write_failure(view: View, policy: Policy) -> Reason | None:
 def _unreachable(view: View, policy: Policy, record: DurabilityRecord) -> Reason | None:
     """Detect that the log reaches no healthy replica, for example because of a firewall.
 
-    `connected_nodes` are the replicas that report a working connection, and `unreached_nodes` the
-    healthy ones that receive nothing. This node steps down only if the latter can elect a primary
-    and acknowledge its writes.
+    `fit` are the replicas that report a working connection, and `failing` the healthy ones that
+    receive nothing. This node steps down only if the latter can elect a primary and acknowledge its
+    writes.
     """
     for_s = policy.unreached_after_s
     if view.blocked_for_s < for_s or _is_backing_off(view, policy):
         return None
-    connected_nodes = [
-        node for node in policy.data_nodes if view.is_fit_receiver(node, record.epoch)
-    ]
-    if not all(is_starved(view, policy, node, for_s=for_s) for node in connected_nodes):
+    fit = [node for node in policy.data_nodes if view.is_fit_receiver(node, record.epoch)]
+    if not all(is_starved(view, policy, node, for_s=for_s) for node in fit):
         return None
-    unreached_nodes = [
+    failing = [
         node
         for node in ack_nodes(view, policy)
         if _is_sound(view, policy, node)
         and view.store.nodes[node].upstream == view.node
         and node not in view.engine.sending.excluded
-        and (node in connected_nodes or not view.store.nodes[node].is_receiving)
+        and (node in fit or not view.store.nodes[node].is_receiving)
     ]
-    members = [each.node for each in record.members if each.node in unreached_nodes]
+    members = [each.node for each in record.members if each.node in failing]
     # One of them would be the primary, and `acks` others must acknowledge its writes.
-    if len(unreached_nodes) <= record.acks or not _can_elect(members, record):
+    if len(failing) <= record.acks or not _can_seal(members, record):
         return None
-    if policy.never_promote.issuperset(unreached_nodes):
+    if policy.never_promote.issuperset(failing):
         return None
-    text_start = (
-        f"writes have waited for {view.blocked_for_s:.1f} s, since {', '.join(unreached_nodes)}"
-    )
-    if connected_nodes:
-        text = f"{text_start} receive none of its log: does its network drop large packets?"
+    waited = f"writes have waited for {view.blocked_for_s:.1f} s, since {', '.join(failing)}"
+    if fit:
+        text = f"{waited} receive none of its log: does its network drop large packets?"
         return Reason(ReasonCode.LOG_NOT_RECEIVED, text)
-    text = f"{text_start} cannot reach this server: is its port open to them?"
+    text = f"{waited} cannot reach this server: is its port open to them?"
     return Reason(ReasonCode.REPLICAS_CANNOT_CONNECT, text)
 
 
@@ -236,23 +230,23 @@ def _clone_deadlock(view: View, policy: Policy, record: DurabilityRecord) -> Rea
     # Only MariaDB and MySQL, which do not repeat acknowledgements, have this deadlock.
     if view.engine.sending.repeats_acks or not view.engine.sending.waiting_commits:
         return None
-    acknowledging_members = [each for each in record.members if acknowledges(view, record, each)]
+    available = [each for each in record.members if acknowledges(view, record, each)]
     is_certain = policy.on_timeout == "block" and writes_need_a_copy(
         view, policy, view.node, record.acks
     )
     timeout_s = BROKEN_AFTER_S if is_certain else policy.unreached_after_s
-    if view.blocked_for_s < timeout_s or len(acknowledging_members) >= record.acks:
+    if view.blocked_for_s < timeout_s or len(available) >= record.acks:
         return None
-    cloning_nodes = [
+    cloning = [
         node
         for node, status in view.store.nodes.items()
         if status.donor == view.node and not is_silent(view, policy, node)
     ]
-    if not cloning_nodes:
+    if not cloning:
         return None
     return Reason(
         ReasonCode.CLONE_DEADLOCK,
-        f"commits have waited for {view.blocked_for_s:.1f} s: {', '.join(sorted(cloning_nodes))} "
+        f"commits have waited for {view.blocked_for_s:.1f} s: {', '.join(sorted(cloning))} "
         "cannot acknowledge them without a new copy, and the copy waits for those commits",
     )
 
@@ -297,9 +291,9 @@ def _running_members(view: View, policy: Policy, record: DurabilityRecord) -> li
         and status.state == "running"
         and not is_silent(view, policy, each.node)
     ]
-    return available if _can_elect(available, record) else []
+    return available if _can_seal(available, record) else []
 
 
-def _can_elect(members: Collection[NodeId], record: DurabilityRecord) -> bool:
+def _can_seal(members: Collection[NodeId], record: DurabilityRecord) -> bool:
     """Whether `members` are enough to elect a primary without this node."""
     return record.acks > 0 and len(members) >= seals_needed(len(record.members), record.acks)

@@ -110,8 +110,8 @@ def _step_toward(view: View, policy: Policy, record: DurabilityRecord, goal: Goa
             why = f"the sync set is changing: {goal.reason}"
             return act(Exclude(node=node, reason=why))
     if goal.record.acks > record.acks:
-        goal_nodes = {member.node for member in goal.record.members}
-        outsider = may_acknowledge(view, policy, record.epoch, goal_nodes)
+        named = {member.node for member in goal.record.members}
+        outsider = may_acknowledge(view, policy, record.epoch, named)
         if outsider is not None:
             return act(
                 Exclude(
@@ -149,7 +149,7 @@ def plan_transition(
     if goal is None or goal.record != transition.record:
         return act(Abandon(reason="this change of the sync set is no longer needed"))
     marker = Position(record.epoch, transition.marker_sequence)
-    holders = [each.node for each in transition.record.members if _has_marker(view, each, marker)]
+    holders = [each.node for each in transition.record.members if _holds(view, each, marker)]
     if len(holders) >= transition.record.acks:
         return resend(transition)
     return wait(
@@ -184,40 +184,32 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     """
     if policy.acks == 0:
         return _asynchronous_goal(record)
-    eligible_nodes = [
-        node for node in ack_nodes(view, policy) if _may_join(view, policy, record, node)
-    ]
-    joining_nodes = [
-        node for node in eligible_nodes if not record.names(node, incarnation_of(view, node))
-    ]
-    if joining_nodes:
-        kept_members = tuple(each for each in record.members if each.node not in joining_nodes)
-        all_members = tuple(
-            sorted((*kept_members, *(member_of(view, node) for node in joining_nodes)), key=str)
-        )
-        return Goal(_with_members(record, all_members), f"{', '.join(joining_nodes)} caught up")
-    leaving_members = _members_to_remove(view, policy, record)
-    kept_members = tuple(each for each in record.members if each not in leaving_members)
-    acknowledging = [each for each in kept_members if acknowledges(view, record, each)]
+    fit = [node for node in ack_nodes(view, policy) if _may_join(view, policy, record, node)]
+    new = [node for node in fit if not record.names(node, incarnation_of(view, node))]
+    if new:
+        kept = tuple(each for each in record.members if each.node not in new)
+        joined = tuple(sorted((*kept, *(member_of(view, node) for node in new)), key=str))
+        return Goal(_with_members(record, joined), f"{', '.join(new)} caught up")
+    leaving = _members_to_remove(view, policy, record)
+    kept = tuple(each for each in record.members if each not in leaving)
+    acknowledging = [each for each in kept if acknowledges(view, record, each)]
     # A starved member reports that it acknowledges, but the log has stopped reaching it.
     starved_count = sum(
         is_starved(view, policy, each.node, for_s=policy.stuck_after_s) for each in acknowledging
     )
-    if leaving_members and len(acknowledging) - starved_count >= record.acks:
-        reasons = ", and ".join(_why_leaving(view, policy, each) for each in leaving_members)
-        return Goal(_with_members(record, kept_members), reasons)
-    may_degrade = policy.on_timeout == "degrade"
+    if leaving and len(acknowledging) - starved_count >= record.acks:
+        reasons = ", and ".join(_why_leaving(view, policy, each) for each in leaving)
+        return Goal(_with_members(record, kept), reasons)
+    is_degrading = policy.on_timeout == "degrade"
     if policy.acks < record.acks:
-        lowered_record = _changed(record, acks=policy.acks, members=record.members)
-        return Goal(lowered_record, f"the policy asks for acks = {policy.acks}")
-    possible_acks = min(policy.acks, len(acknowledging) - (starved_count if may_degrade else 0))
-    if record.acks < possible_acks and (may_degrade or possible_acks == policy.acks):
-        raised_record = _changed(record, acks=possible_acks, members=record.members)
+        lowered = _changed(record, acks=policy.acks, members=record.members)
+        return Goal(lowered, f"the policy asks for acks = {policy.acks}")
+    possible = min(policy.acks, len(acknowledging) - (starved_count if is_degrading else 0))
+    if record.acks < possible and (is_degrading or possible == policy.acks):
+        raised = _changed(record, acks=possible, members=record.members)
         names = ", ".join(each.node for each in acknowledging)
-        return Goal(
-            raised_record, f"the policy asks for acks = {policy.acks}, and {names} acknowledge(s)"
-        )
-    return _degraded_goal(view, policy, record, acknowledging) if may_degrade else None
+        return Goal(raised, f"the policy asks for acks = {policy.acks}, and {names} acknowledge(s)")
+    return _degraded_goal(view, policy, record, acknowledging) if is_degrading else None
 
 
 def _degraded_goal(
@@ -263,8 +255,8 @@ def _members_to_remove(view: View, policy: Policy, record: DurabilityRecord) -> 
     leaving = [each for each in record.members if _must_leave(view, policy, each)]
     for each in record.members:
         # The member is wanted for a copy, as its receiver or its source.
-        is_part_of_copy = _awaits_copy(view, each.node) or is_donor(view, policy, each.node)
-        if each in leaving or not is_part_of_copy:
+        is_wanted = _awaits_copy(view, each.node) or is_donor(view, policy, each.node)
+        if each in leaving or not is_wanted:
             continue
         others = [
             other
@@ -332,8 +324,8 @@ def _may_join(view: View, policy: Policy, record: DurabilityRecord, node: NodeId
         return False
     if policy.on_timeout == "degrade" and _is_to_stop(view, node):
         return False
-    lag = view.engine.received.sequence - status.applied.sequence
-    return status.received.epoch == record.epoch and lag <= policy.join_lag_max
+    behind = view.engine.received.sequence - status.applied.sequence
+    return status.received.epoch == record.epoch and behind <= policy.join_lag_max
 
 
 def _is_met_without(view: View, policy: Policy, record: DurabilityRecord, node: NodeId) -> bool:
@@ -342,7 +334,7 @@ def _is_met_without(view: View, policy: Policy, record: DurabilityRecord, node: 
     return sum(acknowledges(view, record, each) for each in others) >= policy.acks
 
 
-def _has_marker(view: View, member: Member, marker: Position) -> bool:
+def _holds(view: View, member: Member, marker: Position) -> bool:
     status = view.store.nodes.get(member.node)
     return (
         status is not None
@@ -407,37 +399,37 @@ def _cut_unexpected(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     It could release commits that no member has received.
     """
     sending = view.engine.sending
-    outsiders = sorted(
+    outside = sorted(
         node
         for node in sending.receivers
         if not record.names(node, incarnation_of(view, node)) and node not in sending.excluded
     )
-    for node in outsiders:
+    for node in outside:
         status = view.store.nodes.get(node)
         if status is not None and status.acknowledges:
-            return _exclude_with_alarm(
+            return _cut(
                 node, "it reports that it acknowledges writes, but it is not in the sync set"
             )
-    surplus_count = _surplus_count(view)
-    if not surplus_count:
+    count = _surplus(view)
+    if not count:
         return None
     why = (
-        f"{sending.acknowledging_count} clients acknowledge writes, {surplus_count} of them from "
+        f"{sending.acknowledging_count} clients acknowledge writes, {count} of them from "
         "outside the sync set"
     )
     suspects = [
         node
-        for node in outsiders
+        for node in outside
         if not is_known_not_to_acknowledge(view, policy, node, record.epoch)
     ]
     if suspects:
-        return _exclude_with_alarm(suspects[0], why)
+        return _cut(suspects[0], why)
     if sending.unknown_replicas:
         return act(CutStrangers(accounts=tuple(sorted(sending.unknown_replicas)), reason=why))
     return None
 
 
-def _surplus_count(view: View) -> int:
+def _surplus(view: View) -> int:
     """Count unexpected acknowledging clients, once the count cannot be a polling artefact."""
     sending = view.engine.sending
     lasted_s = view.unexpected_for_s
@@ -448,7 +440,7 @@ def _surplus_count(view: View) -> int:
     return 0
 
 
-def _exclude_with_alarm(node: NodeId, why: str) -> Plan:
+def _cut(node: NodeId, why: str) -> Plan:
     return act(Exclude(node=node, is_alarm=True, reason=f"{node} is cut: {why}"))
 
 

@@ -114,14 +114,12 @@ def _restart_database(
         return _end_when_healthy(
             view, task, is_done=True, reason="the server has restarted and is replicating"
         )
-    obstacle = _why_writes_would_block(view)
+    obstacle = _would_block(view)
     if obstacle:
         return wait(obstacle, LOOK_AGAIN_S)
     store = view.store
-    drain_wait = plan_drain(
-        view, policy, (view.node,), store.task_mods[view.node], store.task_for_s
-    )
-    return drain_wait or _stop_database(view, task)
+    draining = plan_drain(view, policy, (view.node,), store.task_mods[view.node], store.task_for_s)
+    return draining or _stop_database(view, task)
 
 
 def _stop_database(view: View, task: NodeTask) -> Plan:
@@ -166,7 +164,7 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
             view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCHOVER_HINT}"
         )
     if task.of == view.incarnation:  # `plan_replica` clones it once it has left the sync set.
-        obstacle = _why_writes_would_block(view)
+        obstacle = _would_block(view)
         return wait(f"a new copy was requested, but {obstacle}", LOOK_AGAIN_S) if obstacle else None
     # The task is done only when the replaced data has been deleted.
     if view.engine.has_old_data:
@@ -211,7 +209,7 @@ def _end(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan:
     )
 
 
-def _why_writes_would_block(view: View) -> str:
+def _would_block(view: View) -> str:
     """Return why stopping this server would block writes, or an empty string.
 
     Nodes with an earlier task stop first, so they do not count as acknowledging.

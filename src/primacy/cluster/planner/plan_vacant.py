@@ -51,7 +51,6 @@ SUSPECT_WEIGHT = -1_000_000
 
 
 def plan_vacant(view: View, policy: Policy) -> Plan:
-    """Bootstrap the cluster, re-elect the previous primary, or seal and claim."""
     if view.store.pause is not None:
         return wait(f"paused: no elections ({view.store.pause.reason or 'no reason given'})")
     record = view.store.durability
@@ -60,17 +59,17 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
     if view.engine.state is ServerState.ABSENT:
         return wait("no data here yet, and no primary to clone from")
     if record.primary.node == view.node:
-        return_verdict = may_return(record, view.node, view.incarnation, is_cut=view.engine.is_cut)
+        returning = may_return(record, view.node, view.incarnation, is_cut=view.engine.is_cut)
         seal = plan_former.current_seal(view, view.node)
         # A log that ends before a position which this node had reached is an older copy.
         is_older = seal is not None and seal_shortfall(view.store, seal)
-        if return_verdict.is_allowed and not view.is_salvage_hopeless and not is_older:
-            return _return(view, policy, record, return_verdict)
+        if returning.is_allowed and not view.is_salvage_hopeless and not is_older:
+            return _return(view, policy, record, returning)
     if view.node in policy.delayed and not record.names(view.node, view.incarnation):
         return wait("a delayed replica takes no part in elections")
     former, left_s = record.primary.node, policy.lease_ttl_s - view.store.vacant_for_s
-    is_former_alive = former != view.node and not is_silent(view, policy, former)
-    if _has_left_for_upgrade(view, record) and is_former_alive and left_s > 0:
+    is_expected = former != view.node and not is_silent(view, policy, former)
+    if _has_left_for_upgrade(view, record) and is_expected and left_s > 0:
         return wait(f"the upgrade has failed, so {former} may return first", look_again_s=left_s)
     return _seal_or_claim(view, policy, Epoch(view.store.epoch + 1))
 
@@ -81,16 +80,15 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
 def _bootstrap(view: View, policy: Policy) -> Plan:
     """Plan without a durability record: the cluster is new, or the store has lost its data."""
     statuses = {node: view.store.nodes.get(node) for node in policy.data_nodes}
-    unreported_nodes = sorted(node for node, status in statuses.items() if status is None)
-    if unreported_nodes:
+    silent = sorted(node for node, status in statuses.items() if status is None)
+    if silent:
         return wait(
-            "bootstrap: a first start needs all data nodes;"
-            f" waiting for {', '.join(unreported_nodes)}"
+            f"bootstrap: a first start needs all data nodes; waiting for {', '.join(silent)}"
         )
-    reported_statuses = {node: status for node, status in statuses.items() if status is not None}
-    if all(_is_blank(status) for status in reported_statuses.values()):
+    known = {node: status for node, status in statuses.items() if status is not None}
+    if all(_is_blank(status) for status in known.values()):
         return _first_claim(view, policy)
-    return _seal_or_claim(view, policy, _epoch_above_all(view, reported_statuses))
+    return _seal_or_claim(view, policy, _epoch_above_all(view, known))
 
 
 def _first_claim(view: View, policy: Policy) -> Plan:
@@ -116,11 +114,11 @@ def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch
 
     Without a durability record, the store's own count may be behind the epochs that the nodes know.
     """
-    written_epoch = max((status.received.epoch for status in statuses.values()), default=0)
-    sealed_epoch = max((status.sealed_epoch for status in statuses.values()), default=0)
-    written_epoch = max(written_epoch, view.engine.led_epoch, view.engine.following_epoch)
-    published_seal_epoch = max((note.epoch for note in view.store.seals.values()), default=0)
-    return Epoch(max(written_epoch + 1, sealed_epoch, published_seal_epoch, view.store.epoch + 1))
+    rows = max((status.received.epoch for status in statuses.values()), default=0)
+    sealed = max((status.sealed_epoch for status in statuses.values()), default=0)
+    rows = max(rows, view.engine.led_epoch, view.engine.following_epoch)
+    notes = max((note.epoch for note in view.store.seals.values()), default=0)
+    return Epoch(max(rows + 1, sealed, notes, view.store.epoch + 1))
 
 
 # ---- rule 5(a)
@@ -174,18 +172,16 @@ def _who_may_go_first(
     With `acks` = 0, it defers and risks a loss only if its own server fails to start.
     """
     others = [member.node for member in record.members]
-    needed_count = seals_needed(len(record.members), record.acks)
+    needed = seals_needed(len(record.members), record.acks)
     timeout_s = policy.return_after_s
     if record.acks == 0:
         has_failed = view.failures.get(Start.__name__, 0) >= STARTS_PER_CLAIM
         is_failing = has_failed and _may_lose(policy, record)
         others = [node for node in policy.data_nodes if node != view.node and is_failing]
-        needed_count = 1
+        needed = 1
         timeout_s = timeout_s + policy.lossy_wait_s
     candidates = [node for node in others if not is_silent(view, policy, node, unheard_s=math.inf)]
-    can_elect = len(candidates) >= needed_count and not all(
-        _is_unfit(view, candidate) for candidate in candidates
-    )
+    can_elect = len(candidates) >= needed and not all(_is_unfit(view, it) for it in candidates)
     return (candidates if can_elect else []), timeout_s
 
 
@@ -225,15 +221,15 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
             Seal(epoch=epoch, reason=f"publishing the seal again because {change} has changed")
         )
     if own.is_broken:
-        return _plan_while_broken(view, epoch)
+        return _broken(view, epoch)
     accepted = view.store.failover.accept_loss if view.store.failover else ()
     verdict = _unless_table_is_lost(view, _judge(view, policy, own, accepted), accepted)
     if not verdict.is_allowed:
         reason = f"{verdict.reason}{_advice(view, policy, verdict)}"
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
-    if not accepted and (deference := plan_former.plan_deference(view, policy, own)) is not None:
-        return deference
-    verdict = _prefer_slot_copies(view, policy, own, verdict)
+    if not accepted and (deferring := plan_former.plan_deference(view, policy, own)) is not None:
+        return deferring
+    verdict = _prefer_copies(view, policy, own, verdict)
     left_s = _defer_s(view, policy, own, verdict)
     if left_s > 0:
         return wait(
@@ -247,27 +243,25 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
             " loss is risked",
             look_again_s=lossy_left_s,
         )
-    compared_seals = tuple(
+    compared = tuple(
         (node, view.store.seal_mods.get(node, Revision(0))) for node in verdict.counted
     )
-    tie_reason = (
-        f"at {own.received} like {verdict.goes_first}, which has not claimed the epoch first"
-    )
+    tie = f"at {own.received} like {verdict.goes_first}, which has not claimed the epoch first"
     return _claim(
         view,
         policy,
         Claim(
             epoch=epoch,
             kind="failover",
-            compared_seals=compared_seals,
+            compared_seals=compared,
             accepted_loss=tuple(accepted),
             may_lose="" if accepted else verdict.may_lose,
-            reason=tie_reason if verdict.is_tie else verdict.reason,
+            reason=tie if verdict.is_tie else verdict.reason,
         ),
     )
 
 
-def _plan_while_broken(view: View, epoch: Epoch) -> Plan:
+def _broken(view: View, epoch: Epoch) -> Plan:
     """Plan for a sealed node that cannot be elected because it cannot apply its log."""
     if view.engine.needs_salvage:
         return act(Salvage(reason="its relay log could not be applied: retrying"))
@@ -311,9 +305,9 @@ def _slots_lacking(view: View, node: NodeId) -> int:
     return sum(each.harm == "destroyed" for each in left_behind(view.store.nodes, {}, former, node))
 
 
-def _prefer_slot_copies(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> Verdict:
+def _prefer_copies(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> Verdict:
     """Among equally advanced nodes with sound data, let one that lacks fewer slots go first."""
-    missing_slot_counts = {
+    lacking = {
         note.node: _slots_lacking(view, note.node)
         for note in view.store.seals.values()
         if note.node in verdict.counted
@@ -321,16 +315,13 @@ def _prefer_slot_copies(view: View, policy: Policy, own: SealNote, verdict: Verd
         and _can_lead(view, policy, note)
         and not (note.is_errant or view.store.is_wrong(note.node))
     }
-    if own.node not in missing_slot_counts:
+    if own.node not in lacking:
         return verdict
-    best = min(sorted(missing_slot_counts), key=missing_slot_counts.__getitem__)
-    if missing_slot_counts[best] < missing_slot_counts[own.node]:
+    best = min(sorted(lacking), key=lacking.__getitem__)
+    if lacking[best] < lacking[own.node]:
         reason = f"{best} has more of the failover slots"
         return replace(verdict, is_tie=True, goes_first=best, reason=reason)
-    if (
-        verdict.goes_first is not None
-        and missing_slot_counts.get(verdict.goes_first, 0) > missing_slot_counts[own.node]
-    ):
+    if verdict.goes_first is not None and lacking.get(verdict.goes_first, 0) > lacking[own.node]:
         reason = f"as advanced as {verdict.goes_first}, and has more of the failover slots"
         return replace(verdict, is_tie=False, goes_first=None, reason=reason)
     return verdict
@@ -350,12 +341,12 @@ def _defer_s(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> flo
 
 def _advice(view: View, policy: Policy, verdict: Verdict) -> str:
     """Return advice for the operator if the election is waiting for a node that is down."""
-    awaited_node = verdict.goes_first
-    if awaited_node is None or not is_silent(view, policy, awaited_node):
+    gone = verdict.goes_first
+    if gone is None or not is_silent(view, policy, gone):
         return ""
     return (
-        f". {awaited_node} is not responding: bring it back, or accept the loss with `primacy "
-        f"failover --accept-loss {awaited_node}`"
+        f". {gone} is not responding: bring it back, or accept the loss with `primacy "
+        f"failover --accept-loss {gone}`"
     )
 
 
@@ -369,15 +360,15 @@ def _judge(view: View, policy: Policy, own: SealNote, accepted: tuple[NodeId, ..
     record = view.store.durability
     if verdict.is_allowed or record is None:
         return verdict
-    shortfall = seal_shortfall(view.store, own)
-    if is_heir(record, own) and not shortfall:
+    lost = seal_shortfall(view.store, own)
+    if is_heir(record, own) and not lost:
         return Verdict(
             is_allowed=True,
             counted=(own.node,),
             reason=f"{own.node} won an epoch since the record, and nothing was acknowledged since",
         )
-    if shortfall and record.acks > 0:
-        verdict = Verdict(is_allowed=False, reason=f"its data is an older copy: {shortfall}")
+    if lost and record.acks > 0:
+        verdict = Verdict(is_allowed=False, reason=f"its data is an older copy: {lost}")
     return plan_former.judge_successor(view, policy, own) or verdict
 
 
@@ -395,23 +386,17 @@ def _judge_by_seals(
     if record is None:
         return judge_unknown_record(own, notes, _nodes_to_be_sealed(view, policy), priority=weights)
     if record.acks > 0:
-        kept_nodes = {member.node for member in record.members} - set(accepted)
+        kept = {member.node for member in record.members} - set(accepted)
         # Use the seals of members that are not given up, and of nodes that could lead. An older
         # copy's seal is left out, since that node may have acknowledged more than it has now.
-        seals = [note for note in notes if note.node in kept_nodes or note in candidates]
-        seals = [
-            seal for seal in seals if seal.node in accepted or not seal_shortfall(view.store, seal)
-        ]
+        seals = [note for note in notes if note.node in kept or note in candidates]
+        seals = [it for it in seals if it.node in accepted or not seal_shortfall(view.store, it)]
         return judge_sealed(record, own, seals, priority=weights, accepted_loss=accepted)
     is_lossy = _may_lose(policy, record)
     if is_lossy and not record.is_lossy and record.primary.node not in accepted:
         why = f"epoch {record.epoch} was degraded, and degrade_failover = lossy"
         return judge_lossy(own, candidates, priority=weights, why=why)
-    if (
-        is_lossy
-        and record.primary.node not in accepted
-        and _is_refused_as_absent(view, policy, own)
-    ):
+    if is_lossy and record.primary.node not in accepted and _was_away(view, policy, own):
         former = record.primary.node
         return Verdict(
             is_allowed=False,
@@ -429,7 +414,7 @@ def _judge_by_seals(
     )
 
 
-def _is_refused_as_absent(view: View, policy: Policy, own: SealNote) -> bool:
+def _was_away(view: View, policy: Policy, own: SealNote) -> bool:
     """Whether to refuse this node after an asynchronous epoch because it may be far behind.
 
     That also applies if the policy asks for replicas, since the asynchronous record is then left

@@ -63,8 +63,8 @@ class Ring(Elector[Election | Coordinator | Ack]):
         now_s: float,
     ) -> None:
         super().__init__(node, nodes, timing, random, now_s)
-        next_rank = self._rank(node) + 1
-        self._successors = self._nodes[next_rank:] + self._nodes[: next_rank - 1]
+        after = self._rank(node) + 1
+        self._successors = self._nodes[after:] + self._nodes[: after - 1]
         """All other nodes, in the order of the ring from this one on."""
         self._unacknowledged: dict[int, _Hop] = {}
         self._last_hop = 0
@@ -77,19 +77,15 @@ class Ring(Elector[Election | Coordinator | Ack]):
         if isinstance(message, Ack):
             self._unacknowledged.pop(message.hop, None)
             return
-        named_nodes = (
-            message.ids if isinstance(message, Election) else (message.leader, *message.route)
-        )
-        if not named_nodes or not set(named_nodes) <= set(self._nodes):
+        named = message.ids if isinstance(message, Election) else (message.leader, *message.route)
+        if not named or not set(named) <= set(self._nodes):
             return
         self._effects.append(Send(sender, Ack(message.hop)))
         if isinstance(message, Coordinator):
             self._on_claim(message.leader)
             self._forward(message, message.route)
-        # The election has gone round the ring if it has visited this node before.
         elif self.node in message.ids:
             self._announce(message.ids)
-        # Of overlapping elections, drop one whose initiator, the first id, ranks lower.
         elif not self.is_electing or self._rank(message.ids[0]) >= self._rank(self._initiator):
             self._join((*message.ids, self.node))
 
@@ -105,10 +101,10 @@ class Ring(Elector[Election | Coordinator | Ack]):
     def _announce(self, ids: tuple[NodeId, ...]) -> None:
         """End an election that has gone round, and send its winner to the nodes that took part."""
         # Nodes listed before this one were skipped on the way back here, so they are down.
-        live_nodes = ids[ids.index(self.node) :]
-        winner = max(live_nodes, key=self._rank)
+        live = ids[ids.index(self.node) :]
+        winner = max(live, key=self._rank)
         self._on_claim(winner)
-        self._forward(Coordinator(winner), live_nodes[1:])
+        self._forward(Coordinator(winner), live[1:])
 
     def _forward(self, message: Election | Coordinator, route: tuple[NodeId, ...]) -> None:
         """Send to the first node of `route`. An election with nobody left to ask ends here."""

@@ -26,11 +26,11 @@ class PaxosHistory:
 
     def __init__(self, voters: Collection[NodeId]) -> None:
         self._majority = majority_of(len(voters))
-        self._proposers: dict[Term, NodeId] = {}
+        self._owners: dict[Term, NodeId] = {}
         """The proposer of each ballot."""
         self._proposals: dict[int, dict[Term, bytes]] = {}
         """For each slot, the value that each ballot has proposed."""
-        self._submitted_in: dict[tuple[int, bytes], Term] = {}
+        self._origins: dict[tuple[int, bytes], Term] = {}
         """For each slot and command, the ballot in which a client submitted it."""
         self._voters: dict[tuple[int, Term], set[NodeId]] = {}
         """For each slot and ballot, the members whose vote is durable."""
@@ -57,7 +57,7 @@ class PaxosHistory:
 
     def applied_term(self, slot: int) -> Term:
         """The ballot in which a client submitted the command that was chosen for `slot`."""
-        return self._submitted_in[slot, self._chosen[slot].data]
+        return self._origins[slot, self._chosen[slot].data]
 
     def observe(
         self, member: MultiPaxos, effects: Sequence[Effect[Message]], event: Event[Message]
@@ -75,7 +75,7 @@ class PaxosHistory:
         for effect in effects:
             if isinstance(effect, machine.Accepted) and isinstance(event, machine.Propose):
                 for slot, command in enumerate(event.commands, effect.first_index):
-                    self._submitted_in.setdefault((slot, command), effect.term)
+                    self._origins.setdefault((slot, command), effect.term)
             self._on_effect(node, effect)
 
     def _on_effect(self, node: NodeId, effect: Effect[Message]) -> None:
@@ -92,10 +92,7 @@ class PaxosHistory:
             case machine.Send(_, Message(_, Prepare() | Promise() as body)):
                 if body.ballot > self._promised[node]:
                     raise InvariantBroken("durable-before-acknowledged", f"{node} sent {body}")
-                if (
-                    isinstance(body, Prepare)
-                    and self._proposers.setdefault(body.ballot, node) != node
-                ):
+                if isinstance(body, Prepare) and self._owners.setdefault(body.ballot, node) != node:
                     raise InvariantBroken("one-proposer-per-ballot", f"{node} sent {body}")
             case _:
                 pass
@@ -112,7 +109,7 @@ class PaxosHistory:
             chosen = self._chosen.get(entry.index)
             if chosen is None or chosen.data != entry.data:
                 raise InvariantBroken("only-chosen-is-applied", f"{node}, slot {entry.index}")
-            if entry.data and (entry.index, entry.data) not in self._submitted_in:
+            if entry.data and (entry.index, entry.data) not in self._origins:
                 raise InvariantBroken("only-proposed-is-chosen", f"{node}, slot {entry.index}")
             self._applied = max(self._applied, entry.index)
 

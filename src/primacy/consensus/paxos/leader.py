@@ -99,10 +99,8 @@ class Leader:
 
     def heartbeat(self) -> None:
         self._round += 1
-        for peer, follower in self._followers.items():
-            beat = Heartbeat(
-                self._ballot, self._acceptor.chosen, self._round, follower.next_slot - 1
-            )
+        for peer, each in self._followers.items():
+            beat = Heartbeat(self._ballot, self._acceptor.chosen, self._round, each.next_slot - 1)
             self._group.send(peer, beat)
 
     def on_reply(self, peer: NodeId, reply: Accepted | HeartbeatReply, now_s: float) -> None:
@@ -111,7 +109,6 @@ class Leader:
         follower.heard_at_s = now_s
         follower.durable = max(follower.durable, reply.durable)
         follower.next_slot = max(follower.next_slot, reply.durable + 1)
-        # Forget the `Accept` messages whose last slot the reply covers.
         while follower.inflight and follower.inflight[0][0] <= reply.durable:
             follower.inflight.popleft()
         if isinstance(reply, HeartbeatReply):

@@ -203,12 +203,12 @@ class MultiPaxos:
         """
         if isinstance(body, messages.Request):
             if synod.is_allowed(body.ballot, self.term):
-                self._promise_if_higher(body.ballot)
+                self._observe(body.ballot)
                 self._on_request(sender, body)
             else:
                 self._group.send(sender, messages.Nack(self.term))
         elif isinstance(body, messages.Response):
-            self._promise_if_higher(body.ballot)
+            self._observe(body.ballot)
             if body.ballot == self.term:
                 self._on_response(sender, body)
         elif isinstance(body, messages.Probe):
@@ -249,10 +249,8 @@ class MultiPaxos:
                 group.effects.append(machine.Appended(acceptor.accept(body.first, body.values)))
             elif isinstance(body, messages.Heartbeat):
                 # The first slot that the leader must send again, or 0 if none is missing.
-                first_missing_slot = acceptor.received + 1 if acceptor.received < body.sent else 0
-                reply = messages.HeartbeatReply(
-                    body.ballot, acceptor.durable, body.round, first_missing_slot
-                )
+                missing = acceptor.received + 1 if acceptor.received < body.sent else 0
+                reply = messages.HeartbeatReply(body.ballot, acceptor.durable, body.round, missing)
                 group.send(sender, reply)
                 # Offer to take over if a voter that reaches this member is looking for a leader.
                 if self._limits.bridges_cut_links and self._bridging.should_offer(
@@ -274,7 +272,7 @@ class MultiPaxos:
     def _on_snapshot(self, event: machine.SnapshotReceived) -> None:
         if not self.is_admitted:
             return
-        self._promise_if_higher(max(event.term, event.meta.term))
+        self._observe(max(event.term, event.meta.term))
         if self._role is None and event.meta.index > self.acceptor.chosen:
             self.acceptor.install(event.meta)
             self._group.effects.append(machine.Install(event.meta))
@@ -286,10 +284,10 @@ class MultiPaxos:
 
     def _campaign(self, above: Term) -> None:
         """Start phase 1 with this member's next ballot above `above`."""
-        self._promise_if_higher(synod.next_ballot(above, self.node, self._group.voters))
+        self._observe(synod.next_ballot(above, self.node, self._group.voters))
         self._role = Candidate(self._group, self.acceptor)
 
-    def _promise_if_higher(self, ballot: Term) -> None:
+    def _observe(self, ballot: Term) -> None:
         """Promise a higher ballot, which ends any role that this member had in a lower one."""
         if ballot > self.term:
             self.acceptor.promise(ballot)

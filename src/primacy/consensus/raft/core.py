@@ -147,15 +147,15 @@ class Core:
         self._hard_write_id = 0
         """The id of the last write of a dirty hard state, for which `reply_soon` waits."""
         self._durable_id = 0
-        self._pending_writes: deque[tuple[int, float]] = deque()
+        self._asked: deque[tuple[int, float]] = deque()
         """The id and request time of each write that the disk has not confirmed."""
         self._entry_writes: deque[list[int]] = deque()
         """Each pending write's id and last index. Truncating the log lowers the index."""
         self._replies: list[Send[Message]] = []
         self._replies_soon: list[Send[Message]] = []
-        self._held_replies: deque[tuple[int, Send[Message]]] = deque()
+        self._held: deque[tuple[int, Send[Message]]] = deque()
         """The replies of earlier steps, each with the id of the write for which it waits."""
-        self._held_replies_soon: deque[tuple[int, Send[Message]]] = deque()
+        self._held_soon: deque[tuple[int, Send[Message]]] = deque()
 
     # ---- sending ------------------------------------------------------------------------
 
@@ -193,8 +193,9 @@ class Core:
     def name_leader(self, leader: NodeId | None) -> None:
         """Set the leader, and tell the host if it is another one or has a new term."""
         self.leader = leader
-        announced_leader, announced_term = self._announced_leader
-        if announced_leader != leader or (leader is not None and announced_term != self.term):
+        if self._announced_leader[0] != leader or (
+            leader is not None and self._announced_leader[1] != self.term
+        ):
             self._announced_leader = (leader, self.term)
             self.effects.append(LeaderChanged(leader, self.term))
 
@@ -211,8 +212,7 @@ class Core:
 
     @property
     def membership_index(self) -> LogIndex:
-        index, _ = self._memberships[-1]
-        return index
+        return self._memberships[-1][0]
 
     @property
     def is_reconfigured(self) -> bool:
@@ -259,7 +259,7 @@ class Core:
         self._use_newest_membership()
 
     def _use_newest_membership(self) -> None:
-        _, self.membership = self._memberships[-1]
+        self.membership = self._memberships[-1][1]
         self.peers = tuple(peer for peer in self.membership.members if peer != self.node)
         if self.state is State.LEADER:
             self.progress = {
@@ -271,20 +271,19 @@ class Core:
 
     def extend_log(self, entries: Sequence[Entry]) -> None:
         """Append `entries`, first truncating any that they conflict with."""
-        first_index = entries[0].index
-        if first_index <= self.log.last_index:
-            if first_index <= self.commit_index:
+        first = entries[0].index
+        if first <= self.log.last_index:
+            if first <= self.commit_index:
                 raise InvariantBroken(
-                    "committed-is-kept",
-                    f"{self.node}: entry {first_index}, commit {self.commit_index}",
+                    "committed-is-kept", f"{self.node}: entry {first}, commit {self.commit_index}"
                 )
-            self.log.truncate_from(first_index)
-            self._void_stability_from(first_index)
-            self._drop_memberships_from(first_index)
+            self.log.truncate_from(first)
+            self._void_stability_from(first)
+            self._drop_memberships_from(first)
         self.log.append(entries)
         self._read_memberships(entries)
-        if self._unsaved_from is None or first_index < self._unsaved_from:
-            self._unsaved_from = first_index
+        if self._unsaved_from is None or first < self._unsaved_from:
+            self._unsaved_from = first
         self.effects.append(Appended(tuple(entries)))
 
     def install(self, snapshot: SnapshotMeta, membership: Membership | None) -> None:
@@ -325,7 +324,7 @@ class Core:
     @property
     def disk_silent_s(self) -> float:
         """The age of the oldest unconfirmed write."""
-        return self.now_s - self._pending_writes[0][1] if self._pending_writes else 0.0
+        return self.now_s - self._asked[0][1] if self._asked else 0.0
 
     def persisted(self, write_id: int) -> bool:
         """Handle a confirmed write. Return whether `stable_index` advanced."""
@@ -336,17 +335,15 @@ class Core:
                 "writes-are-asked-for", f"{self.node}: {write_id} of {self._write_id}"
             )
         self._durable_id = write_id
-        # Each of these queues is ordered by write id, which is the first field of its items.
-        while self._pending_writes and self._pending_writes[0][0] <= write_id:
-            self._pending_writes.popleft()
+        while self._asked and self._asked[0][0] <= write_id:
+            self._asked.popleft()
         stable_before = self.stable_index
         while self._entry_writes and self._entry_writes[0][0] <= write_id:
-            _, last = self._entry_writes.popleft()
+            last = self._entry_writes.popleft()[1]
             self.stable_index = LogIndex(max(self.stable_index, last))
-        for held in (self._held_replies, self._held_replies_soon):
+        for held in (self._held, self._held_soon):
             while held and held[0][0] <= write_id:
-                _, reply = held.popleft()
-                self.effects.append(reply)
+                self.effects.append(held.popleft()[1])
         if self.stable_index == stable_before:
             return False
         self.apply_committed()
@@ -354,10 +351,10 @@ class Core:
 
     def flush(self) -> None:
         """End a step: request one write for all changes, then send or queue the replies."""
-        first_unsaved = self._unsaved_from
-        if self._is_hard_dirty or first_unsaved is not None or self._unsaved_snapshot is not None:
+        first = self._unsaved_from
+        if self._is_hard_dirty or first is not None or self._unsaved_snapshot is not None:
             self._write_id += 1
-            self._pending_writes.append((self._write_id, self.now_s))
+            self._asked.append((self._write_id, self.now_s))
             hard = None
             if self._is_hard_dirty or self._is_hard_outdated:
                 hard = HardState(
@@ -370,17 +367,17 @@ class Core:
             if self._is_hard_dirty:
                 self._hard_write_id = self._write_id
             entries: tuple[Entry, ...] = ()
-            if first_unsaved is not None:
-                entries = self.log.slice(first_unsaved, self.log.last_index)
+            if first is not None:
+                entries = self.log.slice(first, self.log.last_index)
                 self._entry_writes.append([self._write_id, self.log.last_index])
             # Put it first, so that the disk works while the other effects are carried out.
             self.effects.insert(0, Persist(self._write_id, hard, entries, self._unsaved_snapshot))
             self._is_hard_dirty = self._is_hard_outdated = False
             self._unsaved_from = self._unsaved_snapshot = None
         if self._replies:
-            self._release(self._replies, self._held_replies, self._write_id)
+            self._release(self._replies, self._held, self._write_id)
         if self._replies_soon:
-            self._release(self._replies_soon, self._held_replies_soon, self._hard_write_id)
+            self._release(self._replies_soon, self._held_soon, self._hard_write_id)
 
     def _release(
         self,

@@ -56,11 +56,11 @@ class Log:
 
     def term_at(self, index: int) -> Term | None:
         """Return the term at `index`, or None if it is past the end or compacted."""
-        offset = index - self.base_index
-        if offset == 0:
+        place = index - self.base_index
+        if place == 0:
             return self.base_term
-        if 0 < offset <= len(self._entries):
-            return self._entries[offset - 1].term
+        if 0 < place <= len(self._entries):
+            return self._entries[place - 1].term
         return None
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
@@ -107,22 +107,20 @@ class Log:
 
     def compact(self, snapshot: SnapshotMeta, *, entries_max: int, bytes_max: int) -> None:
         """Discard the entries covered by `snapshot`, except for a tail within both limits."""
-        covered_count = snapshot.index - self.base_index
-        if covered_count > 0:
+        covered = snapshot.index - self.base_index
+        if covered > 0:
             self.compact_to(
                 self.base_index
-                + tail_start(
-                    self._entries, covered_count, entries_max=entries_max, bytes_max=bytes_max
-                )
+                + tail_start(self._entries, covered, entries_max=entries_max, bytes_max=bytes_max)
             )
 
     def compact_to(self, index: int) -> None:
         """Discard the entries up to `index`, which a snapshot must cover."""
-        count = index - self.base_index
-        if count > 0:
-            self.base_term = self._entries[count - 1].term
+        place = index - self.base_index
+        if place > 0:
+            self.base_term = self._entries[place - 1].term
             self.base_index = LogIndex(index)
-            del self._entries[:count]
+            del self._entries[:place]
 
     def restart_behind(self, snapshot: SnapshotMeta) -> None:
         """Discard all entries and continue after `snapshot`."""
@@ -139,9 +137,9 @@ class Log:
         """
         count = min(index, self.last_index) - self.base_index
         if count > 0:
-            matching_count = bisect_right(self._entries, term, 0, count, key=_term_of)
-            if matching_count:
-                entry = self._entries[matching_count - 1]
+            place = bisect_right(self._entries, term, 0, count, key=_term_of)
+            if place:
+                entry = self._entries[place - 1]
                 return entry.index, entry.term
         return self.base_index, self.base_term
 

@@ -224,7 +224,7 @@ class Raft:
             case TransferLeadership(to):
                 self._election.transfer(to)
             case Propose():
-                reason = self._why_not_leading()
+                reason = self._why_not()
                 if self._election.transfer_to is not None:
                     reason = f"leadership is being transferred to {self._election.transfer_to}"
                 if reason is None:
@@ -232,7 +232,7 @@ class Raft:
                 else:
                     self._core.effects.append(Refused(event.proposal_id, self._core.leader, reason))
             case ReadIndex(read_id):
-                reason = self._why_not_leading()
+                reason = self._why_not()
                 if reason is None:
                     self._reads.ask(read_id)
                 else:
@@ -240,7 +240,7 @@ class Raft:
             case _:
                 assert_never(event)
 
-    def _why_not_leading(self) -> str | None:
+    def _why_not(self) -> str | None:
         """Return why this member cannot accept a proposal or a read, or None if it leads."""
         core = self._core
         if core.state is State.LEADER:
@@ -283,12 +283,10 @@ class Raft:
     def _check_quorum(self) -> None:
         """Step down if a majority has not responded within the election timeout."""
         core = self._core
-        heard_at_s = {peer: progress.heard_at_s for peer, progress in core.progress.items()}
-        heard_at_s[core.node] = core.now_s
+        moments_s = {peer: progress.heard_at_s for peer, progress in core.progress.items()}
+        moments_s[core.node] = core.now_s
         # `reached` gives the latest time since which a majority has been heard from.
-        self._quorum_due_s = (
-            core.membership.reached(heard_at_s) + core.timing.election_timeout_max_s
-        )
+        self._quorum_due_s = core.membership.reached(moments_s) + core.timing.election_timeout_max_s
         if core.now_s >= self._quorum_due_s:
             core.follow(core.term, None)
 

@@ -54,14 +54,13 @@ class Progress:
     def acknowledged(self, match_index: LogIndex) -> bool:
         """Record an acknowledgement. Return whether `match_index` advanced."""
         while self.inflight and self.inflight[0][0] <= match_index:
-            _, size_bytes = self.inflight.popleft()
-            self.inflight_bytes -= size_bytes
-        has_advanced = match_index > self.match_index
-        if has_advanced:
+            self.inflight_bytes -= self.inflight.popleft()[1]
+        is_news = match_index > self.match_index
+        if is_news:
             self.match_index = match_index
         if self.next_index <= match_index:
             self.next_index = LogIndex(match_index + 1)
-        return has_advanced
+        return is_news
 
     def replicate(self) -> None:
         """Start pipelining appends, now that the logs match up to `match_index`."""

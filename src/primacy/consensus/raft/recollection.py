@@ -35,7 +35,7 @@ class Recollection:
         voters = {*core.membership.voters, *core.membership.outgoing} - {core.node}
         self._unanswered = voters if is_unsure else set()
         self._waits_until_s = core.now_s + core.timing.election_timeout_max_s
-        self._binding_answers: list[tuple[float, tuple[int, int]]] = []
+        self._ends: list[tuple[float, tuple[int, int]]] = []
         """Until when each answer binds, and the term and index at which that log ends."""
         self._owed_index = 0
         """No log that ends before this index is supported, until this member has it again."""
@@ -59,11 +59,11 @@ class Recollection:
             core.election_due_s = self._waits_until_s + core.rng() * core.timing.heartbeat_s
         if core.now_s >= self.ask_due_s:
             self.ask_due_s = core.now_s + core.timing.heartbeat_s
-            request = PreVoteRequest(
+            question = PreVoteRequest(
                 core.term, core.incarnation, log.last_index, log.last_term, core.is_reconfigured
             )
             for peer in sorted(self._unanswered):
-                core.send(peer, request)
+                core.send(peer, question)
 
     def on_log_end(self, sender: NodeId, message: PreVoteRequest | PreVoteReply) -> None:
         """Note where a voter's log ends. Call this before the message's term is adopted."""
@@ -72,7 +72,7 @@ class Recollection:
             return
         self._unanswered.discard(sender)
         until_s = core.now_s + BINDING_TIMEOUTS * core.timing.election_timeout_max_s
-        self._binding_answers.append((until_s, (message.last_term, message.last_index)))
+        self._ends.append((until_s, (message.last_term, message.last_index)))
         if message.term > core.term:
             self.abstains_through = max(self.abstains_through, message.term)
 
@@ -83,7 +83,7 @@ class Recollection:
     def on_caught_up(self) -> None:
         """This member leads, or has everything that the leader of its term has committed."""
         self._unanswered.clear()
-        self._binding_answers.clear()
+        self._ends.clear()
 
     def may_support(self, last_term: int, last_index: int) -> bool:
         """Whether a log that ends there has all that this member may have acknowledged."""
@@ -92,8 +92,4 @@ class Recollection:
             self._owed_index = 0
         if self.is_waiting or last_index < self._owed_index:
             return False
-        return all(
-            (last_term, last_index) >= end
-            for until_s, end in self._binding_answers
-            if now_s < until_s
-        )
+        return all((last_term, last_index) >= end for until_s, end in self._ends if now_s < until_s)

@@ -69,11 +69,10 @@ def _code_of(error: Any) -> str:
     causes = [each.get("Code", "None") for each in error.response.get("CancellationReasons", ())]
     causes = [each for each in causes if each != "None"]
     conflicts = [each for each in causes if each.startswith(_CONFLICTS)]
-    # Prefer a conflict, then any other cause, and then the code of the error itself.
     return str([*conflicts, *causes, error.response["Error"].get("Code", "")][0])
 
 
-def _without_types(item: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def _plain(item: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Remove the type around each attribute, so that `{"S": "x"}` becomes "x"."""
     return {name: next(iter(value.values())) for name, value in item.items()}
 
@@ -107,7 +106,7 @@ class _Locks(HeartbeatLocks):
         reply = await self._call(
             "get_item", TableName=self._table, Key={"key": {"S": key}}, ConsistentRead=True
         )
-        return _without_types(reply.get("Item", {}))
+        return _plain(reply.get("Item", {}))
 
     def _put(
         self, key: str, item: dict[str, str], guard: str, expected: str | None
@@ -154,36 +153,34 @@ class _Locks(HeartbeatLocks):
             "recordVersionNumber": str(uuid.uuid4()),
             "fence": str(new.token),
         }
-        released_item = item | {"isReleased": "1"}
-        lock_put = self._put(
-            key, item if new.owner else released_item, "recordVersionNumber", old.version
-        )
+        released = item | {"isReleased": "1"}
+        lock = self._put(key, item if new.owner else released, "recordVersionNumber", old.version)
         if new.version is not None:  # A renewal or a release, which keeps the token.
-            return await self._call("put_item", **lock_put) is not None
+            return await self._call("put_item", **lock) is not None
         # The counter has the form of a released lock, so that the AWS client can scan the table.
-        previous_token = str(new.token - 1) if new.token > 1 else None
+        previous = str(new.token - 1) if new.token > 1 else None
         puts = [
-            {"Put": lock_put},
-            {"Put": self._put(COUNTER_PREFIX + key, released_item, "fence", previous_token)},
+            {"Put": lock},
+            {"Put": self._put(COUNTER_PREFIX + key, released, "fence", previous)},
         ]
         return await self._call("transact_write_items", TransactItems=puts) is not None
 
     async def holders(self) -> list[Holder]:
         holders = []
         prefix = self._url.prefix
-        paging: dict[str, object] = {}
+        start: dict[str, object] = {}
         while True:
             page = await self._call(
                 "scan",
                 TableName=self._table,
                 ConsistentRead=True,
                 FilterExpression="attribute_exists(ownerName) AND attribute_not_exists(isReleased)",
-                **paging,
+                **start,
             )
-            for item in map(_without_types, page["Items"]):
+            for item in map(_plain, page["Items"]):
                 if item["key"].startswith(prefix):
                     record = Record(item["ownerName"], token=int(item.get("fence", 0)))
                     holders.append(record.holder(item["key"].removeprefix(prefix)))
             if "LastEvaluatedKey" not in page:
                 return by_name(holders)
-            paging = {"ExclusiveStartKey": page["LastEvaluatedKey"]}
+            start = {"ExclusiveStartKey": page["LastEvaluatedKey"]}

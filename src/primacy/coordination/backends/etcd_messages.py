@@ -62,16 +62,14 @@ def txn_request(txn: Txn) -> Json:
     comparison therefore becomes an outer transaction that tests "value == x", and runs the rest
     only if that fails.
     """
-    not_equal_compares = [
-        c for c in txn.compares if (c.field, c.test) == (Field.VALUE, Test.NOT_EQUAL)
-    ]
+    negated = [c for c in txn.compares if (c.field, c.test) == (Field.VALUE, Test.NOT_EQUAL)]
     otherwise = [_operation(op) for op in txn.otherwise]
     request = {
-        "compare": [_comparison(each) for each in txn.compares if each not in not_equal_compares],
+        "compare": [_comparison(each) for each in txn.compares if each not in negated],
         "success": [_operation(op) for op in txn.then],
         "failure": otherwise,
     }
-    for each in not_equal_compares:
+    for each in negated:
         equal = _comparison(replace(each, test=Test.EQUAL))
         request = {"compare": [equal], "success": otherwise, "failure": [{"request_txn": request}]}
     return request

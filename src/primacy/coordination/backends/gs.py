@@ -51,8 +51,7 @@ class _DefaultCredentials:
     def header(self) -> str:
         try:
             with self._lock:
-                if not self._credentials:
-                    self._credentials, _project = default(scopes=[SCOPE])
+                self._credentials = self._credentials or default(scopes=[SCOPE])[0]
                 if not self._credentials.valid:
                     self._credentials.refresh(partial(Request(), timeout=REPLY_S))
         except exceptions.GoogleAuthError as error:
@@ -113,10 +112,8 @@ class _Locks(HeartbeatLocks):
         params = {"prefix": self._prefix}
         while True:
             page = (await self._http.request("GET", self._objects, params=params)).json()
-            object_names = (
-                each["name"].removeprefix(self._prefix) for each in page.get("items", ())
-            )
-            names += [each.removesuffix(SUFFIX) for each in object_names if each.endswith(SUFFIX)]
+            found = (each["name"].removeprefix(self._prefix) for each in page.get("items", ()))
+            names += [each.removesuffix(SUFFIX) for each in found if each.endswith(SUFFIX)]
             if "nextPageToken" not in page:
                 return names
             params["pageToken"] = page["nextPageToken"]

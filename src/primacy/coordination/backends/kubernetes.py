@@ -88,13 +88,9 @@ class _Objects:
     async def all(self) -> dict[str, Any]:
         """The objects under the prefix, by name."""
         items = (await self._http.request("GET", self._path)).json()["items"]
-        items_with_names = ((each["metadata"]["name"], each) for each in items)
+        named = ((each["metadata"]["name"], each) for each in items)
         prefix = self._prefix
-        return {
-            name.removeprefix(prefix): each
-            for name, each in items_with_names
-            if name.startswith(prefix)
-        }
+        return {name.removeprefix(prefix): each for name, each in named if name.startswith(prefix)}
 
 
 class _Secret:
@@ -107,11 +103,11 @@ class _Secret:
 
     async def read(self) -> tuple[bytes | None, str | None]:
         """Return the data and its version, or two Nones if the Secret does not exist."""
-        secret = self._last = await self._objects.get(OBJECT_NAME)
-        if secret is None:
+        found = self._last = await self._objects.get(OBJECT_NAME)
+        if found is None:
             return None, None
-        data = b64decode(secret.get("data", {}).get("state", ""))
-        return data, secret["metadata"]["resourceVersion"]
+        data = b64decode(found.get("data", {}).get("state", ""))
+        return data, found["metadata"]["resourceVersion"]
 
     async def swap(self, version: str | None, data: bytes) -> bool:
         """Write if the Secret still has `version`, or create it. Return whether that worked."""

@@ -156,10 +156,9 @@ class ObjectLog:
 
     def extended(self, requests: Sequence[tuple[bytes, Request]]) -> bytes:
         """Return the value to store so that these requests take effect next."""
-        entries_since_snapshot = self._entries[
-            len(self._entries) - (self.kv.index - self._snapshot_index) :
-        ]
-        if _size(entries_since_snapshot) > SEGMENT_BYTES:
+        # These are the entries since the last snapshot.
+        unsaved = self._entries[len(self._entries) - (self.kv.index - self._snapshot_index) :]
+        if _size(unsaved) > SEGMENT_BYTES:
             self._take_snapshot()
         entries = list(self._entries)
         for index, (request_id, request) in enumerate(requests, self.kv.index + 1):
@@ -180,11 +179,9 @@ class ObjectLog:
         least_bytes = len(pieces) * 2 * CLUSTER_BYTES_MAX // EXPANDED_BYTES_MAX
         self._snapshot = zlib.compress(pieces).ljust(least_bytes, b"\0")
         self._snapshot_index = int(self.kv.index)
-        # Keep about `SEGMENT_BYTES` of the older entries, so that a client which is slightly behind
-        # can still catch up from the log.
-        excess_bytes = _size(self._entries) - SEGMENT_BYTES
-        while excess_bytes > 0:
-            excess_bytes -= _size([self._entries.pop(0)])
+        excess = _size(self._entries) - SEGMENT_BYTES
+        while excess > 0:
+            excess -= _size([self._entries.pop(0)])
 
 
 def _size(entries: Sequence[Entry]) -> int:

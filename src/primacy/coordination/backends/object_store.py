@@ -133,8 +133,8 @@ class ObjectStore:
         match txn:
             case Txn((), (Range() as page,), ()):  # In the log, its reply would enlarge the object.
                 await self._call(None)
-                result = self._log.kv.range(page)
-                return TxnResult(is_success=True, revision=result.revision, results=(result,))
+                found = self._log.kv.range(page)
+                return TxnResult(is_success=True, revision=found.revision, results=(found,))
             case _:
                 return cast(Committed, await self._call(Commit(txn))).result
 
@@ -167,8 +167,8 @@ class ObjectStore:
                 refreshed = self._refreshed
                 for batch in self._log.kv.history.since(start):
                     start = Revision(batch.revision + 1)
-                    matching = matches(batch, keys.key, is_prefix=keys.is_prefix)
-                    yield matching or WatchBatch(batch.revision, ())
+                    seen = matches(batch, keys.key, is_prefix=keys.is_prefix)
+                    yield seen or WatchBatch(batch.revision, ())
                 await refreshed.wait()
                 if isinstance(self._error, Rejected):
                     raise self._error
@@ -232,16 +232,16 @@ class ObjectStore:
     async def _exchange(self) -> bool:
         """Read the value and append the waiting requests. Return False if another writer won."""
         # Only reads that were called before the value is fetched may be answered from it.
-        read_ids = [request_id for request_id, call in self._calls.items() if call.request is None]
+        reads = [key for key, call in self._calls.items() if call.request is None]
         data, version = await self._register.read()
         self._follow(data)
         if batch := self._next_batch():
             data = self._log.extended(batch)
             if not await self._register.swap(version, data):
-                self._answer(dict.fromkeys(read_ids))
+                self._answer(dict.fromkeys(reads))
                 return False
             self._follow(data)
-        self._answer(dict.fromkeys(read_ids))
+        self._answer(dict.fromkeys(reads))
         return True
 
     def _next_batch(self) -> list[tuple[bytes, Request]]:
@@ -250,8 +250,8 @@ class ObjectStore:
         An expiry has an empty id, since no call waits for it.
         """
         now_s = self._clock.now_s()
-        due_expiries = [expire for expire, at_s in self._expiries.items() if at_s <= now_s]
-        batch: list[tuple[bytes, Request]] = [(b"", expire) for expire in due_expiries]
+        due = [expire for expire, at_s in self._expiries.items() if at_s <= now_s]
+        batch: list[tuple[bytes, Request]] = [(b"", expire) for expire in due]
         size_bytes = 0
         for request_id, call in list(self._calls.items()):
             if call.request is None or size_bytes + call.size_bytes > SEGMENT_BYTES:
@@ -282,10 +282,8 @@ class ObjectStore:
 
     def _abandon_sent(self, reason: str) -> None:
         """Fail with `OutcomeUnknown` the writes that may have reached the service."""
-        sent_ids = [request_id for request_id, call in self._calls.items() if call.was_sent]
-        self._answer(
-            {request_id: OutcomeUnknown(reason, hint=MAY_STILL_APPLY) for request_id in sent_ids}
-        )
+        sent = [key for key, call in self._calls.items() if call.was_sent]
+        self._answer({key: OutcomeUnknown(reason, hint=MAY_STILL_APPLY) for key in sent})
 
     def _answer(self, replies: dict[bytes, object]) -> None:
         """Complete the calls with these ids. A read gets None, and then reads the local copy."""

@@ -143,12 +143,12 @@ class _Session:
 
     def _addresses(self) -> list[tuple[str, str, int]]:
         """Replaces kazoo's look-up of every host before each connection, which outlasts a lease."""
-        addresses = [
+        found = [
             (each.host, address, each.port)
             for each in self._url.hosts
             for address in refreshed(each.host).addresses
         ]
-        return random.Random().sample(addresses, len(addresses))
+        return random.Random().sample(found, len(found))
 
     @property
     def is_connected(self) -> bool:
@@ -248,10 +248,7 @@ class _Znode:
         """Return the current data and version, or two Nones if the node does not exist."""
         await self._session.check(self._path)
         found = await self._session.get(self._path)
-        if not found:
-            return None, None
-        data, stat = found
-        return data or b"", str(stat.version)
+        return (found[0] or b"", str(found[1].version)) if found else (None, None)
 
     async def swap(self, version: str | None, data: bytes) -> bool:
         """Write if the node still has `version`, or create it for None. Return whether it did."""
@@ -279,8 +276,7 @@ class _Locks(PathLockBackend):
     async def holder(self, name: str) -> Holder | None:
         for node in await self._session.queue(self._root + name):
             if found := await self._session.get(node):
-                data, stat = found
-                return Holder(name, (data or b"").decode(errors="replace"), stat.czxid)
+                return Holder(name, (found[0] or b"").decode(errors="replace"), found[1].czxid)
         return None
 
     async def holders(self) -> list[Holder]:
@@ -290,16 +286,16 @@ class _Locks(PathLockBackend):
     async def _queued_names(self) -> list[str]:
         """Return the names of the locks that have contenders, walking the tree level by level."""
         names = []
-        unvisited = [""]
-        node_count = 0
-        while unvisited:
-            paths, unvisited = unvisited[:LISTED_AT_ONCE], unvisited[LISTED_AT_ONCE:]
+        unread = [""]
+        count = 0
+        while unread:
+            paths, unread = unread[:LISTED_AT_ONCE], unread[LISTED_AT_ONCE:]
             for path, children in zip(paths, await self._children_of(paths), strict=True):
-                subdirectories = [each for each in children if not _CONTENDER.search(each)]
-                names += [path] if len(subdirectories) < len(children) else []
-                unvisited += [f"{path}/{each}".lstrip("/") for each in subdirectories]
-                node_count += len(subdirectories)
-            if node_count > LISTED_NODES_MAX:
+                others = [each for each in children if not _CONTENDER.search(each)]
+                names += [path] if len(others) < len(children) else []
+                unread += [f"{path}/{each}".lstrip("/") for each in others]
+                count += len(others)
+            if count > LISTED_NODES_MAX:
                 raise Rejected(
                     f"{self._url} has over {LISTED_NODES_MAX} nodes", hint="Use a longer path."
                 )
@@ -339,18 +335,17 @@ class _Candidate(Candidate):
         """Join the queue if needed. Return the token if this node is first, and otherwise None."""
         while True:
             queue = await self._session.queue(self._path)
-            if own_nodes := [each for each in queue if each.startswith(self._stem)]:
+            if own := [each for each in queue if each.startswith(self._stem)]:
                 break
             if await self._session.call(self._create) is None:
                 await self._create_parent(self._path)
-        self._node = own_nodes[0]
+        self._node = own[0]
         self.ttl_s = self._session.ttl_s
         if place := queue.index(self._node):
             self._predecessor = queue[place - 1]
             return None
         if found := await self._session.get(self._node):
-            _, stat = found
-            return int(stat.czxid)
+            return int(found[1].czxid)
         raise self.lost()
 
     def _create(self, client: Any) -> Any:

@@ -33,9 +33,9 @@ class InTurn:
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        earlier_failure = self._failure
+        known = self._failure
         async with self._lock:
-            if self._failure is not None and self._failure is not earlier_failure:
+            if self._failure is not None and self._failure is not known:
                 raise Unavailable(self._failure.what, hint=self._failure.hint)
             try:
                 yield
@@ -60,9 +60,7 @@ class WatchConnections:
     @asynccontextmanager
     async def connection(self, node: NodeId, *, is_shared: bool) -> AsyncIterator[Connection]:
         """Yield a connection to `node`. Raises `Unavailable` if it cannot be reached."""
-        connection = await (
-            self._shared_connection(node) if is_shared else self._new_connection(node)
-        )
+        connection = await (self._joined(node) if is_shared else self._opened(node))
         self._watch_counts[connection] += 1
         try:
             yield connection
@@ -72,14 +70,14 @@ class WatchConnections:
                 del self._watch_counts[connection]
                 connection.close()
 
-    async def _shared_connection(self, node: NodeId) -> Connection:
+    async def _joined(self, node: NodeId) -> Connection:
         async with self._opening[node].turn():
             connection = self._shared.get(node)
             if connection is None or connection.is_lost:
-                connection = self._shared[node] = await self._new_connection(node, is_shared=True)
+                connection = self._shared[node] = await self._opened(node, is_shared=True)
             return connection
 
-    async def _new_connection(self, node: NodeId, *, is_shared: bool = False) -> Connection:
+    async def _opened(self, node: NodeId, *, is_shared: bool = False) -> Connection:
         address = address_of(self._addresses, node)
         return await connected(
             address, within_s=self._within_s, is_shared=is_shared, credentials=self._credentials

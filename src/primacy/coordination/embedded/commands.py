@@ -224,23 +224,21 @@ def problem_with_range(op: Range) -> Failure | None:
 
 
 def _problem_with_txn(txn: Txn, value_bytes_max: int) -> Failure | None:
-    part_count = len(txn.compares) + len(txn.then) + len(txn.otherwise)
-    if part_count > TXN_PARTS_MAX:
-        return rejected(
-            f"a transaction has {part_count} parts", f"At most {TXN_PARTS_MAX}: split it."
-        )
-    size_bytes = 0
+    parts = len(txn.compares) + len(txn.then) + len(txn.otherwise)
+    if parts > TXN_PARTS_MAX:
+        return rejected(f"a transaction has {parts} parts", f"At most {TXN_PARTS_MAX}: split it.")
+    weight = 0
     for compare in txn.compares:
         if (problem := _problem_with_compare(compare)) is not None:
             return problem
-        size_bytes += len(compare.operand) if isinstance(compare.operand, bytes) else 0
+        weight += len(compare.operand) if isinstance(compare.operand, bytes) else 0
     for op in (*txn.then, *txn.otherwise):
         if (problem := _problem_with_op(op, value_bytes_max)) is not None:
             return problem
-        size_bytes += len(op.value) if isinstance(op, Put) else 0
-    if size_bytes > TXN_BYTES_MAX:
+        weight += len(op.value) if isinstance(op, Put) else 0
+    if weight > TXN_BYTES_MAX:
         return rejected(
-            f"a transaction contains {size_bytes} bytes", f"At most {TXN_BYTES_MAX}: split it."
+            f"a transaction contains {weight} bytes", f"At most {TXN_BYTES_MAX}: split it."
         )
     return None
 

@@ -67,10 +67,10 @@ class Credentials:
     def tickets_for(self, body: object) -> dict[int, str]:
         if not self._tickets:
             return {}
-        tickets = {each: self._tickets[each] for each in ids_used(body) if each in self._tickets}
-        for each in tickets:
+        found = {each: self._tickets[each] for each in ids_used(body) if each in self._tickets}
+        for each in found:
             self._tickets.move_to_end(each)
-        return tickets
+        return found
 
 
 class _Watch:
@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
             case Watched() | Failure() as body if watch is not None:
                 watch.put(body)
                 if len(watch.queue) >= WATCH_QUEUE_MAX:
-                    self._on_full_queue(response.number, watch)
+                    self._hold_back(response.number, watch)
             case Watched():
                 return  # The watch has ended in the meantime.
             case answer:
@@ -163,7 +163,7 @@ class Connection(asyncio.Protocol):
                 if future is not None and not future.done():
                     future.set_result(answer)
 
-    def _on_full_queue(self, number: int, watch: _Watch) -> None:
+    def _hold_back(self, number: int, watch: _Watch) -> None:
         """Deal with a watch whose queue is full, as `WATCH_QUEUE_MAX` describes."""
         if self._is_shared:
             watch.put(BEHIND)
@@ -191,8 +191,7 @@ class Connection(asyncio.Protocol):
         try:
             return await future
         except TimeoutError as error:
-            was_silent = heard_count == self._heard_count
-            if was_silent and (is_patient or not self._patient_count):
+            if heard_count == self._heard_count and (is_patient or not self._patient_count):
                 self.close()
             raise OutcomeUnknown(
                 f"no answer came within {within_s:.2f} s",

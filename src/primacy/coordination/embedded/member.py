@@ -154,7 +154,7 @@ class StoreMember:
         self._ready_term = Term(0)
         """Equals the current term once an entry of that term has been applied."""
         self._installing: SnapshotMeta | None = None
-        self._deferred_entries: list[Entry] = []
+        self._held: list[Entry] = []
         """The committed entries that wait while a snapshot is being installed."""
         self._excluded: Excluded | None = None
         """Why the peers last refused this member as a voter."""
@@ -171,7 +171,8 @@ class StoreMember:
         self._open_count = 0
         self._last_id = 0
         self._expire_not_before_s = now_s
-        self._entries_since_snapshot = self._bytes_since_snapshot = 0
+        self._grown_entries = self._grown_bytes = 0
+        """How much has been applied since the last snapshot."""
         self._effects: list[MemberEffect] = []
         self.wake_at_s = raft.wake_at_s
 
@@ -212,7 +213,7 @@ class StoreMember:
         self._now_s = now_s
         match event:
             case ClientRequest():
-                self._accept_request(event)
+                self._take(event)
                 if len(self._writes) + len(self._renewals) >= BATCH_MAX:
                     self._flush()
             case Tick():
@@ -225,7 +226,7 @@ class StoreMember:
                 self._drive(event)
             case _:
                 self._drive(event)
-        return self._end_step()
+        return self._finished()
 
     def install(
         self, now_s: float, meta: SnapshotMeta, pieces: Iterator[bytes]
@@ -245,12 +246,12 @@ class StoreMember:
         self.kv = kv
         self._applied_term = meta.term
         self._installing = None
-        self._entries_since_snapshot = self._bytes_since_snapshot = 0
+        self._grown_entries = self._grown_bytes = 0
         self._stamps.installed(now_s, kv.leases)
         self._effects.append(Replaced())
-        deferred, self._deferred_entries = self._deferred_entries, []
-        self._apply(deferred)
-        return self._end_step()
+        held, self._held = self._held, []
+        self._apply(held)
+        return self._finished()
 
     def _target(self) -> Target | None:
         """Return the members that the store should have, or None unless this is a ready leader."""
@@ -264,7 +265,7 @@ class StoreMember:
         level = level_in(self.kv.get(LEVEL_KEY))
         return isinstance(self._raft, Raft) and level >= RENEWED_IN_MEMORY_AT_LEVEL
 
-    def _end_step(self) -> list[MemberEffect]:
+    def _finished(self) -> list[MemberEffect]:
         """End a step: work out when the member must next be woken, and return the effects."""
         effects, self._effects = self._effects, []
         wake_at_s = self._raft.wake_at_s
@@ -277,7 +278,7 @@ class StoreMember:
 
     # ---- requests -------------------------------------------------------------------------
 
-    def _accept_request(self, request: ClientRequest) -> None:
+    def _take(self, request: ClientRequest) -> None:
         """Answer a request at once if possible, and otherwise queue it for the next `_flush`."""
         self._open_count += 1
         refusal = self._refusal_of(request)
@@ -305,12 +306,9 @@ class StoreMember:
         match request.body:
             case ReadStatus():
                 return None
-            case Read(cluster_id=cluster_id) | OpenSession(cluster_id=cluster_id) if (
-                cluster_id
-                not in (
-                    None,
-                    self._cluster_id,
-                )
+            case Read(cluster_id=wanted) | OpenSession(cluster_id=wanted) if wanted not in (
+                None,
+                self._cluster_id,
             ):
                 return OTHER_CLUSTER
             case Read(op, is_serializable):
@@ -399,8 +397,8 @@ class StoreMember:
         led_term = self._raft.term if self._raft.state is State.LEADER else None
         for effect in self._raft.step(self._now_s, event):
             self._on_effect(effect)
-        is_still_leader = self._raft.state is State.LEADER and self._raft.term == led_term
-        if led_term is not None and not is_still_leader:
+        leads_still = self._raft.state is State.LEADER and self._raft.term == led_term
+        if led_term is not None and not leads_still:
             self._lost_the_lead()
 
     def _on_effect(self, effect: Effect[Message]) -> None:
@@ -409,19 +407,19 @@ class StoreMember:
                 if self._installing is None:
                     self._apply(entries)
                 else:
-                    self._deferred_entries += entries
+                    self._held += entries
             case Appended(entries):
                 self._stamps.appended(self._now_s, entries)
             case Install(meta):
                 self._installing = meta
-                self._deferred_entries = []
+                self._held = []
                 self._effects.append(effect)
             case Accepted(proposal_id, term, first_index):
                 self._expiring.discard(proposal_id)
                 for place, slot in enumerate(self._proposed.pop(proposal_id)):
                     self._waiting[LogIndex(first_index + place)] = _Slot(slot.request_ids, term)
             case Refused(request_id, _, reason):
-                self._on_refused(request_id, reason)
+                self._refused(request_id, reason)
             case ReadReady(read_id, index):
                 self._confirmed.append((index, self._confirming.pop(read_id)))
                 self._answer_reads()
@@ -447,7 +445,7 @@ class StoreMember:
             case _:
                 return effect
 
-    def _on_refused(self, number: int, reason: str) -> None:
+    def _refused(self, number: int, reason: str) -> None:
         """Fail the requests of a refused proposal or read. They can safely be retried."""
         request_ids = [each.request_id for each in self._confirming.pop(number, ())]
         for slot in self._proposed.pop(number, ()):
@@ -484,17 +482,17 @@ class StoreMember:
             if applied.batch is not None:
                 self._effects.append(Changes(applied.batch))
             self._answer_slot(entry, applied)
-            self._entries_since_snapshot += 1
-            self._bytes_since_snapshot += len(entry.data)
+            self._grown_entries += 1
+            self._grown_bytes += len(entry.data)
             if entry.term == self._raft.term and entry.term != self._ready_term:
                 self._ready_term = entry.term
                 self._stamps.lead(has_renewals_in_memory=self._has_renewals_in_memory())
         self._answer_reads()
         if (
-            self._entries_since_snapshot >= self._limits.snapshot_entries
-            or self._bytes_since_snapshot >= self._limits.snapshot_bytes
+            self._grown_entries >= self._limits.snapshot_entries
+            or self._grown_bytes >= self._limits.snapshot_bytes
         ):
-            self._entries_since_snapshot = self._bytes_since_snapshot = 0
+            self._grown_entries = self._grown_bytes = 0
             meta = SnapshotMeta(index=self.kv.index, term=self._applied_term)
             self._effects.append(SnapshotDue(meta))
 
@@ -520,14 +518,14 @@ class StoreMember:
     def _answer_reads(self) -> None:
         if not self._confirmed or self._installing is not None:
             return
-        unanswered = []
+        waiting = []
         for index, requests in self._confirmed:
             if index > self.kv.index:
-                unanswered.append((index, requests))
+                waiting.append((index, requests))
                 continue
             for request in requests:
                 if isinstance(request.body, Read):
                     self._answer(request.request_id, self.kv.range(request.body.op))
                 elif isinstance(request.body, RenewLease):
                     self._answer(request.request_id, self.kv.renewal_reply(request.body.lease))
-        self._confirmed = unanswered
+        self._confirmed = waiting

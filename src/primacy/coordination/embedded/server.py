@@ -149,11 +149,7 @@ class StoreServer:
             self._transport.set_peers(self._peers())
 
     def _peers(self) -> dict[NodeId, Address]:
-        return {
-            node: address
-            for node, address in self._settings.members.items()
-            if node != self._settings.node
-        }
+        return {n: a for n, a in self._settings.members.items() if n != self._settings.node}
 
     def transfer_leadership(self, to: NodeId) -> None:
         """Try to transfer leadership to `to`, if this member is the leader."""
@@ -190,7 +186,7 @@ class StoreServer:
                 rng=self._rng,
                 sink=self._events,
             )
-            member = self._build_member(storage.restored, kv)
+            member = self._assembled(storage.restored, kv)
             host = MachineHost[Message, ClientRequest, MemberEffect](
                 member,
                 storage=storage,
@@ -239,23 +235,23 @@ class StoreServer:
         window = LossWindow(math.ceil(timing.election_timeout_max_s / timing.heartbeat_s))
         while self._member is not None and self._host is not None:
             await self._clock.sleep(timing.heartbeat_s)
-            may_hand_over = self._member.is_ready_leader and not self._is_primary()
-            sockets = transport.sockets() if may_hand_over else {}
+            may_leave = self._member.is_ready_leader and not self._is_primary()
+            sockets = transport.sockets() if may_leave else {}
             counters = {
                 peer: packets
                 for peer, sock in sockets.items()
                 if (packets := sent_and_lost_packets(sock))
             }
-            if lossy_peers := window.lossy_peers(counters):
-                self._host.post(LinksLossy(lossy_peers))
+            if lossy := window.lossy_peers(counters):
+                self._host.post(LinksLossy(lossy))
 
     def _restored_state(self, restored: Restored) -> Kv:
         """Load the initial state, with blocking I/O."""
         if restored.snapshot.index == 0:
             return Kv(ttl_min_s=self._settings.ttl_min_s)
-        return self._load_snapshot(restored.snapshot)
+        return self._read_back(restored.snapshot)
 
-    def _load_snapshot(self, meta: SnapshotMeta) -> Kv:
+    def _read_back(self, meta: SnapshotMeta) -> Kv:
         """Load a snapshot, with blocking I/O. Raises `Corrupt` if it is damaged."""
         restorer = Restorer()
         if self._snapshots is not None:
@@ -263,7 +259,7 @@ class StoreServer:
                 restorer.add(piece)
         return Kv.from_restorer(restorer, ttl_min_s=self._settings.ttl_min_s)
 
-    def _build_member(self, restored: Restored, kv: Kv) -> StoreMember:
+    def _assembled(self, restored: Restored, kv: Kv) -> StoreMember:
         """Build the consensus member and the state machine from what was read from the disk."""
         settings = self._settings
         now_s = self._clock.now_s()
@@ -322,7 +318,7 @@ class StoreServer:
         """
         while True:
             meta = await self._installs.get()
-            kv = await asyncio.to_thread(self._load_snapshot, meta)
+            kv = await asyncio.to_thread(self._read_back, meta)
             if self._member is not None and self._host is not None:
                 member = self._member
                 self._host.call(

@@ -45,38 +45,33 @@ class Barrier:
         """Delete the mark if none of the parties that it has released is still there."""
         items = (await read_all(self._store, self._prefix)).items
         mark = next((each for each in items if each.key == self._mark_key), None)
-        parties = [each for each in items if each.lease]  # The mark itself has no lease.
-        if mark and not any(party.create <= int(mark.value) for party in parties):
+        if mark and not any(each.lease and each.create <= int(mark.value) for each in items):
             await self._store.txn(Txn((unchanged(mark.key, mark.mod),), (Delete(mark.key),)))
 
     async def _wait_for_release(self) -> None:
         """Create this party's key, and wait until the mark covers it.
 
-        `own_key.token` is the revision that created the key. Only the parties' keys have a lease.
+        `own.token` is the revision that created the key. Only the parties' keys have a lease.
         """
         store = self._store
         prefix = self._prefix
-        size_value = b"%d" % self._parties
+        size = b"%d" % self._parties
         mark_key = self._mark_key
         async with (
-            ephemeral_key(
-                store, prefix + uuid.uuid4().hex, size_value, ttl_s=self._ttl_s
-            ) as own_key,
+            ephemeral_key(store, prefix + uuid.uuid4().hex, size, ttl_s=self._ttl_s) as own,
             snapshots(store, prefix) as states,
         ):
             async for items in states:
                 mark = items.get(mark_key)
-                released_until = int(mark.value) if mark else 0
-                if own_key.token <= released_until:
+                released = int(mark.value) if mark else 0
+                if own.token <= released:
                     return
-                if own_key.key not in items:
-                    raise lost(own_key.key)
+                if own.key not in items:
+                    raise lost(own.key)
                 waiting = [
-                    item
-                    for item in items.values()
-                    if item.lease and released_until < item.create <= own_key.token
+                    i for i in items.values() if i.lease and released < i.create <= own.token
                 ]
-                if any(each.value != size_value for each in waiting):
+                if any(each.value != size for each in waiting):
                     raise Conflict("the barrier is in use with another size", hint="Use the same.")
                 if len(waiting) == self._parties:  # The last party of a round releases it.
                     first = min(waiting, key=lambda each: each.create)
@@ -84,5 +79,5 @@ class Barrier:
                         unchanged(mark_key, mark.mod if mark else Revision(0)),
                         unchanged(first.key, first.mod),  # Else a mark may have come and gone.
                     )
-                    release = Txn(guards, (Put(mark_key, b"%d" % own_key.token),))
+                    release = Txn(guards, (Put(mark_key, b"%d" % own.token),))
                     await retried(partial(store.txn, release))

@@ -148,26 +148,20 @@ async def claimed_ticks(
 
 
 class _Claims:
-    """One host's claims. The key holds the latest tick, the claim's id, and gaps as `LOW-HIGH`.
-
-    A *gap* is a long stretch of time in which no tick was claimed. If a host's clock is a year
-    ahead, for example, its claim records that year as a gap. Once that host has stopped claiming,
-    the others can claim the ticks in the gap, each of which shortens it.
-    """
+    """One host's claims. The key holds the latest tick, the claim's id, and gaps as `LOW-HIGH`."""
 
     def __init__(self, store: Store, key: str, schedule: Schedule) -> None:
         self._store = store
         self._key = key
         self._schedule = schedule
         self._attempt = (0, "")
-        """The tick and id of a claim whose outcome is not known yet, or (0, "") for none."""
+        """The tick and id of a claim whose outcome is not known yet."""
         # The latest claimed tick when this host last looked.
         self._latest_seen_s: int | None = None
 
     async def claim(self, tick_s: int) -> int | None:
         """Return the tick's token if this host has won it."""
-        attempted_tick_s, _ = self._attempt
-        if attempted_tick_s != tick_s:
+        if self._attempt[0] != tick_s:
             self._attempt = (tick_s, uuid.uuid4().hex)
         token = await self._claim(*self._attempt)
         self._attempt = (0, "")
@@ -181,11 +175,11 @@ class _Claims:
         moved since this host last looked.
         """
         while True:
-            item = await get(self._store, self._key)
-            latest_s, last_id, gaps = _parsed(item.value if item else b"")
+            last = await get(self._store, self._key)
+            latest_s, last_id, gaps = _parsed(last.value if last else b"")
             # An earlier attempt has succeeded, although its answer was lost.
-            if item is not None and last_id == claim_id:
-                return item.mod
+            if last is not None and last_id == claim_id:
+                return last.mod
             if tick_s > latest_s:
                 if tick_s - latest_s > GAP_MIN_S and self._schedule.after(latest_s) < tick_s:
                     gaps = with_gap(gaps, latest_s, tick_s)
@@ -196,7 +190,7 @@ class _Claims:
                 return None
             latest_s = max(latest_s, tick_s)
             words = [f"{latest_s:012d}", claim_id, *(f"{low}-{high}" for low, high in gaps)]
-            guard = unchanged(self._key, item.mod if item else Revision(0))
+            guard = unchanged(self._key, last.mod if last else Revision(0))
             claim = Put(self._key, " ".join(words).encode())
             if (result := await self._store.txn(Txn((guard,), (claim,)))).is_success:
                 self._latest_seen_s = latest_s

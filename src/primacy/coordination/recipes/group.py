@@ -32,10 +32,8 @@ def assign(members: Collection[str], partitions: int) -> list[str]:
     owners = []
     for partition in range(partitions):
         # `spare` members can still get one partition more than `share`.
-        eligible = (each for each in members if counts[each] < share + (spare > 0))
-        owner = min(
-            eligible, key=lambda name: hashlib.sha256(f"{partition}/{name}".encode()).digest()
-        )
+        free = (each for each in members if counts[each] < share + (spare > 0))
+        owner = min(free, key=lambda name: hashlib.sha256(f"{partition}/{name}".encode()).digest())
         counts[owner] += 1
         spare -= counts[owner] > share
         owners.append(owner)
@@ -57,8 +55,8 @@ class Group:
 
     async def members(self) -> dict[str, bytes]:
         """Return the name and data of each member."""
-        listing = await read_all(self._store, self._members)
-        return {item.key.removeprefix(self._members): item.value for item in listing.items}
+        found = await read_all(self._store, self._members)
+        return {item.key.removeprefix(self._members): item.value for item in found.items}
 
     def watch(self) -> WatchedConfig:
         """Return a cache of `members()`, to enter with `async with`."""
@@ -74,12 +72,10 @@ class Group:
             hint = f"Use 1 to {PARTITIONS_MAX}."
             raise Rejected(f"a group cannot have {partitions} partitions", hint=hint)
         await self._wait_for_name(member)
-        async with self.join(member, b"partitions=%d" % partitions) as membership:
+        async with self.join(member, b"partitions=%d" % partitions) as own:
             try:
                 # In a task of its own: before Python 3.13, a failed TaskGroup breaks timeouts.
-                await asyncio.get_running_loop().create_task(
-                    self._run(membership, partitions, worker)
-                )
+                await asyncio.get_running_loop().create_task(self._run(own, partitions, worker))
             except ExceptionGroup as group:
                 raise group.exceptions[0] from None
 
@@ -91,15 +87,15 @@ class Group:
         key = self._members + member
         with suppress(TimeoutError):
             async with asyncio.timeout(2 * self._ttl_s):
-                while (listing := await self._store.range(key)).items:
-                    await next_change(self._store, key, listing.revision, is_prefix=False)
+                while (found := await self._store.range(key)).items:
+                    await next_change(self._store, key, found.revision, is_prefix=False)
 
     async def _run(self, own: HeldKey, partitions: int, worker: Worker) -> None:
         """Start and stop workers as the members change, giving up the owner keys of moved ones."""
         running: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks, snapshots(self._store, self._members) as states:
             async for items in states:
-                share = _partitions_of(items, own, partitions)
+                share = _share(items, own, partitions)
                 moved = {each: running.pop(each) for each in running.keys() - share}
                 for task in moved.values():
                     task.cancel()
@@ -109,25 +105,23 @@ class Group:
                     is_own = Compare(key, Field.LEASE, Test.EQUAL, own.lease)
                     await retried(partial(self._store.txn, Txn((is_own,), (Delete(key),))))
                 for partition in share - running.keys():
-                    running[partition] = tasks.create_task(
-                        self._own_and_work(own, partition, worker)
-                    )
+                    running[partition] = tasks.create_task(self._own(own, partition, worker))
 
-    async def _own_and_work(self, membership: HeldKey, partition: int, worker: Worker) -> None:
+    async def _own(self, own: HeldKey, partition: int, worker: Worker) -> None:
         """Create the partition's owner key once it is free, and then run the worker."""
         store = self._store
         key = f"{self._owners}{partition}/"
-        name = membership.key.removeprefix(self._members).encode()
+        name = own.key.removeprefix(self._members).encode()
         while True:
-            async with background(create(store, key, name, membership.lease)) as creation:
+            async with background(create(store, key, name, own.lease)) as creation:
                 try:
-                    owner_key = await asyncio.shield(creation)
+                    held = await asyncio.shield(creation)
                 finally:  # The key's deletion must not overtake its creation.
                     await asyncio.wait([creation], timeout=self._ttl_s)
-            if owner_key is not None:
-                return await _cancelled_once(partial(worker, partition, owner_key.token))
-            if (listing := await retried(partial(store.range, key))).items:
-                await next_change(store, key, listing.revision)
+            if held is not None:
+                return await _cancelled_once(partial(worker, partition, held.token))
+            if (found := await retried(partial(store.range, key))).items:
+                await next_change(store, key, found.revision)
 
 
 async def _cancelled_once(work: Callable[[], Awaitable[None]]) -> None:
@@ -146,13 +140,13 @@ async def _cancelled_once(work: Callable[[], Awaitable[None]]) -> None:
     task.result()
 
 
-def _partitions_of(items: dict[str, KeyValue], membership: HeldKey, partitions: int) -> set[int]:
+def _share(items: dict[str, KeyValue], own: HeldKey, partitions: int) -> set[int]:
     """Return this member's partitions, given the keys of all members."""
-    if membership.key not in items:
-        raise lost(membership.key)
-    value = items[membership.key].value
+    if own.key not in items:
+        raise lost(own.key)
+    value = items[own.key].value
     workers = [each for each in items.values() if each.value.startswith(b"partitions=")]
-    if any(each.value != value and each.create < membership.token for each in workers):
+    if any(each.value != value and each.create < own.token for each in workers):
         raise Conflict("the group has another number of partitions", hint="Use the same number.")
     owners = assign([each.key for each in workers if each.value == value], partitions)
-    return {partition for partition, owner in enumerate(owners) if owner == membership.key}
+    return {partition for partition, owner in enumerate(owners) if owner == own.key}

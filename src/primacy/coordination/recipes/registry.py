@@ -67,12 +67,12 @@ def _prefix(service: str) -> str:
 
 def decode_instances(records: Iterable[tuple[str, bytes]]) -> list[Instance]:
     """Decode keys and values, skipping those that are malformed or under the wrong key."""
-    instances = []
+    found = []
     for key, value in records:
         with suppress(msgspec.DecodeError, ValueError, Rejected):
             if (instance := from_json(value, Instance)).key == key:
-                instances.append(instance)
-    return sorted(instances)
+                found.append(instance)
+    return sorted(found)
 
 
 class Registry:
@@ -119,8 +119,7 @@ class Registry:
         try:
             while True:
                 if (state := await self._update(instance, check, ttl_s)) != reported:
-                    reported = state
-                    on_change(state)
+                    on_change(reported := state)
                 await CLOCK.sleep(ttl_s / CHECKS_PER_TTL)
         finally:
             with suppress(Unavailable, OutcomeUnknown):  # The entry then expires.

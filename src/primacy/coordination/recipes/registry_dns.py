@@ -76,11 +76,11 @@ class Zone:
             else:
                 target = name.from_text(each.host)
                 ips = addresses.get(each.host, set())
-            address_records = {("AAAA" if ":" in ip else "A", ip) for ip in ips}
+            hosts = {("AAAA" if ":" in ip else "A", ip) for ip in ips}
             srv = ("SRV", f"0 1 {each.port} {target}")  # Priority 0 and weight 1.
             if packed:
-                records[target] = address_records
-            records[self._name(each.service)] |= {srv, *address_records}
+                records[target] = hosts
+            records[self._name(each.service)] |= {srv, *hosts}
             records[self._name(f"_{each.service}._tcp")].add(srv)
         self._records = dict(records)
 
@@ -114,12 +114,12 @@ class Zone:
                 response.additional += self._find(target, "A") + self._find(target, "AAAA")
         return rcode.NOERROR if question.name in self._records else rcode.NXDOMAIN
 
-    def _find(self, owner: name.Name, rdtype: str) -> list[rrset.RRset]:
-        if rdtype == "ANY":  # RFC 8482 allows an answer with the records of one type.
-            rdtype = min((kind for kind, _ in self._records.get(owner, ())), default=rdtype)
-        texts = [text for kind, text in self._records.get(owner, ()) if kind == rdtype]
+    def _find(self, owner: name.Name, wanted: str) -> list[rrset.RRset]:
+        if wanted == "ANY":  # RFC 8482 allows an answer with the records of one type.
+            wanted = min((kind for kind, _ in self._records.get(owner, ())), default=wanted)
+        texts = [text for kind, text in self._records.get(owner, ()) if kind == wanted]
         texts = random.sample(texts, min(len(texts), RECORDS_MAX))
-        return [rrset.from_text_list(owner, RECORD_TTL_S, "IN", rdtype, texts)] if texts else []
+        return [rrset.from_text_list(owner, RECORD_TTL_S, "IN", wanted, texts)] if texts else []
 
     def _name(self, relative: str) -> name.Name:
         return name.from_text(relative, self._origin)
@@ -176,17 +176,15 @@ class DnsServer(asyncio.DatagramProtocol):
 
     def _instances(self) -> list[Instance]:
         caches = self._caches.items()
-        return decode_instances(
-            (prefix + key, value) for prefix, cache in caches for key, value in cache.items()
-        )
+        return decode_instances((p + k, value) for p, cache in caches for k, value in cache.items())
 
     async def _reload(self, *, resolve_all: bool = False) -> None:
         """Look up the new host names, or with `resolve_all` all of them, and rebuild the zone."""
         hosts = {each.host for each in self._instances() if not packed_ip(each.host)}
-        hosts_to_resolve = hosts if resolve_all else hosts - self._addresses.keys()
+        due = hosts if resolve_all else hosts - self._addresses.keys()
         self._addresses = {host: self._addresses.get(host, set()) for host in hosts}
         async with asyncio.TaskGroup() as tasks:
-            for host in hosts_to_resolve:
+            for host in due:
                 tasks.create_task(self._resolve(host))
         self._zone.load(self._instances(), self._addresses)
 
@@ -195,5 +193,5 @@ class DnsServer(asyncio.DatagramProtocol):
         with suppress(OSError):  # The last known addresses stay.
             async with asyncio.timeout(RESOLVE_WITHIN_S):
                 found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            # A socket address begins with the IP address.
-            self._addresses[host] = {str(socket_address[0]) for *_, socket_address in found}
+            # The fifth field is the socket address, which begins with the IP address.
+            self._addresses[host] = {str(each[4][0]) for each in found}

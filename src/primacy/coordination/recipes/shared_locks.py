@@ -92,22 +92,22 @@ class _Place:
         """
         store = self._held.store
         while True:
-            queue = await retried(lambda: read_snapshot(store, self._prefix))
-            earlier = [each for each in queue.items if each.create < self._held.token]
+            line = await retried(lambda: read_snapshot(store, self._prefix))
+            earlier = [each for each in line.items if each.create < self._held.token]
             earlier.sort(key=attrgetter("create"))
-            if all(each.key != self._held.key for each in queue.items):
+            if all(each.key != self._held.key for each in line.items):
                 raise lost(self._held.key)
             if self._may_enter(earlier):
-                return len(queue.items) > len(earlier) + 1
+                return len(line.items) > len(earlier) + 1
             await self._refuse_nesting(earlier)
-            *ahead_of_predecessor, predecessor = earlier
+            *before, predecessor = earlier
             # The predecessor may enter, so this contender is the first that has to wait.
-            if self._rule(predecessor.value, [each.value for each in ahead_of_predecessor]):
+            if self._rule(predecessor.value, [each.value for each in before]):
                 break
             with suppress(TimeoutError):
                 async with asyncio.timeout(RECHECK_S_PER_PLACE * len(earlier)):
-                    await next_change(store, predecessor.key, queue.revision, is_prefix=False)
-        async with snapshots(store, self._prefix, queue) as states:
+                    await next_change(store, predecessor.key, line.revision, is_prefix=False)
+        async with snapshots(store, self._prefix, line) as states:
             while True:
                 items = await anext(states)
                 if self._held.key not in items:
@@ -130,12 +130,10 @@ class _Place:
     def _waits_for_own_task(self, earlier: list[KeyValue]) -> bool:
         task = asyncio.current_task()
         owners = ((each, _OWNERS[each.key]) for each in earlier if each.key in _OWNERS)
-        own_keys = [
-            each for each, (owner, stays_with_task) in owners if owner is task and stays_with_task()
-        ]
+        own = [each for each, (owner, stays) in owners if owner is task and stays()]
         # The task's own keys may block it directly. A reader is also stuck if it waits at all: the
         # writer before it waits for this task's earlier key.
-        return bool(own_keys) and (self._value == b"read" or not self._may_enter(own_keys))
+        return bool(own) and (self._value == b"read" or not self._may_enter(own))
 
 
 class ReadWriteLock:
@@ -214,10 +212,9 @@ class _Slot(AbstractAsyncContextManager[HeldKey]):
 
 def _is_block(code: CodeType, offset: int) -> bool:
     """Whether the instruction at `offset` is the head of an `async with` in a coroutine."""
-    await_kinds = [
+    awaits = [
         each.arg
         for each in dis.get_instructions(code)
         if each.opname == "GET_AWAITABLE" and each.offset < offset
     ]
-    # The argument 1 marks the await of `__aenter__`.
-    return bool(code.co_flags & inspect.CO_COROUTINE) and await_kinds[-1:] == [1]
+    return bool(code.co_flags & inspect.CO_COROUTINE) and awaits[-1:] == [1]  # 1 is `__aenter__`.

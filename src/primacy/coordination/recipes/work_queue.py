@@ -39,8 +39,8 @@ class QueueLeader:
         self.token = held.token
         self._held = held
         self._store = held.store
-        self._items_prefix = prefix + "items/"
-        self._attempts_prefix = prefix + "attempts/"
+        self._items = prefix + "items/"
+        self._attempts = prefix + "attempts/"
         self._ready: deque[KeyValue] = deque()
         self._read_revision = 0
         self._next_attempt = 0
@@ -52,32 +52,26 @@ class QueueLeader:
         async with self._taking:
             while not self._ready:
                 await self._refill()
-            item_id = self._ready[0].key.removeprefix(self._items_prefix)
+            item_id = self._ready[0].key.removeprefix(self._items)
             if not self._next_attempt:
-                attempt_item = await retried(
-                    lambda: get(self._store, self._attempts_prefix + item_id)
-                )
-                self._next_attempt = int(attempt_item.value) + 1 if attempt_item else 1
-            await self._held.write(Put(self._attempts_prefix + item_id, b"%d" % self._next_attempt))
+                earlier = await retried(lambda: get(self._store, self._attempts + item_id))
+                self._next_attempt = int(earlier.value) + 1 if earlier else 1
+            await self._held.write(Put(self._attempts + item_id, b"%d" % self._next_attempt))
             attempt, self._next_attempt = self._next_attempt, 0
             return WorkItem(item_id, self._ready.popleft().value, self.token, attempt)
 
     async def finish(self, item: WorkItem) -> None:
         """Remove the item. Raises `LeaseLost` if this is no longer the leader."""
-        await self._held.write(
-            Delete(self._items_prefix + item.id), Delete(self._attempts_prefix + item.id)
-        )
+        await self._held.write(Delete(self._items + item.id), Delete(self._attempts + item.id))
 
     async def _refill(self) -> None:
         """Add the items created since the last read. If there are none, wait for a change."""
-        listing = await retried(lambda: read_all(self._store, self._items_prefix))
-        new_items = (
-            each for each in listing.items if self._read_revision < each.create <= listing.revision
-        )
-        self._ready.extend(sorted(new_items, key=lambda each: each.create))
-        self._read_revision = listing.revision
+        found = await retried(lambda: read_all(self._store, self._items))
+        new = (each for each in found.items if self._read_revision < each.create <= found.revision)
+        self._ready.extend(sorted(new, key=lambda each: each.create))
+        self._read_revision = found.revision
         if not self._ready:
-            await next_change(self._store, self._items_prefix, listing.revision)
+            await next_change(self._store, self._items, found.revision)
 
 
 class WorkQueue:

@@ -79,13 +79,9 @@ async def supervise_services(
                 find_processes, lambda arguments: arguments[1:-2] == prefix
             )
             for name in names:
-                service_processes = [
-                    each for each in processes if arguments_of(each.pid)[-2:-1] == [name]
-                ]
+                running = [each for each in processes if arguments_of(each.pid)[-2:-1] == [name]]
                 supervisor = _Supervisor(parts, name, SERVICES[name], kept)
-                supervisors[name] = tasks.create_task(
-                    supervisor.run(service_processes, store), name=name
-                )
+                supervisors[name] = tasks.create_task(supervisor.run(running, store), name=name)
             # These change without a restart of the agent.
             while parts.config.backup is backup and parts.config.notify is notify:
                 await parts.clock.sleep(SETTINGS_POLL_S)
@@ -105,7 +101,7 @@ class _Supervisor:
     def __init__(
         self, parts: Components, name: str, service: Service, kept: dict[str, int]
     ) -> None:
-        self._kept_pids = kept
+        self._kept = kept
         self._parts = parts
         self._name = name
         config = parts.config
@@ -121,7 +117,7 @@ class _Supervisor:
         """Releases up to 0.3.0 had only this on the command line."""
         self._digest = f"{self._settings}-{digest(f'{RELEASE} {config.lease_ttl_s}')}"
         self._run_dir = config.state_dir(parts.node) / "run"
-        self._outdated: list[ProcessName] = []
+        self._previous: list[ProcessName] = []
         """Outdated processes with a port, which may still be serving."""
 
     async def run(self, running: list[ProcessName], store: Store | None) -> None:
@@ -140,24 +136,24 @@ class _Supervisor:
         if self._address is None or current is not None:
             kept_listeners.release(self._name)
         if self._address is not None and newest_digest == [self._settings]:
-            self._kept_pids[self._name] = running[-1].pid
+            self._kept[self._name] = running[-1].pid
             await self._wait(running.pop())
-            del self._kept_pids[self._name]
-        self._outdated = running
+            del self._kept[self._name]
+        self._previous = running
         if self._address is None:
-            await self._stop_outdated()
+            await self._stop_previous()
         async with asyncio.TaskGroup() as tasks:
-            for process in self._outdated:
+            for process in self._previous:
                 tasks.create_task(self._wait(process))
             if current is not None:
-                await self._watch_current(current)
+                await self._attend(current)
             await self._keep_running(store)
 
     async def _keep_running(self, store: Store | None) -> None:
         """Start the service whenever it is needed and has exited, with growing pauses."""
         clock = self._parts.clock
         delay_s = RESTART_MIN_S
-        last_error = ""
+        reported = ""
         while self._is_enabled:
             if self._keys:
                 if store is None:
@@ -165,12 +161,12 @@ class _Supervisor:
                 await self._wait_for_any(store, self._keys)
             began_s = clock.now_s()
             try:
-                await self._watch_current(await self._start())
-                last_error = ""
+                await self._attend(await self._start())
+                reported = ""
             except (OSError, PrimacyError) as error:
-                if str(error) != last_error:
-                    last_error = str(error)
-                    event = Event("service-failed", {"service": self._name, "reason": last_error})
+                if str(error) != reported:
+                    reported = str(error)
+                    event = Event("service-failed", {"service": self._name, "reason": reported})
                     self._parts.events(event)
             if clock.now_s() - began_s > RESTART_MAX_S:
                 delay_s = RESTART_MIN_S
@@ -178,8 +174,6 @@ class _Supervisor:
             delay_s = min(2 * delay_s, RESTART_MAX_S)
 
     async def _wait_for_any(self, store: Store, keys: tuple[str, ...]) -> None:
-        """Return once the store has one of the keys."""
-        # `watched` runs both waits, and ends with the one that ends first.
         first = self._wait_for_key(store, keys[0])
         await (watched(first, self._wait_for_any(store, keys[1:])) if keys[1:] else first)
 
@@ -206,7 +200,7 @@ class _Supervisor:
         if (borrowed := await self._borrow(self._address)) is not None:
             with borrowed:
                 return self._launch(borrowed.fileno())
-        await self._stop_outdated()
+        await self._stop_previous()
         with await self._listen(self._address) as listener:
             if self._is_on_demand:
                 kept_listeners.keep(self._name, listener)
@@ -216,7 +210,7 @@ class _Supervisor:
 
     async def _borrow(self, address: Address) -> socket.socket | None:
         """Return the listening socket of an outdated process, if it has the right address."""
-        for process in self._outdated:
+        for process in self._previous:
             if listener := await asyncio.to_thread(borrow_listener, self._run_dir, process.pid):
                 if await asyncio.to_thread(listens_on, listener, address):
                     return listener
@@ -228,21 +222,21 @@ class _Supervisor:
             listener.close()
         return listener is not None
 
-    async def _watch_current(self, process: ProcessName) -> None:
+    async def _attend(self, process: ProcessName) -> None:
         """Wait until a current process exits. Once it serves, the outdated ones may finish."""
-        while self._outdated and _send(process, 0) and not await self._is_serving(process):
+        while self._previous and _send(process, 0) and not await self._is_serving(process):
             await self._parts.clock.sleep(SERVING_POLL_S)
         if _send(process, 0):
-            for outdated in self._outdated:
-                if await self._is_serving(outdated):
+            for previous in self._previous:
+                if await self._is_serving(previous):
                     # This signal tells it that another process has taken over its port.
-                    _send(outdated, REPLACED)
-            self._outdated = []
+                    _send(previous, REPLACED)
+            self._previous = []
         await self._wait(process)
 
-    async def _stop_outdated(self) -> None:
-        while self._outdated:
-            await self._wait(self._outdated.pop(), stop=True)
+    async def _stop_previous(self) -> None:
+        while self._previous:
+            await self._wait(self._previous.pop(), stop=True)
 
     async def _listen(self, address: Address) -> socket.socket:
         """Return the socket that was kept across the agent's restart, or else a new one."""
@@ -269,8 +263,8 @@ class _Supervisor:
         variables["PYTHONPATH"] = f"{SOURCES}:{variables.get('PYTHONPATH', '')}".rstrip(":")
         argv = [*_command(self._parts), self._name, self._digest]
         # The launcher can pass a socket only as standard output.
-        service_launch = Launch(argv=argv, environment=variables, stdout=listener)
-        pid = launch(service_launch, launcher=self._parts.launcher)
+        what = Launch(argv=argv, environment=variables, stdout=listener)
+        pid = launch(what, launcher=self._parts.launcher)
         return ProcessName(pid, process_start_time(pid) or 0)
 
     async def _wait(self, name: ProcessName, *, stop: bool = False) -> None:

@@ -64,9 +64,8 @@ def plan_install(paths: UnitPaths, unit_dir: Path, *, server_units: Sequence[str
 
     Raises `Conflict` if this would replace a file that primacy did not write.
     """
-    old_agent_unit = _read_own(unit_dir / paths.agent_unit)
-    _read_own(unit_dir / paths.guard_unit)  # It raises if the file is someone else's.
-    masked_before = masked_by(old_agent_unit or "")
+    before = [_read_own(unit_dir / paths.agent_unit), _read_own(unit_dir / paths.guard_unit)]
+    masked_before = masked_by(before[0] or "")
     masks: dict[str, Path] = {}
     for name in server_units:
         mask = unit_dir / name
@@ -76,7 +75,7 @@ def plan_install(paths: UnitPaths, unit_dir: Path, *, server_units: Sequence[str
         if not (mask.is_symlink() or mask.exists()):
             masks[name] = mask
         # A custom unit is refused only at the first installation, when there is no agent unit yet.
-        elif target != DEV_NULL and not is_alias and old_agent_unit is None:
+        elif target != DEV_NULL and not is_alias and before[0] is None:
             raise Conflict(
                 f"{mask} is a custom unit that would start a second server",
                 hint="Remove it, or move it to another name.",

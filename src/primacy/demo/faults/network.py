@@ -12,38 +12,36 @@ Link = tuple[NodeId, NodeId]
 
 async def partition(context: FaultContext, primary: NodeId) -> None:
     """Partition the primary's host from all other hosts, in both directions."""
-    outgoing, incoming = _links(context, primary)
-    await _cut(context, [*outgoing, *incoming], f"{primary} is cut off from all other hosts")
+    out, back = _links(context, primary)
+    await _cut(context, [*out, *back], f"{primary} is cut off from all other hosts")
 
 
 async def one_way(context: FaultContext, primary: NodeId) -> None:
     """Block the primary's incoming traffic and, after recovery, the next primary's outgoing."""
-    _, incoming = _links(context, primary)
-    await _cut(context, incoming, f"{primary} can send but not receive")
+    _, back = _links(context, primary)
+    await _cut(context, back, f"{primary} can send but not receive")
     await context.healed()
     await context.wait_for_catch_up()
     next_primary = context.observer.primary or primary
-    outgoing, _ = _links(context, next_primary)
-    await _cut(context, outgoing, f"{next_primary} can receive but not send")
+    out, _ = _links(context, next_primary)
+    await _cut(context, out, f"{next_primary} can receive but not send")
 
 
 async def store_cut(context: FaultContext, primary: NodeId) -> None:
     """Partition the primary from the other store members, but not from its replicas."""
-    outgoing, incoming = _links(context, primary)
+    out, back = _links(context, primary)
     nodes = context.cluster.nodes.values()
     ports = {node.ports[name] for node in nodes for name in STORE_PORTS}
-    await _cut(context, [*outgoing, *incoming], f"{primary} is cut off from the store", ports=ports)
+    await _cut(context, [*out, *back], f"{primary} is cut off from the store", ports=ports)
 
 
 async def log_cut(context: FaultContext, primary: NodeId) -> None:
     """Partition the primary from its replicas, but not from the store."""
-    outgoing, incoming = _links(context, primary)
+    out, back = _links(context, primary)
     node = context.cluster.nodes[primary]
     # The port from which replicas receive the log depends on the engine.
     port = next(node.ports[name] for name in LOG_PORTS if name in node.ports)
-    await _cut(
-        context, [*outgoing, *incoming], f"{primary} is cut off from its replicas", ports={port}
-    )
+    await _cut(context, [*out, *back], f"{primary} is cut off from its replicas", ports={port})
 
 
 def _links(context: FaultContext, node: NodeId) -> tuple[list[Link], list[Link]]:

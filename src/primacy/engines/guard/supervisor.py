@@ -180,7 +180,7 @@ class GuardSupervisor:
         async with self._cleanup_lock:
             if self._is_gone:
                 return
-            if not await _exits_soon(self.guard):
+            if not await _exits(self.guard):
                 self.guard.kill()
                 await self.guard.exited()
             reap(self.guard.name.pid)
@@ -222,7 +222,7 @@ async def start_guard(spec: GuardSpec, *, launcher: Path | None = None) -> Guard
     state_dir = spec.status_path.parent
     spec_path = state_dir / SPEC_NAME
     await to_its_end(replace_file, spec_path, [spec.encode()])
-    guard, reader = await _spawn_in_thread(spec_path, state_dir / LOG_NAME, launcher)
+    guard, reader = await _spawned(spec_path, state_dir / LOG_NAME, launcher)
     # The processes that are killed, with all their descendants, if the start fails.
     leaders = [guard.name]
     try:
@@ -244,22 +244,20 @@ async def attach(state_dir: Path, page_path: Path | None = None) -> GuardSupervi
     If no guard is running, closes its page, kills any remaining database processes and returns
     None. With `page_path`, the guard is found even if its specification is damaged.
     """
-    spec = await asyncio.to_thread(_earlier_spec, state_dir, page_path)
+    spec = await asyncio.to_thread(_known_spec, state_dir, page_path)
     if spec is None:
         return None
     guard = _page_owner(spec.page_path)
     if guard is None:
-        await _clean_up_dead_guard(spec)
+        await _clear(spec)
         return None
     try:
         return await _handshake(guard, spec)
     except (OutcomeUnknown, Unavailable):
-        if not await _exits_soon(guard):
+        if not await _exits(guard):
             guard.close()
             raise
-        await _clean_up_dead_guard(
-            spec
-        )  # The guard was already exiting because its database had exited.
+        await _clear(spec)  # The guard was already exiting because its database had exited.
         guard.close()
         return None
     except BaseException:
@@ -267,7 +265,7 @@ async def attach(state_dir: Path, page_path: Path | None = None) -> GuardSupervi
         raise
 
 
-async def _exits_soon(guard: Watched) -> bool:
+async def _exits(guard: Watched) -> bool:
     """Return whether the guard exits within `GUARD_LEAVES_WITHIN_S`."""
     try:
         async with asyncio.timeout(GUARD_LEAVES_WITHIN_S):
@@ -346,9 +344,7 @@ async def _read_line(fd: int) -> bytes:
     return bytes(line)
 
 
-async def _spawn_in_thread(
-    spec_path: Path, log_path: Path, launcher: Path | None
-) -> tuple[Watched, int]:
+async def _spawned(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watched, int]:
     """Run `_spawn` in a thread, as a launcher may be slow. Cancellation kills the new guard."""
     spawning = asyncio.get_running_loop().run_in_executor(
         None, _spawn, spec_path, log_path, launcher
@@ -371,9 +367,9 @@ def _spawn(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watc
     log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     root = str(Path(primacy.__file__).resolve().parent.parent)
     argv = [sys.executable, "-S", "-P", "-m", "primacy.engines.guard", str(spec_path)]
-    request = Launch(argv=argv, environment={"PYTHONPATH": root}, stdout=writer, stderr=log)
+    what = Launch(argv=argv, environment={"PYTHONPATH": root}, stdout=writer, stderr=log)
     try:
-        pid = launch(request, launcher=launcher)
+        pid = launch(what, launcher=launcher)
     except BaseException:
         os.close(reader)
         raise
@@ -387,7 +383,7 @@ def _spawn(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watc
     return guard, reader
 
 
-def _earlier_spec(state_dir: Path, page_path: Path | None) -> GuardSpec | None:
+def _known_spec(state_dir: Path, page_path: Path | None) -> GuardSpec | None:
     """Return the specification of an earlier guard, or None if none was started here.
 
     With `page_path`, only the paths in the result are meaningful, and its command is empty. That is
@@ -431,7 +427,7 @@ def _page_owner(page_path: Path) -> Watched | None:
     return guard
 
 
-async def _clean_up_dead_guard(spec: GuardSpec) -> None:
+async def _clear(spec: GuardSpec) -> None:
     """Clean up after a dead guard: close the page, then kill any database processes."""
     await _close_page(spec.page_path)
     try:

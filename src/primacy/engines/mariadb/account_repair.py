@@ -9,8 +9,8 @@ If that fails as well, the server counts as hung, and its next start restores th
 Each server repairs its own accounts without logging it. It first waits for the damage to settle,
 so that a dump or a script which drops and recreates them does not run into the repair.
 
-The servers' accounts can therefore differ for a while. If a client's statement depends on such an
-account, it can stop a replica's applier, and that replica is then cloned.
+A client's statement that finds such an account on the primary and misses it on a replica, or the
+reverse, stops that replica's applier, and the replica is cloned.
 
 Each node has a replication account of its own. A primary *excludes* a node by locking that account,
 so that the node cannot acknowledge commits.
@@ -57,19 +57,19 @@ EVERY_S = 1.0
 SETTLED_AFTER_S = 2.0
 TABLES_SETTLED_AFTER_S = 10.0
 
-_IS_OURS = f"(User IN ('{ADMIN}', '{MAINTENANCE}') OR User LIKE 'primacy\\_repl\\_%')"
+_OWN = f"(User IN ('{ADMIN}', '{MAINTENANCE}') OR User LIKE 'primacy\\_repl\\_%')"
 _IN_MARIADB = (
     "SELECT User, Host, JSON_REMOVE(Priv, '$.password_last_changed', '$.account_locked',"
     " '$.version_id') AS settings, JSON_VALUE(Priv, '$.password_last_changed') = 0 AS is_expired,"
     " IF(JSON_VALUE(Priv, '$.account_locked') = 1, 'Y', 'N')"
-    f" AS account_locked FROM mysql.global_priv WHERE {_IS_OURS}",
-    f"SELECT User, Host, Db, Select_priv FROM mysql.db WHERE {_IS_OURS}",
+    f" AS account_locked FROM mysql.global_priv WHERE {_OWN}",
+    f"SELECT User, Host, Db, Select_priv FROM mysql.db WHERE {_OWN}",
 )
 """The queries that read primacy's accounts and grants. The first lists the accounts."""
 _IN_MYSQL = (
-    f"SELECT * FROM mysql.user WHERE {_IS_OURS}",
+    f"SELECT * FROM mysql.user WHERE {_OWN}",
     _IN_MARIADB[1],
-    f"SELECT User, Host, COUNT(*) FROM mysql.global_grants WHERE {_IS_OURS} GROUP BY User, Host",
+    f"SELECT User, Host, COUNT(*) FROM mysql.global_grants WHERE {_OWN} GROUP BY User, Host",
 )
 
 
@@ -84,8 +84,8 @@ class _Reading:
 
 def nodes_with_accounts(connection: Connection) -> set[NodeId]:
     """Return the nodes that have a replication account, including removed nodes."""
-    account_rows = rows(connection, (_IN_MARIADB if is_mariadb(connection) else _IN_MYSQL)[0])
-    names = (str(row["User"]) for row in account_rows if row["Host"] == "%")
+    found = rows(connection, (_IN_MARIADB if is_mariadb(connection) else _IN_MYSQL)[0])
+    names = (str(row["User"]) for row in found if row["Host"] == "%")
     return set(filter(None, map(node_of_account, names)))
 
 
@@ -104,9 +104,9 @@ class AccountRepair:
         )
         self._task: asyncio.Task[None] | None = None
         self._checked_s = float("-inf")
-        self._repaired_accounts: tuple[frozenset[NodeId], int] | None = None
-        """What `_required_accounts` returned before the last repair."""
-        self._good_reading: _Reading | None = None
+        self._wanted_before: tuple[frozenset[NodeId], int] | None = None
+        """What `_wanted` returned before the last repair."""
+        self._good: _Reading | None = None
         """The reading after the last repair."""
         self._damage: tuple[_Reading, float, int] | None = None
         """A different reading, with the time and the received sequence when it was first seen."""
@@ -116,7 +116,7 @@ class AccountRepair:
         if self._task is not None:
             self._task.cancel()
         self._session.reset()
-        self._good_reading = self._damage = None
+        self._good = self._damage = None
 
     def watch(self, status: Status) -> None:
         """Begin a check if one is due."""
@@ -162,63 +162,54 @@ class AccountRepair:
             reading = _Reading()  # The session was lost, or cannot log in again.
         if reading is None:
             return
-        good_reading = self._good_reading
+        good = self._good
         # `locked_nodes` are those that should be locked out, and `excluded` those that are.
         has_unlocked_nodes = not status.is_read_only and self._server.locked_nodes - status.excluded
-        is_outdated = good_reading is None or self._required_accounts() != self._repaired_accounts
-        is_due = is_outdated or has_unlocked_nodes
+        is_due = good is None or self._wanted() != self._wanted_before or has_unlocked_nodes
         is_primary = not status.is_read_only
         if is_due and not reading.missing_tables:
             # A replica's applier may be about to delete the same rows, and would then stop.
             may_delete = is_primary or self._is_settled(reading, status)
             await self._repair(is_primary=is_primary, may_delete=may_delete)
-        elif reading == good_reading:
+        elif reading == good:
             self._damage = None
         elif self._is_settled(reading, status):
             if not await self._repair(reading.missing_tables, is_primary=is_primary):
                 return
             if reading.missing_tables:
                 self._report_tables(reading.missing_tables)
-            elif good_reading is not None and self._good_reading != reading:
-                names = sorted({name for name, _ in good_reading.settings ^ reading.settings})
+            elif good is not None and self._good != reading:
+                names = sorted({name for name, _ in good.settings ^ reading.settings})
                 self._report(f"{', '.join(names)} had been changed or dropped")
 
     @property
     def _within_s(self) -> float:
         return self._settings.timing.command_s
 
-    def _required_accounts(self) -> tuple[frozenset[NodeId], int]:
+    def _wanted(self) -> tuple[frozenset[NodeId], int]:
         """Return the nodes that need an account, and the version of their passwords."""
         return frozenset(self._settings.peers), password_versions(self._settings.state_dir)[0]
 
     def _is_settled(self, reading: _Reading, status: Status) -> bool:
-        """Return whether the damage has lasted long enough to be repaired.
-
-        The same reading must have been seen for some seconds, and the applier must have applied all
-        that had been received when it was first seen. A new reading restarts that wait.
-        """
+        """Return whether the damage has lasted, and what had been received by then is applied."""
         now_s = self._clock.now_s()
         if self._damage is None or self._damage[0] != reading:
             self._damage = reading, now_s, status.received_sequence
-        _, since_s, received_sequence = self._damage
+        _, since_s, received = self._damage
         after_s = TABLES_SETTLED_AFTER_S if reading.missing_tables else SETTLED_AFTER_S
         is_applying = status.upstream is not None and not status.upstream.is_sql_stopped
-        is_behind = is_applying and status.applied_sequence < received_sequence
+        is_behind = is_applying and status.applied_sequence < received
         # A delayed replica is always behind, so it does not wait for its applier.
         return now_s - since_s >= after_s and not (is_behind and not self._settings.delay_s)
 
     async def _repair(
-        self,
-        dropped_tables: tuple[str, ...] = (),
-        *,
-        is_primary: bool = False,
-        may_delete: bool = True,
+        self, missing: tuple[str, ...] = (), *, is_primary: bool = False, may_delete: bool = True
     ) -> bool:
-        """Restore the accounts, recreating any `dropped_tables`. Return whether that worked.
+        """Restore the accounts, and return whether that worked. `missing` names dropped tables.
 
         It tries the open session first, and then a login as the agent's operating-system user.
         """
-        required_accounts = self._required_accounts()
+        wanted = self._wanted()
         locked_nodes = self._server.locked_nodes if is_primary else frozenset()
 
         def query(connection: Connection) -> _Reading | None:
@@ -227,7 +218,7 @@ class AccountRepair:
                     connection,
                     self._settings,
                     locked_nodes,
-                    creates_tables=bool(dropped_tables),
+                    creates_tables=bool(missing),
                     may_delete=may_delete,
                 )
                 return self._read(connection)
@@ -252,9 +243,9 @@ class AccountRepair:
                         return False
                     if session is fallback:  # The first session may have lost its privileges.
                         self._session.reset()
-                    self._good_reading = reading
+                    self._good = reading
                     self._damage = None
-                    self._repaired_accounts = required_accounts
+                    self._wanted_before = wanted
                     return True
         finally:
             fallback.reset()
@@ -272,12 +263,10 @@ class AccountRepair:
     def _read(self, connection: Connection) -> _Reading:
         rows(connection, "SET SESSION lock_wait_timeout = 0")
         queries = _IN_MARIADB if is_mariadb(connection) else _IN_MYSQL
-        grant_rows = unless_missing(
-            lambda: [row for each in queries for row in rows(connection, each)]
-        )
+        found = unless_missing(lambda: [row for each in queries for row in rows(connection, each)])
         if missing := missing_tables(connection, self._settings):
             return _Reading(missing_tables=tuple(missing))
-        return _Reading(settings=frozenset(map(_stable_attributes, grant_rows or ())))
+        return _Reading(settings=frozenset(map(_stable_attributes, found or ())))
 
     def _report(self, what: str) -> None:
         self._notices.add_event(
@@ -297,8 +286,8 @@ class AccountRepair:
 def _stable_attributes(row: Row) -> tuple[str, str]:
     """Return a row's account, and its values except those that change in normal operation."""
     name = str(row["User"])
-    volatile_columns = ("password_last_changed", "account_locked" if node_of_account(name) else "")
-    return name, repr([each for column, each in row.items() if column not in volatile_columns])
+    changing = ("password_last_changed", "account_locked" if node_of_account(name) else "")
+    return name, repr([each for column, each in row.items() if column not in changing])
 
 
 def _restore(

@@ -3,7 +3,7 @@
 Examples are a stopped applier, a failing `init_connect`, and tables that do not use InnoDB.
 `upkeep.py` calls `findings` after each health check, which never waits: it returns what the last
 background round has found. Cheap queries run every `EVERY_S`. The *scan* of all tables is spaced
-out according to its cost.
+out according to its cost. Names of the form `_of_x` hold or produce the findings about x.
 
 `Headroom` tells whether all connections are in use. `KeylessTables` finds the tables without a
 primary key. *Versioning* means MariaDB's system-versioned tables. Errors in
@@ -67,16 +67,16 @@ class Audit:
         self._due_s = self._scan_due_s = float("-inf")
         self._scans_s = deque([0.0], maxlen=SCANS_COMPARED)
         """The last scans' durations. The shortest shows their cost, since load slows the others."""
-        self._applied_sequence, self._progress_s = 0, 0.0
-        """The applier's position, and the time at which it last advanced or had no work."""
+        self._applied = (0, 0.0)
+        """The applied sequence, and when it was reached."""
         self._log_bytes: int | None = None
         """The size of the server's error log at the last round, or None before the first."""
-        self._failed_init_connect, self._failed_s = "", float("-inf")
+        self._failed = ("", float("-inf"))
         """The value of `init_connect` that last failed, and when."""
-        self._server_findings: list[Finding] = []
-        self._table_findings: list[Finding] = []
-        self._versioning_findings: list[Finding] = []
-        self._sequence_findings: list[Finding] = []
+        self._of_server: list[Finding] = []
+        self._of_tables: list[Finding] = []
+        self._of_versioning: list[Finding] = []
+        self._of_sequences: list[Finding] = []
         self._keyless = KeylessTables()
         self._first_values: dict[str, str] = {}
         """MySQL's global variables as first read, against which later changes are recognised."""
@@ -90,34 +90,30 @@ class Audit:
         if self._task is not None:
             self._task.cancel()
         self._session.reset()
-        self._server_findings = []
-        self._table_findings = []
-        self._versioning_findings = []
-        self._sequence_findings = []
+        self._of_server = []
+        self._of_tables = []
+        self._of_versioning = []
+        self._of_sequences = []
         self._keyless = KeylessTables()
         self._first_values = {}
 
     @property
     def _is_stalled(self) -> bool:
         """Whether the applier has had work, and made no progress, for `BLOCKED_AFTER_S`."""
-        return self._clock.now_s() - self._progress_s >= BLOCKED_AFTER_S
+        return self._clock.now_s() - self._applied[1] >= BLOCKED_AFTER_S
 
     def findings(self, status: Status) -> list[Finding]:
         """Return the last results, and begin another round if one is due."""
         now_s = self._clock.now_s()
         # Restart the stall's timer, unless the applier has work and has not moved.
-        if not self._applied_sequence == status.applied_sequence < status.received_sequence:
-            self._applied_sequence, self._progress_s = status.applied_sequence, now_s
+        if not self._applied[0] == status.applied_sequence < status.received_sequence:
+            self._applied = status.applied_sequence, now_s
         if now_s >= self._due_s and (self._task is None or self._task.done()):
             self._due_s = now_s + EVERY_S
             self._task = start_task(self._events, self._examine(status))
-        findings = [
-            *self._check_applier(status),
-            *self._check_connections(),
-            *self._server_findings,
-        ]
+        findings = [*self._of_applier(status), *self._of_connections(), *self._of_server]
         if not status.is_read_only:  # Replicas have the same tables.
-            findings += self._table_findings + self._versioning_findings + self._sequence_findings
+            findings += self._of_tables + self._of_versioning + self._of_sequences
             findings += self._keyless.findings
         return findings
 
@@ -129,7 +125,7 @@ class Audit:
         settings = self._settings
         now_s = self._clock.now_s()
         with suppress(PrimacyError):
-            self._server_findings = await self._session.run(
+            self._of_server = await self._session.run(
                 lambda connection: list(self._read(connection, status)),
                 within_s=settings.timing.command_s,
             )
@@ -150,7 +146,7 @@ class Audit:
             await self._examine_tables(now_s)
         with suppress(PrimacyError, OSError):
             if settings.dialect.engine == "mariadb":  # On a replica, this prepares a promotion.
-                self._sequence_findings = await self._session.run(
+                self._of_sequences = await self._session.run(
                     partial(of_sequences, catalog=catalog_of(settings.layout.data)),
                     within_s=settings.timing.command_s,
                 )
@@ -163,7 +159,7 @@ class Audit:
             table_obstacles = await asyncio.to_thread(
                 obstacles, settings.layout.data, settings.further
             )
-            self._table_findings = [
+            self._of_tables = [
                 Finding(
                     "writers",
                     "critical",
@@ -177,9 +173,7 @@ class Audit:
         with suppress(PrimacyError):
             if settings.dialect.engine == "mariadb":
                 within_s = settings.timing.command_s
-                self._versioning_findings = await self._session.run(
-                    of_versioning, within_s=within_s
-                )
+                self._of_versioning = await self._session.run(of_versioning, within_s=within_s)
         with suppress(PrimacyError):
             list_keyless = partial(self._keyless.list_if_due, now_s=now_s)
             await self._session.run(list_keyless, within_s=settings.timing.command_s)
@@ -205,14 +199,14 @@ class Audit:
                 " clients of this replica",
                 "End the report or backup that holds the lock, or wait for it.",
             )
-        yield from self._check_init_connect(str(value(connection, "SELECT @@global.init_connect")))
+        yield from self._of_init_connect(str(value(connection, "SELECT @@global.init_connect")))
         # Only a linked site has an identity, and it replicates from other sites on purpose.
         if read_identity(settings.layout.data) is None:
-            yield from self._check_channels(connection)
+            yield from self._of_channels(connection)
         if settings.dialect.engine != "mysql":
             return
         if not status.is_read_only:  # Replicas have the same accounts.
-            yield from _check_accounts(connection, settings)
+            yield from _of_accounts(connection, settings)
         if value(connection, "SELECT @@global.offline_mode"):
             remedy = f"Run `SET GLOBAL offline_mode = OFF` on {settings.node}."
             message = "offline_mode is on, so applications cannot connect"
@@ -234,10 +228,10 @@ class Audit:
                     f"Put them in [mysql.settings], and run `RESET PERSIST` on {settings.node}.",
                 )
 
-    def _check_init_connect(self, statements: str) -> Iterator[Finding]:
+    def _of_init_connect(self, statements: str) -> Iterator[Finding]:
         """Report an `init_connect` whose statements have recently failed.
 
-        The agent's own logins skip `init_connect`, so only the server's log shows such a failure.
+        Only the server's log says that the statements fail, since the agent is exempt.
         """
         log = self._settings.layout.server_log
         now_s = self._clock.now_s()
@@ -246,8 +240,8 @@ class Audit:
             if statements and start is not None:
                 file.seek(max(start, self._log_bytes - LOG_BYTES_MAX))
                 if b"init_connect command failed" in file.read(LOG_BYTES_MAX):
-                    self._failed_init_connect, self._failed_s = statements, now_s
-        if self._failed_init_connect == statements and now_s - self._failed_s < FAILING_FOR_S:
+                    self._failed = statements, now_s
+        if self._failed[0] == statements and now_s - self._failed[1] < FAILING_FOR_S:
             yield Finding(
                 "database",
                 "critical",
@@ -257,7 +251,7 @@ class Audit:
                 code=FindingCode.LOGINS_FAIL,
             )
 
-    def _check_channels(self, connection: Connection) -> Iterator[Finding]:
+    def _of_channels(self, connection: Connection) -> Iterator[Finding]:
         """Report replication from servers outside the cluster."""
         for row in rows(connection, self._settings.dialect.all_channels):
             if is_own_account(str(row.get("Source_User", row.get("Master_User")))):
@@ -279,7 +273,7 @@ class Audit:
                 f" {self._settings.node}.",
             )
 
-    def _check_applier(self, status: Status) -> Iterator[Finding]:
+    def _of_applier(self, status: Status) -> Iterator[Finding]:
         upstream, node = status.upstream, self._settings.node
         if upstream is None or not upstream.is_sql_stopped or not is_own_account(upstream.user):
             return
@@ -304,7 +298,7 @@ class Audit:
                 code=FindingCode.NOT_APPLYING,
             )
 
-    def _check_connections(self) -> Iterator[Finding]:
+    def _of_connections(self) -> Iterator[Finding]:
         if limit := self._headroom.exhausted_limit:
             yield Finding(
                 "database",
@@ -315,21 +309,21 @@ class Audit:
             )
 
 
-def _check_accounts(connection: Connection, settings: MariaDbSettings) -> Iterator[Finding]:
+def _of_accounts(connection: Connection, settings: MariaDbSettings) -> Iterator[Finding]:
     """Report accounts that are limited to certain hosts.
 
     MySQL has no PROXY protocol, so it cannot tell where a router's client comes from.
     """
-    accounts = rows(
+    limited = rows(
         connection,
         "SELECT User AS user, Host AS host FROM mysql.user WHERE account_locked = 'N'"
         " AND Host NOT IN ('%', '', 'localhost') ORDER BY 1, 2 LIMIT 100",
     )
     hosts = (settings.bind_host, *(each.host for each in settings.peers.values()))
     if all(map(_is_loopback, hosts)):  # Every client is then local, as these accounts require.
-        accounts = [row for row in accounts if not str(row["host"]).startswith(("127.", "::1"))]
+        limited = [row for row in limited if not str(row["host"]).startswith(("127.", "::1"))]
     names = [
-        f"{row['user']}@{row['host']}" for row in accounts if not is_own_account(str(row["user"]))
+        f"{row['user']}@{row['host']}" for row in limited if not is_own_account(str(row["user"]))
     ]
     if names:
         yield Finding(

@@ -131,7 +131,6 @@ class BinlogEngine(ReleasedNames, ABC):
         self.upgrader = make.upgrader(settings, self._process, self._seals, self.stop, clock)
         self._needs_salvage = False
         self._lacks_tables = False
-        """Whether primacy's own tables were missing at the last check, to report that only once."""
         self._salvage_failure: str | None = None
         """The error of the last salvage since the server started."""
         self._liveness = LivenessTracker(clock, health_s=settings.timing.health_s)
@@ -147,23 +146,22 @@ class BinlogEngine(ReleasedNames, ABC):
         """Take control of a server that is already running, and return whether there is one."""
         await to_its_end(self._directory.restore_old)
         self._bind_notes()
-        is_running = await self._process.attach()
-        # `is_step_due` means that the system tables still have to be upgraded.
-        if is_running and (self._lifecycle.is_step_due or await self._lifecycle.must_restart()):
+        is_found = await self._process.attach()
+        if is_found and (self._lifecycle.is_step_due or await self._lifecycle.must_restart()):
             await self.stop()  # The next start completes what the previous agent began.
             return False
-        if is_running:
+        if is_found:
             await self._upkeep.accounts.repair_if_refused(self._server.health)
             with suppress(Rejected):  # A server that still refuses the agent counts as hung.
                 if await self._answers():
                     self._needs_salvage = await self._receiver.has_unapplied_relay_log()
-        return is_running
+        return is_found
 
     # -- observation
 
     async def observe(self) -> Observation:
         """Describe the server within a fixed time, with any findings about a failed start."""
-        observed = await probe_server(
+        seen = await probe_server(
             self._directory.state(),
             self._process,
             observe=self._observe_once,
@@ -171,11 +169,10 @@ class BinlogEngine(ReleasedNames, ABC):
             watching=self._liveness,
             is_starting=lambda: self._lifecycle.is_starting,
         )
-        observed = self.upgrader.installed.added_to(observed)
-        settings_error = self._lifecycle.settings_error
-        start_failure = self._lifecycle.outside_failure
-        findings = [*observed.findings, *self._notices.current()]
-        if start_failure and observed.state is ServerState.STOPPED:
+        seen = self.upgrader.installed.added_to(seen)
+        error, failure = self._lifecycle.settings_error, self._lifecycle.outside_failure
+        findings = [*seen.findings, *self._notices.current()]
+        if failure and seen.state is ServerState.STOPPED:
             remedy = (
                 "Remove the cause; the agent keeps trying. If it is in the data and another node"
                 f" is primary, run `primacy reinit {self._settings.node}`."
@@ -185,31 +182,27 @@ class BinlogEngine(ReleasedNames, ABC):
                 Finding(
                     "database",
                     "critical",
-                    start_failure,
+                    failure,
                     remedy,
                     is_problem=True,
                     code=FindingCode.START_FAILED,
                 ),
             )
-            observed = replace(observed, is_copy_useless=True)
+            seen = replace(seen, is_copy_useless=True)
         elif self._lifecycle.has_exited_for_outside_cause:
-            observed = replace(observed, is_copy_useless=True)
+            seen = replace(seen, is_copy_useless=True)
         return replace(
-            observed,
+            seen,
             is_disk_full=self._directory.is_full(),
-            warnings=tuple(filter(None, (settings_error, *observed.warnings))),
+            warnings=tuple(filter(None, (error, *seen.warnings))),
             findings=tuple(findings),
-            settings_error=settings_error,
+            settings_error=error,
             bin_dir=self.upgrader.bin_dir,
             local_objects=self._upkeep.audit.local_objects,
         )
 
     async def _observe_once(self) -> Observation:
-        """Run a health check and the repairs that follow it, and describe the server.
-
-        If the server refuses the agent's account, that is repaired and the check is repeated once.
-        `is_undecided` means that this replica has writes of its own which may yet prove harmless.
-        """
+        """Run a health check and the repairs that follow it, and describe the server."""
         if self._lifecycle.is_step_due:
             return self._silent(ServerState.STOPPED, "its system tables are being upgraded")
         try:
@@ -224,8 +217,8 @@ class BinlogEngine(ReleasedNames, ABC):
         if reason := self._follower.relay_watch.check(status):
             return self._silent(ServerState.HUNG, reason)
         # `_continuity` notices a reset log or a replication filter, which falsify the position.
-        may_check_continuity = not (is_undecided or self._lifecycle.is_starting)
-        if may_check_continuity and not await self._continuity.check(status):
+        is_settled = not (is_undecided or self._lifecycle.is_starting)
+        if is_settled and not await self._continuity.check(status):
             raise Unavailable("the server's position cannot be trusted", hint="See the findings.")
         await self._scheduler.repair()
         await self._stalled.wake(status)
@@ -263,8 +256,8 @@ class BinlogEngine(ReleasedNames, ABC):
 
     def _remember(self, status: Status, seen: Observation) -> None:
         """Persist the newest epoch row, to avoid reading the whole log once the server is down."""
-        newest_row = status.newest_row
-        row = None if newest_row is None else branch_of(newest_row)
+        newest = status.newest_row
+        row = None if newest is None else branch_of(newest)
         with suppress(OSError):  # If the disk is full, the next check tries again.
             self._seals.note(row=row, is_written_on=seen.is_errant)
 
@@ -406,19 +399,19 @@ class BinlogEngine(ReleasedNames, ABC):
             raise Conflict("the server is running", hint="Stop it before reading its logs.")
         await self._lifecycle.correct_log()
         notes = self._seals.notes
-        remembered = Remembered(
+        known = Remembered(
             base=self._directory.base, row=notes.row, is_written_on=notes.is_written_on
         )
         with self.damage.reading_own_files():
-            diverged = await self._save_diverged(branches, remembered)
+            found = await self._save_diverged(branches, known)
         self._emit(
             "diverged-saved",
-            epoch=diverged.epoch,
-            count=diverged.count,
-            own_count=diverged.own_count,
-            path=diverged.path,
+            epoch=found.epoch,
+            count=found.count,
+            own_count=found.own_count,
+            path=found.path,
         )
-        return diverged
+        return found
 
     @abstractmethod
     async def _save_diverged(self, branches: Sequence[Branch], known: Remembered) -> Diverged:
@@ -545,8 +538,8 @@ class BinlogEngine(ReleasedNames, ABC):
         if self._process.is_alive() and not await self._answers():
             await self._lifecycle.kill()  # Everything that a hung server holds is on its disk.
         if not self._process.is_alive():
-            if logged_position := await position_in_files(self._seals.notes, self._log_end):
-                position, text = logged_position
+            if found := await position_in_files(self._seals.notes, self._log_end):
+                position, text = found
                 reason = "a former primary; position read from its logs"
                 seen = self._silent(ServerState.STOPPED, reason)
                 return replace(seen, received=position, applied=position, position_text=text)
@@ -600,8 +593,8 @@ class BinlogEngine(ReleasedNames, ABC):
         mark = self._directory.mark()
         refusal = self._follower.refusal
         upstream = self._follower.upstream_node(status.upstream)
-        newest_row = status.newest_row
-        primary = self._follower.primary or (upstream if newest_row is None else newest_row.node)
+        newest = status.newest_row
+        primary = self._follower.primary or (upstream if newest is None else newest.node)
         known = Known(
             notes=self._seals.notes,
             incarnation=None if mark is None else mark.incarnation,

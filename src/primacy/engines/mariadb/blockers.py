@@ -39,24 +39,20 @@ _SERVER_USERS = ("system user", "event_scheduler", "unauthenticated user")
 
 def waits_for_lock(connection: Connection) -> bool:
     """Return whether replication or the agent is waiting for a lock."""
-    internal_sessions = filter(_is_internal, rows(connection, _SESSIONS))
-    row_lock_waiters = {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}
-    return any(
-        each["ID"] in row_lock_waiters or _waits_for_table(each) for each in internal_sessions
-    )
+    internal = filter(_is_internal, rows(connection, _SESSIONS))
+    waiting = {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}
+    return any(each["ID"] in waiting or _waits_for_table(each) for each in internal)
 
 
 def end_blocking_clients(connection: Connection) -> list[str]:
     """End the client sessions if an internal session waits for a lock. Return their names.
 
-    Nothing is done on a primary. Nor is it on a former primary where a commit still waits for an
-    acknowledgement, because `kill` cannot end that wait.
+    A primary is left alone, and so is a former one with a waiting commit, which no kill can end.
     """
     if not is_read_only(value(connection, "SELECT @@global.read_only")):
         return []
     if int(semi_sync_counters(connection).get("source_wait_sessions", 0)):
         return []
-    # If the applier was only blocking itself, the clients are not the cause.
     if not waits_for_lock(connection) or end_position_deadlock(connection):
         return []
     clients = client_sessions(connection)
@@ -71,10 +67,10 @@ def end_position_deadlock(connection: Connection) -> bool:
     A loaded dump replaces `gtid_slave_pos`. Its statement can ask for the lock on that table before
     an earlier transaction has recorded its position there. Each then waits for the other.
     """
-    deadlocked_appliers = rows(connection, _POSITION_DEADLOCK)
-    for each in deadlocked_appliers:
+    found = rows(connection, _POSITION_DEADLOCK)
+    for each in found:
         kill(connection, each["ID"])
-    return bool(deadlocked_appliers)
+    return bool(found)
 
 
 def end_wait_for_prepared(connection: Connection) -> bool:
@@ -87,12 +83,12 @@ def end_wait_for_prepared(connection: Connection) -> bool:
     """
     if not rows(connection, "XA RECOVER") or rows(connection, _OTHER_LOCK_HOLDERS):
         return False
-    busy_appliers = {row["id"] for row in rows(connection, _BUSY_APPLIERS)}
-    if busy_appliers - {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}:
+    busy = {row["id"] for row in rows(connection, _BUSY_APPLIERS)}
+    if busy - {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}:
         return False
-    for thread in busy_appliers:
+    for thread in busy:
         kill(connection, thread)
-    return bool(busy_appliers)
+    return bool(busy)
 
 
 def client_sessions(connection: Connection) -> list[Row]:

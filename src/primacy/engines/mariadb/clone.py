@@ -160,19 +160,19 @@ class CloneServer:
             *throttle,
         ]
         # Without a checkpoint, the backup could omit an imported tablespace. A timeout does not
-        # stop the checkpoint, and `deleted_files` checks the copy in any case.
+        # stop the checkpoint, and `deleted` checks the copy in any case.
         with suppress(PrimacyError):
             await run_as_maintenance(self._settings, make_checkpoint)
         # Both come from the backup's messages: the files that it took for deleted, and the file,
         # offset and GTID at which it ended.
-        deleted_files, reported_ends = DeletedFiles(), list[tuple[str, str, str]]()
+        deleted, reported_ends = DeletedFiles(), list[tuple[str, str, str]]()
 
-        def collect_messages(lines: str) -> None:
-            deleted_files.feed(lines)
+        def read(lines: str) -> None:
+            deleted.feed(lines)
             reported_ends.extend(BACKUP_END.findall(lines))
 
         async with running(argv, has_output=True, owner=self._settings.owner) as backup:
-            backup.on_lines = collect_messages
+            backup.on_lines = read
             await self._forward(backup, writer, nonce)
             code = await backup.exit_code()
             is_ok = code == 0 and backup.error_output.endswith(SUCCESS_SUFFIX)
@@ -183,7 +183,7 @@ class CloneServer:
                     f"mariadb-backup failed: {error_message}",
                     hint="The receiving node will try again.",
                 )
-            deleted_files.check(self._settings.layout.data)
+            deleted.check(self._settings.layout.data)
             await self._check_history()  # The copy may include an errant write made meanwhile.
             trailer = (
                 await self._trailer(*reported_ends[-1])
@@ -197,23 +197,20 @@ class CloneServer:
         await wire.send_piece(writer, b"")
         await wire.send(writer, trailer)
 
-    async def _trailer(self, file: str, offset: str, reported_position: str) -> wire.Trailer:
+    async def _trailer(self, file: str, offset: str, reported: str) -> wire.Trailer:
         """Correct the position that the backup has reported, from its place in the binary log.
 
-        The reported position can be too early. A parallel applier's transaction may have been
-        committed as part of a group, while the applier still waits for the backup's lock before it
-        advances `gtid_slave_pos`.
+        Parallel appliers can have committed in another's group, and then wait for the backup's
+        lock before they advance `gtid_slave_pos`.
         """
         query, place = "SELECT BINLOG_GTID_POS(%s, %s)", (Path(file).name, int(offset))
-        logged_position = await run_as_maintenance(
-            self._settings, lambda sql: value(sql, query, *place)
-        )
+        logged = await run_as_maintenance(self._settings, lambda sql: value(sql, query, *place))
         # `advanced` takes the later of the two positions in each domain.
-        position = advanced(reported_position, str(logged_position or ""))
-        if logged_position is not None and position == reported_position:
+        position = advanced(reported, str(logged or ""))
+        if logged is not None and position == reported:
             return wire.Trailer(is_ok=True)
         # The position cannot be corrected if the log lacks it, or below feature level 8.
-        if logged_position is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
+        if logged is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
             raise Unavailable("the backup's position is not exact", hint="Try again.")
         return Trailer(is_ok=True, position=position)
 
@@ -391,7 +388,7 @@ def backup_position(incoming: Path) -> str:
 
 def backup_place(incoming: Path) -> tuple[str, int]:
     """Return the file and offset in the binary log of the server that was copied."""
-    file, offset, *_ = *_binlog_info(incoming), "", ""  # Padded, in case words are missing.
+    file, offset, *_ = *_binlog_info(incoming), "", ""
     return Path(file).name, int(offset) if offset.isdecimal() else 0
 
 

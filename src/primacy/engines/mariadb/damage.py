@@ -52,7 +52,7 @@ class InnoDbDamage(NodeDamage):
     def __init__(self, settings: MariaDbSettings, clock: Clock, events: Sink) -> None:
         super().__init__(settings.layout, self._check_data, clock, events)
         self._settings = settings
-        self._logged_files: set[str] = set()
+        self._named: set[str] = set()
         """The tablespaces that the log has named since the last check."""
 
     @contextmanager
@@ -77,7 +77,7 @@ class InnoDbDamage(NodeDamage):
 
     def _read_complaints(self, text: str) -> None:
         for line in filter(COMPLAINT.search, text.splitlines()):
-            self._logged_files.update(_TABLESPACE.findall(line))
+            self._named.update(_TABLESPACE.findall(line))
             self.request_check("the server has logged a damaged page")
 
     async def check_definitions(self) -> str:
@@ -92,14 +92,13 @@ class InnoDbDamage(NodeDamage):
         return await asyncio.to_thread(lost_definition, data)
 
     async def _check_data(self) -> str:
-        """Describe the first damage found, or return "". Files named in the log come first."""
-        if definition_damage := await self.check_definitions():
-            return definition_damage
+        if lost := await self.check_definitions():
+            return lost
         data = self._settings.layout.data
-        logged_files, self._logged_files = ({data / each for each in self._logged_files}, set())
+        named, self._named = {data / each for each in self._named}, set()
         files = await asyncio.to_thread(_tablespaces, data)
-        files.sort(key=lambda path: path not in logged_files)
-        return await self._first_damage(data, files, logged_files)
+        files.sort(key=lambda path: path not in named)
+        return await self._first_damage(data, files, named)
 
     async def check_copy(self, folder: Path, donor: str) -> None:
         """Raise `DamagedCopy` if a page in `folder` fails its checksum."""
@@ -108,14 +107,13 @@ class InnoDbDamage(NodeDamage):
             raise damaged_copy(donor, damage)
 
     async def _first_damage(
-        self, folder: Path, files: Iterable[Path], logged_files: Container[Path] = ()
+        self, folder: Path, files: Iterable[Path], named: Container[Path] = ()
     ) -> str:
-        """Describe the first page that fails its checksum twice, or return an empty string."""
         for path in files:
-            if (page := await self._bad_page(path, is_named=path in logged_files)) is None:
+            if (page := await self._bad_page(path, is_named=path in named)) is None:
                 continue
             await self._clock.sleep(CONFIRM_AFTER_S)
-            if await self._bad_page(path, is_named=path in logged_files) == page:
+            if await self._bad_page(path, is_named=path in named) == page:
                 return f"page {page} of {path.relative_to(folder)} fails its checksum"
         return ""
 
@@ -131,8 +129,7 @@ class InnoDbDamage(NodeDamage):
             header = os.pread(file.fileno(), _FLAGS_AT + 4, 0)
             if is_mysql and int.from_bytes(header[_FLAGS_AT:]) & _ENCRYPTED_IN_MYSQL:
                 return None
-            is_header_written = any(header)
-            if not (is_mysql or is_named or is_header_written):
+            if not (is_mysql or is_named or any(header)):
                 return None
             argv = [self._program(), "-"]
             _, output = await run_collecting(argv, stdin=file, owner=self._settings.owner)
@@ -142,8 +139,8 @@ class InnoDbDamage(NodeDamage):
     def _program(self) -> str:
         """Prefer the program of the server's own installation."""
         folder = Path(program_path(self._settings.installed.server)).parent
-        candidates = (each / "innochecksum" for each in (folder, folder.with_name("bin")))
-        return str(next((each for each in candidates if each.exists()), "innochecksum"))
+        beside = (each / "innochecksum" for each in (folder, folder.with_name("bin")))
+        return str(next((each for each in beside if each.exists()), "innochecksum"))
 
 
 def _tablespaces(folder: Path) -> list[Path]:
@@ -157,5 +154,5 @@ def _read_from(log: Path, offset: int) -> tuple[str, int]:
         file.seek(start)
         content = file.read(READ_BYTES_MAX)
     # A line that fills the whole read is taken as it is, so that reading goes on.
-    length = content.rfind(b"\n") + 1 or (len(content) if len(content) == READ_BYTES_MAX else 0)
-    return content[:length].decode(errors="replace"), start + length
+    whole = content.rfind(b"\n") + 1 or (len(content) if len(content) == READ_BYTES_MAX else 0)
+    return content[:whole].decode(errors="replace"), start + whole

@@ -57,7 +57,7 @@ class _Dictionary(msgspec.Struct):
 
 
 class _SdiFile(msgspec.Struct):
-    """The JSON in a `.sdi` file. An InnoDB table has no such file."""
+    """MySQL's description of a table. Only InnoDB keeps it in the table's own file instead."""
 
     dd_object: _Dictionary
 
@@ -68,17 +68,14 @@ RESERVED_NAME = Obstacle("the database name `primacy` is reserved", "Move its ta
 def not_innodb(tables: list[Table]) -> list[Obstacle]:
     statements = (f"`ALTER TABLE {each} ENGINE = InnoDB`" for each in tables[:NAMES_SHOWN])
     rest = ", and likewise the others" if len(tables) > NAMES_SHOWN else ""
-    return _obstacle_for(tables, "do not use InnoDB", f"Run {', '.join(statements)}{rest}.")
+    return _about(tables, "do not use InnoDB", f"Run {', '.join(statements)}{rest}.")
 
 
 def outside(tables: list[Table]) -> list[Obstacle]:
-    return _obstacle_for(
-        tables, "are outside the data directory", "Recreate them without DATA DIRECTORY."
-    )
+    return _about(tables, "are outside the data directory", "Recreate them without DATA DIRECTORY.")
 
 
-def _obstacle_for(tables: list[Table], problem: str, remedy: str) -> list[Obstacle]:
-    """Return one obstacle that names the tables, or none if `tables` is empty."""
+def _about(tables: list[Table], problem: str, remedy: str) -> list[Obstacle]:
     names = ", ".join(map(str, tables[:NAMES_SHOWN]))
     more = f" and {len(tables) - NAMES_SHOWN} more" if len(tables) > NAMES_SHOWN else ""
     return [Obstacle(f"these tables {problem}: {names}{more}", remedy)] if tables else []
@@ -88,16 +85,14 @@ def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
     """Check a data directory of either engine. `variables` are the configured ones."""
     # Plugin engines are accepted if the configuration enforces an engine other than InnoDB.
     allows_plugins = variables.get("enforce_storage_engine", "InnoDB").lower() not in ("innodb", "")
-    non_innodb_tables: list[Table] = []
-    outside_tables: list[Table] = []
+    other_engines: list[Table] = []
+    linked: list[Table] = []
     for folder in user_schemas(data):
         with suppress(FileNotFoundError):  # The database was dropped meanwhile.
             names = {name for name in os.listdir(folder) if not name.startswith("#")}  # noqa: PTH208 - much faster with many tables.
-            non_innodb_tables += _non_innodb_in(folder, names, allows_plugins=allows_plugins)
-            outside_tables += [
-                _table_of_file(folder / name) for name in names if name.endswith(".isl")
-            ]
-    return [*not_innodb(sorted(non_innodb_tables)), *outside(sorted(outside_tables))]
+            other_engines += _not_innodb(folder, names, allows_plugins=allows_plugins)
+            linked += [_named_by(folder / name) for name in names if name.endswith(".isl")]
+    return [*not_innodb(sorted(other_engines)), *outside(sorted(linked))]
 
 
 def outside_mysql(data: Path) -> list[Obstacle]:
@@ -113,7 +108,7 @@ def outside_mysql(data: Path) -> list[Obstacle]:
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as dictionary,
     ):
         paths = {Path(each.decode()) for each in _ABSOLUTE_FILE.findall(dictionary)}
-    return outside(sorted(_table_of_file(path) for path in paths if os.path.isfile(path)))  # noqa: PTH113 - it never raises.
+    return outside(sorted(_named_by(path) for path in paths if os.path.isfile(path)))  # noqa: PTH113 - it never raises.
 
 
 def has_reserved_name(data: Path) -> bool:
@@ -146,18 +141,17 @@ def user_schemas(data: Path) -> list[Path]:
     ]
 
 
-def _non_innodb_in(folder: Path, names: set[str], *, allows_plugins: bool) -> Iterator[Table]:
-    """Yield the tables that do not use InnoDB, given the `names` of a database's files."""
+def _not_innodb(folder: Path, names: set[str], *, allows_plugins: bool) -> Iterator[Table]:
     for name in names:
         with suppress(FileNotFoundError, msgspec.DecodeError):  # It is being created or dropped.
             if name.endswith(".sdi"):
-                table = msgspec.json.decode((folder / name).read_bytes(), type=_SdiFile).dd_object
-                yield Table(table.schema_ref, table.name)
+                found = msgspec.json.decode((folder / name).read_bytes(), type=_SdiFile).dd_object
+                yield Table(found.schema_ref, found.name)
             elif name.endswith(".frm") and f"{name[:-4]}.ibd" not in names:
                 engine = _engine_in(folder / name)
                 is_plugin = engine > _FRM_LAST_BUILT_IN
                 if engine != _FRM_INNODB and not (is_plugin and allows_plugins):
-                    yield _table_of_file(folder / name)
+                    yield _named_by(folder / name)
 
 
 def _engine_in(definition: Path) -> int:
@@ -170,7 +164,7 @@ def _engine_in(definition: Path) -> int:
     return header[61] if header[3] == _FRM_PARTITIONED else header[3]
 
 
-def _table_of_file(path: Path) -> Table:
+def _named_by(path: Path) -> Table:
     """Return the table to which a file belongs. In its name, `@002d` stands for `-`, and so on."""
 
     def decoded(name: str) -> str:

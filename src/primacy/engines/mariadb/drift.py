@@ -71,7 +71,7 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
         required.pop("require_secure_transport", None)  # Replicas connect either way.
     supported = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
     required = {name: value for name, value in required.items() if name in supported}
-    # The default of `sql_select_limit` is the largest value, which means no limit.
+    # The default is the largest value, which means no limit.
     required["sql_select_limit"] = options.get("sql_select_limit", str(2**64 - 1))
     return {**required, "server_id": options.get("server_id", "0")}
 
@@ -93,7 +93,6 @@ def repair_drift(
     server_id = int(str(actual["server_id"]))
     required = dict(required)
     # This is positive only at a linked site, which has another server ID and domain by design.
-    # There, the server ID is left alone, and the GTID domain must be the site's.
     site_domain = server_id - SERVER_ID_BASE
     node_number = int(required["server_id"]) // SERVER_IDS_PER_NODE
     is_in_range = server_id // SERVER_IDS_PER_NODE == node_number  # Each start has another id.
@@ -102,21 +101,17 @@ def repair_drift(
     if site_domain > 0 and "gtid_domain_id" in required:
         required = {} if actual["is_linking"] else {**required, "gtid_domain_id": str(site_domain)}
     reports = []
-    for name, expected in required.items():
+    for name, wanted in required.items():
         current = "" if actual[name] is None else str(actual[name])
         # Any `sql_select_limit` is allowed except 0, at which no replica can connect.
         is_exempt = name == "sql_select_limit" and current != "0"
-        if is_exempt or current in (expected, _AS_SELECTED.get(expected)):
+        if is_exempt or current in (wanted, _AS_SELECTED.get(wanted)):
             continue
         if name == "sync_relay_log" and not (actual[ack_switch] and receives_directly()):
             continue
-        outcome = f"it was reset to {expected!r}"
+        outcome = f"it was reset to {wanted!r}"
         try:
-            rows(
-                connection,
-                f"SET GLOBAL {name} = %s",
-                int(expected) if expected.isdigit() else expected,
-            )
+            rows(connection, f"SET GLOBAL {name} = %s", int(wanted) if wanted.isdigit() else wanted)
         except pymysql.MySQLError as error:
             if not connection.open:
                 raise

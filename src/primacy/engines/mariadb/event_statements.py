@@ -16,7 +16,7 @@ EventName = tuple[str, str]
 """The schema and the lower-case name: event names are case-insensitive."""
 
 HEAD_BYTES_MAX = 1 << 16
-# The delimiter with which `mariadb-binlog` and `mysqlbinlog` end each statement.
+# The delimiter with which those programs end each statement.
 _END = b"/*!*/;"
 _HEAD = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
@@ -54,15 +54,14 @@ class EventStatements:
         if words[:1] == ["USE"]:
             self._schema = _unquoted(tokens[1])
         if words[:2] == ["DROP", "EVENT"]:
-            name, _ = self._read_name(tokens, 4 if words[2] == "IF" else 2)  # Skips IF EXISTS.
-            self.enabled.pop(name, None)
+            self.enabled.pop(self._name(tokens, 4 if words[2] == "IF" else 2)[0], None)
         head = _HEAD.match(" ".join(words))
         if head is None:
             return
-        at = len(head[0].split())  # The index of the next token to read.
+        at = len(head[0].split())
         is_conditional = words[at] == "IF"
         # Skip the three words of IF NOT EXISTS.
-        name, at = self._read_name(tokens, at + 3 if is_conditional else at)
+        name, at = self._name(tokens, at + 3 if is_conditional else at)
         if is_conditional and name in self.enabled:
             return
         # A new event is enabled by default. An altered one keeps its state, which None leaves
@@ -72,13 +71,13 @@ class EventStatements:
         if "DO" in words[at:]:
             del words[words.index("DO", at) :]
         if "RENAME" in words[at:]:
-            name, at = self._read_name(tokens, words.index("RENAME", at) + 2)
+            name, at = self._name(tokens, words.index("RENAME", at) + 2)
         if {"ENABLE", "DISABLE"} & set(words[at:]):
             state = "ENABLE" in words[at:]
         if state is not None:
             self.enabled[name] = state
 
-    def _read_name(self, tokens: list[str], at: int) -> tuple[EventName, int]:
+    def _name(self, tokens: list[str], at: int) -> tuple[EventName, int]:
         """Return the name that begins at `at`, and the index of the token after it."""
         if tokens[at + 1 : at + 2] == ["."]:
             return (_unquoted(tokens[at]), _unquoted(tokens[at + 2]).lower()), at + 3

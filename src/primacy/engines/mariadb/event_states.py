@@ -81,10 +81,10 @@ def record_events(connection: Connection, *, may_create: bool) -> bool:
         if not current.events or not may_create:
             return False
         rows(connection, EVENTS_TABLE)
-    else:
-        is_unchanged = (current.events, current.settled()) == (record.events, record.settled())
-        if is_unchanged and current.taken_s - record.taken_s < RENEWED_EVERY_S:
-            return True
+    elif (current.events, current.settled()) == (record.events, record.settled()) and (
+        current.taken_s - record.taken_s < RENEWED_EVERY_S
+    ):
+        return True
     rows(connection, "REPLACE INTO primacy.events VALUES (1, %s)", msgspec.json.encode(current))
     return True
 
@@ -97,21 +97,19 @@ async def previous_states(
     The record answers for the events that are settled in it and unchanged. For the others, the
     binary log is read from shortly before the record, or without one from before the oldest change.
     """
-    baseline = record or EventRecord(min(each.altered_s for each in events), ())
-    recorded_states = {each.key: each.status == "ENABLED" for each in baseline.events}
-    settled_events = baseline.settled()
-    changed_events = {
-        each.key for each in events if (each.key, each.altered_s) not in settled_events
-    }
-    if not changed_events:
-        return recorded_states
-    statements = EventStatements(dict(recorded_states))
+    known = record or EventRecord(min(each.altered_s for each in events), ())
+    enabled = {each.key: each.status == "ENABLED" for each in known.events}
+    settled = known.settled()
+    changed = {each.key for each in events if (each.key, each.altered_s) not in settled}
+    if not changed:
+        return enabled
+    statements = EventStatements(dict(enabled))
     try:
         async with asyncio.timeout(settings.timing.command_s):
-            await feed_statements(settings, baseline.taken_s - RENEWED_EVERY_S, statements.feed)
+            await feed_statements(settings, known.taken_s - RENEWED_EVERY_S, statements.feed)
     except (TimeoutError, PrimacyError):
-        statements.enabled.clear()  # The states of the changed events are then unknown.
+        statements.enabled.clear()
     return {
-        **{key: state for key, state in recorded_states.items() if key not in changed_events},
-        **{key: state for key, state in statements.enabled.items() if key in changed_events},
+        **{key: state for key, state in enabled.items() if key not in changed},
+        **{key: state for key, state in statements.enabled.items() if key in changed},
     }

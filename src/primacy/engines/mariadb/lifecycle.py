@@ -174,12 +174,7 @@ class Lifecycle:
         return (status is None or status.may_end_falsely) and await self._correction() is not None
 
     async def _correction(self) -> Correction | None:
-        """Return what `correct_log` has to change, or None. See `recovery/log_correction.py`.
-
-        A linked site has a search of its own. MySQL needs no correction, and neither does a former
-        primary whose log has not been cut. One whose log has been cut is checked only for a false
-        position.
-        """
+        """Return what `correct_log` has to change, or None. See `recovery/log_correction.py`."""
         notes, data = self._notes.notes, self._settings.layout.data
         if read_identity(data) is not None:
             return await asyncio.to_thread(site_recovery.find_site_correction, data)
@@ -201,10 +196,8 @@ class Lifecycle:
             except PrimacyError:
                 await self.kill()  # The next start tries again.
                 raise
-            installations = msgspec.structs.replace(
-                read_installations(state_dir), is_step_due=False
-            )
-            await to_its_end(write_installations, state_dir, installations)
+            done = msgspec.structs.replace(read_installations(state_dir), is_step_due=False)
+            await to_its_end(write_installations, state_dir, done)
             self.is_step_due = False
 
     async def _upgrade_tables(self) -> None:
@@ -222,25 +215,23 @@ class Lifecycle:
         be applied again.
         """
         settings = replace(self._settings, server_id=await self._number.get())
-        configured_tuning = Tuning(settings.buffer_pool_bytes, dict(settings.further))
-        last_working_tuning = self._working_tuning()
+        wanted = Tuning(settings.buffer_pool_bytes, dict(settings.further))
+        working = self._working_tuning()
         self.settings_error = ""
         try:
             await self._launch(settings, as_primary=as_primary)
         except Rejected as error:
-            if last_working_tuning in (None, configured_tuning) or self._process.is_alive():
+            if working in (None, wanted) or self._process.is_alive():
                 raise
-            previous_settings = replace(settings, **msgspec.to_builtins(last_working_tuning))
-            await self._launch(previous_settings, as_primary=as_primary)
+            previous = replace(settings, **msgspec.to_builtins(working))
+            await self._launch(previous, as_primary=as_primary)
             self.settings_error = (
                 f"the server runs with its previous settings, because with the new ones"
                 f" {error.what}. Correct them, or apply the previous configuration file"
             )
             return
-        if last_working_tuning != configured_tuning:
-            await to_its_end(
-                replace_durably, self._working_file, msgspec.json.encode(configured_tuning)
-            )
+        if working != wanted:
+            await to_its_end(replace_durably, self._working_file, msgspec.json.encode(wanted))
 
     def _working_tuning(self) -> Tuning | None:
         """Return the settings with which the server last started, or None if they are unknown."""
@@ -259,9 +250,8 @@ class Lifecycle:
         )
 
     # Prepares the files, starts the server, and waits until it answers. The log is cut only if
-    # the node was a primary and is to become a replica, `before_launch` allows it, and the log has
-    # no interrupted creation of a table. After one of the three failures that the introduction
-    # names, the start is tried once more.
+    # that is wanted, `before_launch` allows it, and the log has no interrupted creation of a table.
+    # After one of the three failures that the introduction names, the start is tried once more.
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
         site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
@@ -298,14 +288,14 @@ class Lifecycle:
             *([_NO_NETWORK] if self._is_private else []),
             *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
         ]
-        uncut_argv = [*argv, *self._recovery_options(is_to_be_cut=False)]
+        uncut = [*argv, *self._recovery_options(is_to_be_cut=False)]
         argv += self._recovery_options(is_to_be_cut=is_to_be_cut)
         await self._process.start(argv)
         try:
             await self._ready()
         except (Rejected, Conflict) as error:
             if is_to_be_cut and _REFUSES_CUT in error.what:
-                argv = uncut_argv  # It has changed nothing. The data then matches the whole log.
+                argv = uncut  # It has changed nothing. The data then matches the whole log.
             elif have_prevented_start(error) and self._is_new_copy():
                 await self._roll_back_orphans(argv)
             elif _LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error):

@@ -18,7 +18,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.replication.records import EXTENSION, GLOBAL_VARIABLE, SERVER_OBJECT, LocalObject
 
 OBJECTS_MAX = 20
-"""The most objects that one query contributes to the list."""
+"""Of each kind."""
 
 _SHARED = (
     (EXTENSION, "SELECT name, '' FROM mysql.plugin"),
@@ -84,12 +84,10 @@ def read_local_objects(
     def is_changed(name: str, text: str) -> bool:
         if WATCHED.fullmatch(name) or _SET_BY_AGENT.fullmatch(name):
             return False
-        baseline_values = (
-            _normalised(each[name]) for each in (configured, first_values) if name in each
-        )
-        return _normalised(text) not in baseline_values
+        usual = (_normalised(each[name]) for each in (configured, first_values) if name in each)
+        return _normalised(text) not in usual
 
-    def read_kind(kind: str, query: str) -> Iterator[LocalObject]:
+    def read(kind: str, query: str) -> Iterator[LocalObject]:
         with suppress(pymysql.ProgrammingError):  # Loading a dump drops the system tables.
             for row in rows(connection, f"{query} ORDER BY 1"):
                 name, text = map(str, row.values())
@@ -97,7 +95,7 @@ def read_local_objects(
                     yield LocalObject(kind, name, is_copy=True, checksum=zlib.crc32(text.encode()))
 
     queries = _QUERIES[settings.dialect.engine]
-    return tuple(each for query in queries for each in list(read_kind(*query))[:OBJECTS_MAX])
+    return tuple(each for query in queries for each in list(read(*query))[:OBJECTS_MAX])
 
 
 def _normalised(text: str) -> str:

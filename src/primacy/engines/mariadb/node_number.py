@@ -40,7 +40,7 @@ class NodeNumber:
         number = self._read()
         if number is None:
             number = await self._claim(None, is_bootstrap=is_bootstrap)
-        if self._number_in_own_file() != number:
+        if self._noted() != number:
             await to_its_end(replace_durably, self._file, b"%d\n" % number)
         return number
 
@@ -60,39 +60,35 @@ class NodeNumber:
 
         Returns None if neither has one, or if they disagree, since a damaged one may hold a peer's.
         """
-        own_number, option_number = self._number_in_own_file(), self._number_in_option_file()
+        noted, configured = self._noted(), self._configured()
         if not self._file.exists():
-            return option_number
-        return own_number if option_number in (None, own_number) else None
+            return configured
+        return noted if configured in (None, noted) else None
 
-    def _number_in_own_file(self) -> int | None:
+    def _noted(self) -> int | None:
         text = self._file.read_bytes().strip() if self._file.exists() else b""
         return int(text) if text.isdigit() else None
 
-    def _number_in_option_file(self) -> int | None:
+    def _configured(self) -> int | None:
         options = self._settings.layout.config_file
         text = options.read_bytes() if options.exists() else b""
         found = re.search(rb"^server_id +=\s*(\d+)", text, re.MULTILINE)
         return int(found[1]) // SERVER_IDS_PER_NODE if found else None
 
-    async def _claim(self, existing_number: int | None, *, is_bootstrap: bool) -> int:
-        """Return this node's number in the store. If it has none, enter the given or a new one."""
+    async def _claim(self, own: int | None, *, is_bootstrap: bool) -> int:
+        """Return this node's number in the store, after entering `own` or a new one if needed."""
         node, store = self._settings.node, self._store
         if store is None:
-            return existing_number or self._settings.server_id
+            return own or self._settings.server_id
         while True:
             items = (await store.range(NUMBERS_KEY)).items
             numbers = msgspec.json.decode(items[0].value if items else b"{}", type=dict[str, int])
             if node in numbers:
                 return numbers[node]
             if is_bootstrap and not numbers:
-                numbers = {
-                    name: number for number, name in enumerate(sorted(self._settings.peers), 1)
-                }
+                numbers = {name: at for at, name in enumerate(sorted(self._settings.peers), 1)}
             else:
-                numbers[node] = (
-                    existing_number or max([FIRST_FOR_JOINING - 1, *numbers.values()]) + 1
-                )
+                numbers[node] = own or max([FIRST_FOR_JOINING - 1, *numbers.values()]) + 1
             if numbers[node] > NUMBER_MAX:
                 raise Rejected(
                     f"this cluster has used all {NUMBER_MAX} node numbers",

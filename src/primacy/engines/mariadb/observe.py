@@ -195,8 +195,8 @@ class Status:
     @property
     def newest_row(self) -> EpochRow | None:
         """The newest epoch row up to `log_end`, ignoring any written since that was read."""
-        begun_rows = [row for row in self.epochs if row.sequence <= self.log_end]
-        return max(begun_rows, key=lambda row: row.epoch, default=None)
+        begun = [row for row in self.epochs if row.sequence <= self.log_end]
+        return max(begun, key=lambda row: row.epoch, default=None)
 
     @property
     def errant(self) -> tuple[Gtid, ...]:
@@ -204,8 +204,8 @@ class Status:
         newest = self.newest_row
         if newest is None:
             return ()
-        errant_gtids = errant(self.written, self.author, newest.node, newest.sequence)
-        return tuple(sorted(errant_gtids, key=lambda each: each.sequence))
+        found = errant(self.written, self.author, newest.node, newest.sequence)
+        return tuple(sorted(found, key=lambda each: each.sequence))
 
     @property
     def may_end_falsely(self) -> bool:
@@ -227,15 +227,13 @@ class Status:
     @property
     def applied_sequence(self) -> int:
         """The last sequence written or applied here, not counting errant transactions."""
-        errant_gtids = self.errant
-        if not errant_gtids:
+        own = self.errant
+        if not own:
             return self.log_end
-        shared_gtids = [
-            each for each in self.written if each.domain == DOMAIN and each not in errant_gtids
-        ]
-        last_shared = max((each.sequence for each in shared_gtids), default=0)
+        shared = [each for each in self.written if each.domain == DOMAIN and each not in own]
+        last = max((each.sequence for each in shared), default=0)
         # The primary's transaction with the errant sequence is missing, even if later ones are not.
-        return min(last_shared, errant_gtids[0].sequence - 1)
+        return min(last, own[0].sequence - 1)
 
     @property
     def received_sequence(self) -> int:
@@ -245,8 +243,8 @@ class Status:
 
     def position_of(self, sequence: int) -> Position:
         """Pair `sequence` with the epoch of the newest applied row at or below it."""
-        begun_epochs = [row.epoch for row in self.epochs if row.sequence <= sequence]
-        return Position(max(begun_epochs, default=Epoch(0)), sequence)
+        begun = [row.epoch for row in self.epochs if row.sequence <= sequence]
+        return Position(max(begun, default=Epoch(0)), sequence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,9 +279,7 @@ def check_health(connection: Connection) -> None:
 
 def read_status(connection: Connection, node: NodeId, *, waits: bool = True) -> Status:
     """Read the status of the server of `node`. Unless it `waits`, locked tables are left out."""
-    # The received position is read first, so it can be older than the applied one.
-    # `Status.received_sequence` takes the higher of the two.
-    upstream = read_upstream(connection)
+    upstream = read_upstream(connection)  # Read first; received is then raised to at least applied.
     positions = rows(connection, _POSITIONS)[0]
     tables = read_tables(connection, waits=waits)
     counters = semi_sync_counters(connection)
@@ -324,11 +320,9 @@ def semi_sync_counters(connection: Connection) -> dict[str, str]:
 
 def read_receivers(connection: Connection) -> tuple[dict[NodeId, int], frozenset[str]]:
     """Return the replication connections of each node, and the other accounts that read the log."""
-    connection_counts = {
-        str(row["name"]): _number(row, "count") for row in rows(connection, _RECEIVERS)
-    }
-    nodes = {account: node_of_account(account) for account in connection_counts}
-    receivers = {node: connection_counts[name] for name, node in nodes.items() if node is not None}
+    attached = {str(row["name"]): _number(row, "count") for row in rows(connection, _RECEIVERS)}
+    nodes = {account: node_of_account(account) for account in attached}
+    receivers = {node: attached[name] for name, node in nodes.items() if node is not None}
     return receivers, frozenset(name for name, node in nodes.items() if node is None)
 
 
@@ -352,7 +346,7 @@ def unless_missing(query: Callable[[], T]) -> T | None:
 
 def read_tables(connection: Connection, *, waits: bool) -> Tables:
     """Read whatever can be read. If it `waits`, a lock timeout is raised."""
-    failed_queries: list[str] = []
+    damaged: list[str] = []
 
     def read(query: str, convert: Callable[[list[Row]], T]) -> T | None:
         try:
@@ -367,18 +361,18 @@ def read_tables(connection: Connection, *, waits: bool) -> Tables:
                 return None
         except ValueError:
             pass  # A column has another type.
-        failed_queries.append(query)
+        damaged.append(query)
         return None
 
     epochs = read(_EPOCHS, _epoch_rows)
-    heartbeat = read(_HEARTBEAT, lambda result: sum(_number(row, "n") for row in result))
+    heartbeat = read(_HEARTBEAT, lambda found: sum(_number(row, "n") for row in found))
     # Only the two tables above count, since the accounts are not in the `primacy` database.
-    is_damaged = bool(failed_queries)
-    locked_nodes = read(
+    is_damaged = bool(damaged)
+    locked = read(
         _LOCKED_IN_MARIADB if is_mariadb(connection) else _LOCKED_IN_MYSQL,
-        lambda result: frozenset(filter(None, (node_of_account(str(it["name"])) for it in result))),
+        lambda found: frozenset(filter(None, (node_of_account(str(it["name"])) for it in found))),
     )
-    return Tables(epochs or (), heartbeat or 0, locked_nodes, is_damaged)
+    return Tables(epochs or (), heartbeat or 0, locked, is_damaged)
 
 
 def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
@@ -401,10 +395,10 @@ def available_epochs(connection: Connection) -> tuple[EpochRow, ...]:
         return ()
 
 
-def _epoch_rows(result: list[Row]) -> tuple[EpochRow, ...]:
+def _epoch_rows(found: list[Row]) -> tuple[EpochRow, ...]:
     return tuple(
         EpochRow(Epoch(_number(row, "epoch")), NodeId(str(row["node"])), _number(row, "sequence"))
-        for row in result
+        for row in found
     )
 
 
@@ -417,8 +411,8 @@ def _without_lock_wait(connection: Connection, select: str) -> str:
 
 def read_upstream(connection: Connection) -> Upstream | None:
     """Return the state of replication, or None if no upstream is configured."""
-    result = rows(connection, "SHOW SLAVE STATUS")
-    return upstream_of(result[0]) if result else None
+    found = rows(connection, "SHOW SLAVE STATUS")
+    return upstream_of(found[0]) if found else None
 
 
 def upstream_of(row: Row) -> Upstream:

@@ -35,14 +35,13 @@ class Overruling:
         """
         self._seals.overrule(epoch)
         status = await self._server.status()
-        previous = self._tried_at
-        self._tried_at = self._seals.notes.starts, status.applied_sequence
+        before, self._tried_at = self._tried_at, (self._seals.notes.starts, status.applied_sequence)
         await self._server.execute(f"SET GLOBAL {self._variable} = IDEMPOTENT")
         if self._dialect.engine == "mariadb" and are_threads_down(status.upstream):
             await self._receiver.salvage()  # Starting a thread would discard the relay log.
         else:
             await self._server.execute("START REPLICA SQL_THREAD")
-        if previous == self._tried_at:
+        if before == self._tried_at:
             raise Conflict(
                 "a transaction still does not fit", hint="Run `primacy reinit` for this node."
             )

@@ -16,7 +16,9 @@ stopped. `settle` therefore comes before any of these:
 
 A thread that finds the disk full sleeps for a minute, even if space is freed sooner.
 
-A `creation` is a `CREATE TABLE ... SELECT`, whose table a rollback does not remove.
+To *seal* is to stop receiving and to report the final position for an election. A replica's own
+writes are *errant*. A `creation` is a `CREATE TABLE ... SELECT`, whose table a rollback does not
+remove.
 
 The *backlog* is the relay log's unapplied transactions. Its `last` is empty if none of them is
 complete. A *false entry* is one that a crash or a rollback has left in the server's own binary log,
@@ -62,7 +64,6 @@ A semi-synchronous receiver opens a second connection to ask the primary to end 
 primary answers within this time, and a dead one refuses at once.
 """
 CUT_EVERY_S = 0.01
-"""The interval between attempts to *cut* the receiver, that is, to shut its sockets down."""
 CUTS_MAX = 150
 """Enough attempts to outlast the server's own `rpl_semi_sync_slave_kill_conn_timeout`."""
 WAIT_STEP_S = 0.5
@@ -126,9 +127,9 @@ class Receiver:
         if upstream.is_sql_stopped and not upstream.is_stopped_by_dump:
             await self._server.execute("START SLAVE SQL_THREAD")  # Keeps the relay log in use.
         stopping = self._server.begin(_stop_receiver)
-        if not await _completes(stopping, within_s=STOP_TIMEOUT_S):
+        if not await _ends(stopping, within_s=STOP_TIMEOUT_S):
             await self._kill_receiver()
-            if not await _completes(stopping, within_s=DISCONNECT_TIMEOUT_S):
+            if not await _ends(stopping, within_s=DISCONNECT_TIMEOUT_S):
                 await self._cut_receiver(stopping, upstream.address)
         await self._server.end(stopping)
 
@@ -138,16 +139,16 @@ class Receiver:
         It no longer reads or acknowledges. This only wakes it, as its timeout would; it has not
         stopped until the server confirms that.
         """
-        fields: dict[str, Value] = {"node": self._settings.node, "upstream": str(upstream)}
+        names: dict[str, Value] = {"node": self._settings.node, "upstream": str(upstream)}
         try:
             for _ in range(CUTS_MAX):
                 await asyncio.to_thread(self._process.cut_outgoing, upstream)
-                if await _completes(stopping, within_s=CUT_EVERY_S):
-                    self._events(Event("receiver-cut", fields))
+                if await _ends(stopping, within_s=CUT_EVERY_S):
+                    self._events(Event("receiver-cut", names))
                     return
         except OSError as error:
             reason = error.strerror or str(error)
-            self._events(Event("receiver-not-cut", {**fields, "reason": reason}))
+            self._events(Event("receiver-not-cut", {**names, "reason": reason}))
 
     async def _kill_receiver(self) -> None:
         try:
@@ -169,9 +170,9 @@ class Receiver:
                 await self._restart()
             else:
                 await self._server.execute("STOP SLAVE")
-        await self._corrected_status()
+        await self._true_status()
 
-    async def _corrected_status(self) -> Status:
+    async def _true_status(self) -> Status:
         """Return the status, after a restart if the log has false entries."""
         status, data = await self._server.status(), self._settings.layout.data
         if not status.may_end_falsely or not await asyncio.to_thread(find_correction, data):
@@ -207,9 +208,9 @@ class Receiver:
                 await self._revive_applier(upstream)
             left_s = deadline_s - self._server.clock.now_s()
             if left_s <= 0:
-                lag = status.received_sequence - status.applied_sequence
+                behind = status.received_sequence - status.applied_sequence
                 raise Unavailable(
-                    f"{lag} received transactions are not applied after {within_s:.0f} s",
+                    f"{behind} received transactions are not applied after {within_s:.0f} s",
                     hint="The applier is still running. Try again.",
                 )
             await self._wait_applied(status, within_s=min(left_s, WAIT_STEP_S))
@@ -244,7 +245,7 @@ class Receiver:
 
     async def salvage(self) -> None:
         """Apply the relay log's complete transactions, and undo an incomplete one."""
-        status = await self._corrected_status()
+        status = await self._true_status()
         if not are_threads_down(status.upstream) and status.upstream is not None:
             raise Conflict(
                 "a replication thread runs, so the relay log is in use",
@@ -307,8 +308,8 @@ class Receiver:
     async def _undo(self, creation: Creation) -> None:
         if await self._unfinished.has_begun(creation):
             await self._unfinished.remove(creation)
-            fields: dict[str, Value] = {"node": self._settings.node, "table": str(creation.table)}
-            self._events(Event("unfinished-table-dropped", fields))
+            names: dict[str, Value] = {"node": self._settings.node, "table": str(creation.table)}
+            self._events(Event("unfinished-table-dropped", names))
 
     async def adopt_own_log(self) -> None:
         """Advance `gtid_slave_pos` to the end of the binary log, unless that is errant.
@@ -354,14 +355,12 @@ class Receiver:
         within_s = self._settings.timing.command_s
         session = maintenance_session(self._settings, "packet limit", read_s=within_s)
 
-        def swap_packet_limit(connection: Connection, max_bytes: int) -> int:
-            previous_limit = integer(connection, "SELECT @@global.max_allowed_packet")
+        def limit(connection: Connection, max_bytes: int) -> int:
+            before = integer(connection, "SELECT @@global.max_allowed_packet")
             rows(connection, f"SET GLOBAL max_allowed_packet = {max_bytes}")
-            return previous_limit
+            return before
 
-        previous_limit = await session.run(
-            lambda c: swap_packet_limit(c, PACKET_BYTES_MAX), within_s=within_s
-        )
+        before = await session.run(lambda c: limit(c, PACKET_BYTES_MAX), within_s=within_s)
         program = self._settings.installed.client
         packet = f"--max-allowed-packet={PACKET_BYTES_MAX}"
         unlimited = "--init-command=SET SESSION max_statement_time = 0"
@@ -369,7 +368,7 @@ class Receiver:
             yield [program, f"--defaults-file={options}", "--binary-mode", packet, unlimited]
         finally:
             with suppress(Unavailable, OutcomeUnknown):  # A restart resets the limit anyway.
-                await session.run(lambda c: swap_packet_limit(c, previous_limit), within_s=within_s)
+                await session.run(lambda c: limit(c, before), within_s=within_s)
             session.reset()
 
     def client_options(self) -> str:
@@ -423,13 +422,11 @@ def _check_continues(status: Status, first: Gtid) -> None:
 
 
 def _with_epochs(status: Status, epochs: tuple[EpochRow, ...]) -> Status:
-    known_epochs = {row.epoch for row in status.epochs}
-    new_rows = tuple(  # The older rows in a relay log come from a dump.
-        row
-        for row in epochs
-        if row.epoch not in known_epochs and row.sequence > status.applied_sequence
+    known = {row.epoch for row in status.epochs}
+    new = tuple(  # The older rows in a relay log come from a dump.
+        row for row in epochs if row.epoch not in known and row.sequence > status.applied_sequence
     )
-    return replace(status, epochs=status.epochs + new_rows)
+    return replace(status, epochs=status.epochs + new)
 
 
 def _with_received(status: Status, end_text: str) -> Status:
@@ -439,7 +436,7 @@ def _with_received(status: Status, end_text: str) -> Status:
     return replace(status, upstream=replace(status.upstream, received_text=end_text))
 
 
-async def _completes(answer: "asyncio.Future[None]", *, within_s: float) -> bool:
+async def _ends(answer: "asyncio.Future[None]", *, within_s: float) -> bool:
     done, _ = await asyncio.wait([answer], timeout=within_s)
     return bool(done)
 

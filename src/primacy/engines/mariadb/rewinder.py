@@ -81,21 +81,19 @@ class Rewinder:
             )
         # `parts_at` is the first sequence at which this log differs from the cluster's.
         reading = await read_from(self._settings, found.parts_at - 1)
-        last_shared = [each for each in reading.changes if each.gtid.sequence == found.parts_at - 1]
-        diverged_changes = [
-            each for each in reading.changes if each.gtid.sequence >= found.parts_at
-        ]
-        if not last_shared or not diverged_changes:
+        shared = [each for each in reading.changes if each.gtid.sequence == found.parts_at - 1]
+        lost = [each for each in reading.changes if each.gtid.sequence >= found.parts_at]
+        if not shared or not lost:
             raise Conflict(
                 f"the log does not have both sides of sequence {found.parts_at}",
                 hint="Clone the node.",
             )
-        reason = obstacle(diverged_changes, reading)
+        reason = obstacle(lost, reading)
         if reason:
             raise Conflict(
                 f"these transactions cannot be reversed: {reason}", hint="Clone the node."
             )
-        tables = frozenset(table for each in diverged_changes for table in each.tables)
+        tables = frozenset(table for each in lost for table in each.tables)
 
         def check(connection: Connection) -> None:
             check_tables(connection, tables, reading)
@@ -103,7 +101,7 @@ class Rewinder:
         await self._session.run(check, within_s=self._settings.timing.command_s)
         return Rewind(
             first_sequence=found.parts_at,
-            shared_gtid=str(last_shared[-1].gtid),
+            shared_gtid=str(shared[-1].gtid),
             current_position=status.position_of(found.parts_at - 1),
             tables=tables,
         )
@@ -114,9 +112,9 @@ class Rewinder:
         Raises `Unavailable` if `mariadb-binlog` or the client fails.
         """
         program, logs = self._settings.installed.binlog, binary_logs(self._settings.layout.data)
-        files = await files_from(program, logs, rewind.first_sequence)  # Older ones may expire.
+        needed = await files_from(program, logs, rewind.first_sequence)  # Older ones may expire.
         async with self._receiver.client() as client:
-            await undo(program, files, start=before(rewind.first_sequence), into=client)
+            await undo(program, needed, start=before(rewind.first_sequence), into=client)
 
         def reset_position(connection: Connection) -> None:
             reset_to(connection, rewind.shared_gtid)
@@ -132,18 +130,14 @@ class Rewinder:
         """
         if not rewind.tables:
             return
-        primary_checksums = await fetch_checksums(self._settings, primary, sorted(rewind.tables))
-        await self._follower.follow_until(primary, primary_checksums.gtid)
+        theirs = await fetch_checksums(self._settings, primary, sorted(rewind.tables))
+        await self._follower.follow_until(primary, theirs.gtid)
 
         def query(connection: Connection) -> dict[str, int]:
             return checksums(connection, rewind.tables)
 
-        own_checksums = await self._session.run(query, within_s=COMPARE_S)
-        different = sorted(
-            each
-            for each in rewind.tables
-            if own_checksums[each] != primary_checksums.values.get(each)
-        )
+        own = await self._session.run(query, within_s=COMPARE_S)
+        different = sorted(each for each in rewind.tables if own[each] != theirs.values.get(each))
         if different:
             raise Conflict(
                 f"after the rewind {', '.join(different)} differ(s) from {primary}",

@@ -100,7 +100,7 @@ class LogScanner:
         self._is_catching_up = cursor is None
         self.cursor = cursor or Cursor()
         self.unreported: set[TableName] = set()
-        self._empty_tables: dict[str, TableName] = {}
+        self._new_tables: dict[str, TableName] = {}
         """Tables that have had no rows since their creation or since a router found them empty.
 
         The keys are in lower case, as row events may be with `lower_case_table_names`.
@@ -118,13 +118,13 @@ class LogScanner:
         """Add to `unreported` and `unrecorded` what has been logged since the last call."""
         self._now_s = now_s
         paths = binary_logs(self._data)
-        for path in paths[-1:] if self._is_catching_up else self._unread_files(paths):
+        for path in paths[-1:] if self._is_catching_up else self._unread(paths):
             with suppress(EOFError, FileNotFoundError), path.open("rb") as file:
                 if not self._scan_file(path, file):
                     return
         self._is_catching_up = False
 
-    def _unread_files(self, paths: list[Path]) -> list[Path]:
+    def _unread(self, paths: list[Path]) -> list[Path]:
         """Return the files from the cursor's on.
 
         If that is gone or replaced, start from the first.
@@ -139,7 +139,7 @@ class LogScanner:
         """Return whether this round has reached the end of the file."""
         description = BinlogFile(file).description
         checksum_bytes = events.checksum_bytes(description)
-        _, _, own_server_id, *_ = HEADER.unpack_from(description)
+        _, _, own_id, *_ = HEADER.unpack_from(description)
         start = end = self.cursor.offset if path.name == self.cursor.file else len(MAGIC)
         is_primary, is_closed = self.cursor.is_primary, self.cursor.is_closed
         # A primary that begins a new file without having closed the last one has crashed.
@@ -150,18 +150,18 @@ class LogScanner:
         for header in _headers(file, start):
             _, kind, server_id, size, _, _ = HEADER.unpack(header)
             end += size
-            is_own, is_closed = server_id == own_server_id, kind in (events.STOP, events.ROTATE)
+            is_own, is_closed = server_id == own_id, kind in (events.STOP, events.ROTATE)
             # A GTID event begins a transaction.
             if kind in _GTIDS:
                 is_primary = is_own
                 self._on_transaction(is_own=is_own)
-            may_read = size <= EVENT_BYTES_MAX and not self._is_catching_up
+            is_read = size <= EVENT_BYTES_MAX and not self._is_catching_up
             # Rows may be added unseen, so no table is known to be empty any more.
-            if not (is_own and may_read) or kind in _HIDE_ROWS:
-                self._empty_tables.clear()
+            if not (is_own and is_read) or kind in _HIDE_ROWS:
+                self._new_tables.clear()
             if kind == events.TABLE_MAP and self._creations:
                 self._on_created_rows()
-            if may_read and (kind in QUERIES or (kind == events.TABLE_MAP and self._empty_tables)):
+            if is_read and (kind in QUERIES or (kind == events.TABLE_MAP and self._new_tables)):
                 self._on_event(kind, file.read(size - HEADER.size - checksum_bytes), is_own=is_own)
             if end - start >= ROUND_BYTES_MAX:
                 break
@@ -169,11 +169,7 @@ class LogScanner:
         return end - start < ROUND_BYTES_MAX
 
     def _on_transaction(self, *, is_own: bool) -> None:
-        """Handle the start of a transaction, which settles the fate of `inherited` statements.
-
-        An own transaction shows that this node has become the primary, so all of them are recorded.
-        Any other transaction only drops those that are older than `INHERITED_S`.
-        """
+        """Drop old inherited statements. At this node's first own write, record the rest."""
         self._creations = []
         while self.inherited and (is_own or self._now_s - self.inherited[0][0] > INHERITED_S):
             _, statement = self.inherited.popleft()
@@ -192,7 +188,7 @@ class LogScanner:
         if kind == events.TABLE_MAP:
             # After the table's ID and flags, each name has a length byte and ends with a zero.
             schema, table, _ = body[8:].decode(errors="replace").split("\0", 2)
-            self._empty_tables.pop(f"{schema[1:]}.{table[1:]}".lower(), None)
+            self._new_tables.pop(f"{schema[1:]}.{table[1:]}".lower(), None)
         elif events.query_text(body) not in (b"BEGIN", b"COMMIT"):
             statement = logged_statement(kind, body, self._engine)
             if is_own:
@@ -201,37 +197,36 @@ class LogScanner:
                 self.inherited.append((self._now_s, statement))
 
     def _on_statement(self, statement: LoggedStatement) -> None:
-        """Collect the volatile defaults and the schema changes of one of this node's statements."""
-        self.unreported.update(filterfalse(self._is_known_empty, statement.volatile_tables()))
-        self._track_empty_tables(statement)
+        self.unreported.update(filterfalse(self._is_new, statement.volatile_tables()))
+        self._follow_new_tables(statement)
         if _MAY_CHANGE_SCHEMA.search(statement.text):
             self.logged_changes += is_counted(statement.head())
             changes = statement.schema_changes()
             self._creations = changes if statement.text.startswith(b"CREATE") else []
             for change in changes:
                 named = change.named
-                if named and self._is_known_empty(TableName(named.schema, named.name)):
+                if named and self._is_new(TableName(named.schema, named.name)):
                     named = named._replace(may_change_rows=False)
                 self.unrecorded.append(change._replace(named=named))
 
-    def _is_known_empty(self, table: TableName) -> bool:
-        return self._empty_tables.get(str(table).lower()) == table
+    def _is_new(self, table: TableName) -> bool:
+        return self._new_tables.get(str(table).lower()) == table
 
-    def _track_empty_tables(self, statement: LoggedStatement) -> None:
+    def _follow_new_tables(self, statement: LoggedStatement) -> None:
         """Note a newly created table, or forget all of them if the statement might add rows."""
         if not _DEFINITION.match(statement.text) or _MAY_BRING_ROWS.search(statement.text):
-            self._empty_tables.clear()
+            self._new_tables.clear()
             return
         head = statement.plain[:1000].decode(errors="replace")
         code = [each for each in tokens(head, statement.syntax) if not each.is_blank]
         words = [each.keyword for each in code[:3]]
-        is_creation = words[:2] == ["CREATE", "TABLE"] and "IF" not in words
+        is_new = words[:2] == ["CREATE", "TABLE"] and "IF" not in words
         table = leading_name(code[2:]).within(statement.schema)
         # A router logs a statement with `EMPTY_MARK` for a table that it has found empty.
         if statement.text.endswith(EMPTY_MARK) or (
-            is_creation and len(self._empty_tables) < NEW_TABLES_MAX
+            is_new and len(self._new_tables) < NEW_TABLES_MAX
         ):
-            self._empty_tables[str(table).lower()] = table
+            self._new_tables[str(table).lower()] = table
 
 
 def _identity(path: Path) -> bytes:
@@ -249,8 +244,7 @@ def _is_same_file(path: Path, cursor: Cursor) -> bool:
     if not cursor.last_header or path.stat().st_size < cursor.offset:
         return True
     with path.open("rb") as file:
-        _, _, _, last_size, _, _ = HEADER.unpack(cursor.last_header)
-        file.seek(cursor.offset - last_size)
+        file.seek(cursor.offset - HEADER.unpack(cursor.last_header)[3])
         return file.read(events.FLAGS_OFFSET) == cursor.last_header[: events.FLAGS_OFFSET]
 
 
@@ -259,7 +253,7 @@ def _headers(file: IO[bytes], offset: int) -> Iterator[bytes]:
     file_size = file.seek(0, os.SEEK_END)
     file.seek(offset)
     while len(header := file.read(HEADER.size)) == HEADER.size:
-        _, _, _, size, _, _ = HEADER.unpack(header)
+        size = HEADER.unpack(header)[3]
         offset += size
         if size < HEADER.size or offset > file_size:
             return
@@ -276,18 +270,16 @@ async def watch_schema_changes(
 ) -> None:
     """Run until cancelled. The cursor is saved only after `report` and `record` have succeeded."""
     path = settings.layout.notes / NOTE_NAME
-    saved_cursor = await asyncio.to_thread(_read_cursor, path)
-    scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved_cursor)
-    save_at_s, last_error, failed_changes = clock.now_s(), "", FailedChanges(settings)
+    saved = await asyncio.to_thread(_read_cursor, path)
+    scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved)
+    save_at_s, failure, failed = clock.now_s(), "", FailedChanges(settings)
     while True:
         try:
             if not scanner.unrecorded:  # While the store is away, the rest waits in the log.
                 await asyncio.to_thread(scanner.scan, clock.now_s())
-                is_primary, logged_count = scanner.cursor.is_primary, scanner.logged_changes
+                is_primary, logged = scanner.cursor.is_primary, scanner.logged_changes
                 # A schema change that fails is not logged, but may have had an effect.
-                if await failed_changes.have_grown(
-                    clock.now_s(), logged_count, is_primary=is_primary
-                ):
+                if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
                     scanner.unrecorded.insert(0, _FAILURE)
             if scanner.unrecorded:
                 await record(scanner.unrecorded)
@@ -298,16 +290,14 @@ async def watch_schema_changes(
                     await report(f"a column with a non-deterministic default was added to {table}")
                 scanner.unreported.remove(table)
                 save_at_s = clock.now_s()
-            is_savable = (
-                scanner.cursor.file and scanner.cursor != saved_cursor and not scanner.inherited
-            )
+            is_savable = scanner.cursor.file and scanner.cursor != saved and not scanner.inherited
             if is_savable and clock.now_s() >= save_at_s:
                 await asyncio.to_thread(replace_durably, path, msgspec.json.encode(scanner.cursor))
-                saved_cursor, save_at_s = scanner.cursor, clock.now_s() + SAVE_EVERY_S
+                saved, save_at_s = scanner.cursor, clock.now_s() + SAVE_EVERY_S
         except (PrimacyError, OSError) as error:
-            if str(error) != last_error:
-                last_error = str(error)
-                sink(Event("schema-watch-failed", {"reason": last_error}))
+            if str(error) != failure:
+                failure = str(error)
+                sink(Event("schema-watch-failed", {"reason": failure}))
         await clock.sleep(EVERY_S)
 
 

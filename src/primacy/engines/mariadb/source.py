@@ -79,7 +79,7 @@ class Source:
         self._settings = settings
         self._server = server
         self._scheduler = scheduler
-        self._final_log_end: int | None = None
+        self._closed_at: int | None = None
         """The end of the log at the last `disable_writes`. None while writes may be enabled."""
         self._is_disabling_writes = False
         self._heartbeat = Heartbeat(settings, server, notices)
@@ -142,7 +142,7 @@ class Source:
             f"SET GLOBAL {self._settings.dialect.wait_switch} = 0",
             f"SET GLOBAL {self._settings.dialect.ack_switch} = 0",
         )
-        self._final_log_end = None
+        self._closed_at = None
         self._is_disabling_writes = False
         self._server.locked_nodes = frozenset()
 
@@ -187,21 +187,19 @@ class Source:
 
         The first commit would block the log, and with it the copy that a replica may need.
         """
-        await self._require_acknowledger()
-        self._final_log_end = None
+        await self._has_acknowledger()
+        self._closed_at = None
         self._is_disabling_writes = False
         await self._scheduler.start()
         strict = f"SET GLOBAL {STRICT_MODE} = {self._settings.is_strict:d}"
         await self._server.execute(strict, "SET GLOBAL read_only = 0")
 
-    async def _require_acknowledger(self) -> None:
+    async def _has_acknowledger(self) -> None:
         """Wait briefly for an acknowledging replica if one is needed, or raise `Unavailable`."""
         probe = partial(self._server.run, _is_acknowledged)
         clock = self._server.clock
-        is_acknowledged: bool = await wait_until(
-            probe, clock, within_s=ACKNOWLEDGER_WAIT_S, every_s=POLL_S
-        )
-        if not is_acknowledged:
+        found: bool = await wait_until(probe, clock, within_s=ACKNOWLEDGER_WAIT_S, every_s=POLL_S)
+        if not found:
             raise Unavailable(
                 "no replica acknowledges yet, so the first write would block",
                 hint="Writes are enabled when one does.",
@@ -218,7 +216,7 @@ class Source:
         except BaseException:
             self._is_disabling_writes = False
             raise
-        self._final_log_end = end
+        self._closed_at = end
         return end
 
     async def _disable_writes(self) -> int:
@@ -227,7 +225,7 @@ class Source:
         If time runs out or commits are waiting, writes and events are enabled again, and
         `Unavailable` is raised.
         """
-        await self._wait_for_own_writes()
+        await self._own_writes_end()
         clock = self._server.clock
         deadline_s = clock.now_s() + self._settings.timing.disable_writes_s
         had_events = await self._scheduler.stop()
@@ -240,7 +238,7 @@ class Source:
                     "SET GLOBAL read_only = 1",
                     f"SET SESSION lock_wait_timeout = {LOCK_WAIT_S}",
                 )
-                if self._final_log_end is None and await self._server.run(_is_acknowledged):
+                if self._closed_at is None and await self._server.run(_is_acknowledged):
                     await self._heartbeat.write_final_record()
                 return await self._settled_log_end()
             except Unavailable as error:
@@ -255,7 +253,7 @@ class Source:
                     ) from error
                 await self._server.run_on_second_session(_kill_blockers)
 
-    async def _wait_for_own_writes(self) -> None:
+    async def _own_writes_end(self) -> None:
         """Wait for a heartbeat or marker in flight.
 
         If it is not waiting for an acknowledgement, it is waiting for a lock such as FLUSH TABLES
@@ -304,11 +302,11 @@ class Source:
         writes were disabled, or if an XA transaction is prepared.
         """
         status = await self._server.status()
-        if self._final_log_end is None or not status.is_read_only:
+        if self._closed_at is None or not status.is_read_only:
             raise Conflict("writes are still enabled", hint="Disable writes before demoting.")
-        if status.waiting_commits or status.applied_sequence != self._final_log_end:
+        if status.waiting_commits or status.applied_sequence != self._closed_at:
             raise Conflict(
-                f"the log moved from {self._final_log_end} to {status.applied_sequence},"
+                f"the log moved from {self._closed_at} to {status.applied_sequence},"
                 f" {status.waiting_commits} commits wait",
                 hint="Kill the server: ending the wait would report them as committed.",
             )
@@ -321,11 +319,11 @@ class Source:
 
     async def write_marker(self) -> int:
         """Write a marker and return the end of the log. The row may not be acknowledged yet."""
-        earlier_end = await self._log_end()
+        before = await self._log_end()
         try:
             await self._server.marker_session.run(_mark, within_s=MARKER_WAIT_S)
         except (Unavailable, OutcomeUnknown, Conflict):  # Its table may also be damaged.
-            return max(earlier_end, await self._log_end())
+            return max(before, await self._log_end())
         return await self._log_end()
 
     async def beat(self) -> None:
@@ -341,8 +339,8 @@ class Source:
 
         def query(connection: Connection) -> None:
             begin_own_writes(connection)
-            next_sequence = before.log_end + SKIPPED_AFTER_RESET
-            rows(connection, f"SET SESSION sql_log_bin = 1, gtid_seq_no = {next_sequence}")
+            following = before.log_end + SKIPPED_AFTER_RESET
+            rows(connection, f"SET SESSION sql_log_bin = 1, gtid_seq_no = {following}")
             rows(connection, _MARK)
 
         await run_as_maintenance(self._settings, query)
@@ -369,7 +367,7 @@ class Source:
         """Kill all sessions of an account and wait until they are gone."""
         clock = self._server.clock
         deadline_s = clock.now_s() + GONE_WAIT_S
-        while await self._server.run(lambda connection: _kill_sessions_of(connection, account)):
+        while await self._server.run(lambda connection: _cut(connection, account)):
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
                     f"a connection of {account} is still there after {GONE_WAIT_S:.0f} s",
@@ -394,24 +392,21 @@ class Source:
         primacy's own accounts are disconnected but not locked. A client that has their passwords
         controls the cluster anyway.
         """
-        # An account is taken to acknowledge if disconnecting it has lowered the count.
-        acknowledging_accounts: set[str] = set()
-        reading_accounts: set[str] = set()
+        # An account is loud if disconnecting it has lowered the count.
+        loud: set[str] = set()
+        quiet: set[str] = set()
         for account in sorted(accounts):
-            count_before = await self._server.run(_acknowledging_count)
+            before = await self._server.run(_acknowledging_count)
             if not is_own_account(account):
                 await self._lock_unknown_account(account, "LOCK")
             await self._end_sessions(account)
-            count_after = await self._server.run(_acknowledging_count)
-            (acknowledging_accounts if count_after < count_before else reading_accounts).add(
-                account
-            )
-        # The acknowledging client may have been briefly away, so keep all locked.
-        if not acknowledging_accounts:
-            return frozenset(reading_accounts)
-        for account in sorted(reading_accounts):
+            after = await self._server.run(_acknowledging_count)
+            (loud if after < before else quiet).add(account)
+        if not loud:  # The acknowledging client may have been briefly away, so keep all locked.
+            return frozenset(quiet)
+        for account in sorted(quiet):
             await self._lock_unknown_account(account, "UNLOCK")
-        return frozenset(acknowledging_accounts)
+        return frozenset(loud)
 
     async def _lock_unknown_account(self, account: str, lock: str) -> None:
         """Lock or unlock an account for all of its hosts, on this server only."""
@@ -453,14 +448,14 @@ def _kill_blockers(connection: Connection) -> None:
             kill(connection, row["id"])
 
 
-def _kill_sessions_of(connection: Connection, account: str) -> int:
+def _cut(connection: Connection, account: str) -> int:
     """Kill every connection of an account. Returns how many there still were."""
-    sessions = rows(
+    found = rows(
         connection, "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE USER = %s", account
     )
-    for row in sessions:
+    for row in found:
         kill(connection, row["id"])
-    return len(sessions)
+    return len(found)
 
 
 def _is_acknowledged(connection: Connection) -> bool:

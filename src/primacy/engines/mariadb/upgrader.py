@@ -82,12 +82,12 @@ class BinlogUpgrader:
     async def refresh(self) -> None:
         """Look again at the directory and the version of the installed programs."""
 
-        def read_programs() -> None:
+        def look() -> None:
             programs = self._settings.installed
             self.bin_dir = programs.bin_dir if isinstance(programs, ChosenPrograms) else ""
             self.installed.refresh(partial(program_path, programs.server), self._settings.owner)
 
-        await asyncio.to_thread(read_programs)
+        await asyncio.to_thread(look)
 
     async def check_start(self, incarnation: str) -> None:
         """Raise `Rejected` if a package has brought another major version than the data last had.
@@ -99,26 +99,26 @@ class BinlogUpgrader:
             return
         state_dir = self._settings.state_dir
         recorded = read_installations(state_dir)
-        this_start = LastStart(incarnation, self._settings.programs.server, series)
-        previous = recorded.last_start or this_start
+        start = LastStart(incarnation, self._settings.programs.server, series)
+        last = recorded.last_start or start
         # The data and the configured program are as at the last start, and only the series differs.
-        is_replaced = previous != this_start and replace(previous, series=series) == this_start
+        is_replaced = last != start and replace(last, series=series) == start
         consent = state_dir / f"accept-{series}"
         if is_replaced and not recorded.is_step_due:
             if not consent.exists():
-                remedy = f"Install version {previous.series} again."
-                if numbers_of(series) > numbers_of(previous.series):
+                remedy = f"Install version {last.series} again."
+                if numbers_of(series) > numbers_of(last.series):
                     remedy += (
                         " To upgrade this node instead, which cannot be undone, run"
                         f" `touch {shlex.quote(str(consent))}` on its host."
                     )
                 raise self.installed.refuse(
-                    f"its data is of version {previous.series}, but its programs have been replaced"
+                    f"its data is of version {last.series}, but its programs have been replaced"
                     f" by version {self.installed.version}",
                     remedy,
                 )
             recorded = replace(recorded, is_step_due=True)
-        await to_its_end(write_installations, state_dir, replace(recorded, last_start=this_start))
+        await to_its_end(write_installations, state_dir, replace(recorded, last_start=start))
         consent.unlink(missing_ok=True)
         self.installed.accept()
 
@@ -145,20 +145,18 @@ class BinlogUpgrader:
         version = await asyncio.to_thread(self._trusted_version, bin_dir)
         programs = settings.programs_in(bin_dir)
         arguments = (*programs.server_options, *self.check_arguments)
-        refusals = await asyncio.to_thread(
+        refused = await asyncio.to_thread(
             rejected_options, programs.server, settings.further, arguments, settings.owner
         )
         section = f"[{settings.dialect.engine}.settings]"
         blockers = [
-            f"the new server refuses a setting: {why}. Change {section}." for why in refusals
+            f"the new server refuses a setting: {why}. Change {section}." for why in refused
         ]
 
         def query(connection: Connection) -> list[str]:
-            running_series = series_of(_version(connection))
-            version_blockers = list(self._of_versions(connection, running_series, version))
-            return version_blockers + (
-                _table_blockers(connection) if series_of(version) > running_series else []
-            )
+            running = series_of(_version(connection))
+            found = list(self._of_versions(connection, running, version))
+            return found + (_of_data(connection) if series_of(version) > running else [])
 
         report("checking the accounts and tables")
         session = maintenance_session(settings, "upgrade", read_s=CHECK_TABLE_S)
@@ -192,8 +190,8 @@ class BinlogUpgrader:
         await self._shut_down()
         if shutil.which(self._settings.installed.upgrade, path=SEARCH_PATH):
             state_dir = self._settings.state_dir
-            installations = replace(read_installations(state_dir), is_step_due=True)
-            await to_its_end(write_installations, state_dir, installations)
+            due = replace(read_installations(state_dir), is_step_due=True)
+            await to_its_end(write_installations, state_dir, due)
 
     async def _shut_down(self) -> None:
         await run_as_maintenance(self._settings, _prepare_shutdown)
@@ -229,14 +227,14 @@ class BinlogUpgrader:
     async def _save(self, directories: dict[str, str], **changes: object) -> None:
         """Add `directories`, by series, to the `Installations`, and set the fields in `changes`."""
         settings = self._settings
-        installations = read_installations(settings.state_dir)
+        installed = read_installations(settings.state_dir)
         current_series = series_name(self.installed.version)
-        if current_series and current_series not in installations.directories:
+        if current_series and current_series not in installed.directories:
             # A clone or a restore may need this version when the configuration has moved on.
             directories = {
                 current_series: real_directory(program_path(settings.installed.server))
             } | directories
-        changed = replace(installations.adding(settings.programs.server, directories), **changes)
+        changed = replace(installed.adding(settings.programs.server, directories), **changes)
         await to_its_end(write_installations, settings.state_dir, changed)
         await self.refresh()
 
@@ -250,7 +248,7 @@ def _prepare_shutdown(connection: Connection) -> None:
     rows(connection, "SET GLOBAL innodb_fast_shutdown = 1")
 
 
-def _table_blockers(connection: Connection) -> list[str]:
+def _of_data(connection: Connection) -> list[str]:
     """Describe the tables and views that fail `CHECK TABLE ... FOR UPGRADE`."""
     blockers = []
     for table in rows(connection, _TABLES):

@@ -56,7 +56,6 @@ class Upkeep:
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
         self._unacknowledged = UnacknowledgedCommits(settings, notices)
         self._required: Mapping[str, str] = {}
-        """The values that the server's variables must have. Empty until they are first read."""
         self._ran_s = self._replica_ran_s = float("-inf")
         # The default, `bool`, always returns False.
         self.is_overruling: Callable[[], bool] = bool
@@ -66,10 +65,9 @@ class Upkeep:
         self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
-        self._xa_sequence, self._xa_due_s = -1, 0.0
-        """The applied sequence (-1 at first), and when to look for an XA transaction that blocks
-        the next one."""
-        self._deadlock_search: asyncio.Task[None] | None = None
+        self._xa_check = (-1, 0.0)
+        """The applied sequence, and when to look for an XA transaction that blocks the next."""
+        self._search: asyncio.Task[None] | None = None
         self.findings: list[Finding] = []
 
     @asynccontextmanager
@@ -84,9 +82,7 @@ class Upkeep:
             while True:
                 await self._clock.sleep(self._settings.timing.lock_wait_s)
                 with suppress(PrimacyError):
-                    self._report_disconnected(
-                        await run_as_maintenance(self._settings, end_blocking_clients)
-                    )
+                    self._report(await run_as_maintenance(self._settings, end_blocking_clients))
 
         async with background(self._notices.events, watch()):
             yield
@@ -108,13 +104,13 @@ class Upkeep:
 
     def reset(self) -> None:
         """Forget the server, which has stopped or is about to start."""
-        if self._deadlock_search is not None:
-            self._deadlock_search.cancel()
+        if self._search is not None:
+            self._search.cancel()
         self._session.reset()
         self.accounts.reset()
         self.audit.reset()
         self._stalled = None
-        self._xa_sequence, self._xa_due_s = -1, 0.0
+        self._xa_check = (-1, 0.0)
         self._required = {}
         self.findings = []
 
@@ -128,8 +124,8 @@ class Upkeep:
             with suppress(PrimacyError):
                 await run_as_maintenance(self._settings, end_position_deadlock)
 
-        if self._deadlock_search is None or self._deadlock_search.done():
-            self._deadlock_search = start_task(self._notices.events, search())
+        if self._search is None or self._search.done():
+            self._search = start_task(self._notices.events, search())
 
     async def run(self, status: Status, sealed_epoch: Epoch) -> None:
         """Do one round after a health check, unless one is running or has just run.
@@ -152,9 +148,7 @@ class Upkeep:
                 self._notices.add_event("setting-repaired", report, remedy=_LEAVE_IT)
         with suppress(PrimacyError):
             if self._is_stalled(status, sealed_epoch):
-                self._report_disconnected(
-                    await self._session.run(end_blocking_clients, within_s=within_s)
-                )
+                self._report(await self._session.run(end_blocking_clients, within_s=within_s))
         with suppress(PrimacyError):
             await self._end_wait_for_prepared(status)
         upstream = status.upstream
@@ -174,11 +168,11 @@ class Upkeep:
         The applier may also be working off its relay log for a change of primary.
         """
         now_s = self._clock.now_s()
-        if status.applied_sequence != self._xa_sequence or not status.is_read_only:
-            self._xa_sequence, self._xa_due_s = status.applied_sequence, now_s + XA_WAIT_S
-        if now_s < self._xa_due_s:
+        if status.applied_sequence != self._xa_check[0] or not status.is_read_only:
+            self._xa_check = status.applied_sequence, now_s + XA_WAIT_S
+        if now_s < self._xa_check[1]:
             return
-        self._xa_sequence, self._xa_due_s = status.applied_sequence, now_s + REPLICA_EVERY_S
+        self._xa_check = status.applied_sequence, now_s + REPLICA_EVERY_S
         if await self._session.run(end_wait_for_prepared, within_s=self._settings.timing.health_s):
             self._notices.add_event(
                 "xa-wait-ended",
@@ -247,13 +241,12 @@ class Upkeep:
             return False
         if self._stalled is None or self._stalled[0] != applied.sequence:
             self._stalled = applied.sequence, now_s
-        _, since_s = self._stalled
-        return now_s - since_s >= self._settings.timing.lock_wait_s
+        return now_s - self._stalled[1] >= self._settings.timing.lock_wait_s
 
-    def _report_disconnected(self, clients: list[str]) -> None:
-        if clients:
+    def _report(self, ended: list[str]) -> None:
+        if ended:
             self._notices.add_event(
                 "blocking-clients-ended",
-                f"a client's lock delayed a change of primary; disconnected {', '.join(clients)}",
+                f"a client's lock delayed a change of primary; disconnected {', '.join(ended)}",
                 remedy="Run the interrupted report or backup again.",
             )

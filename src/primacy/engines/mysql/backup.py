@@ -100,7 +100,6 @@ class MySqlLogReader(LogReader):
     def _sequence(self, span: Span, previous: int) -> int | None:
         """Return the sequence of the transaction after `previous`, or None if it does not count."""
         if span.kind == MYSQL_GTID:
-            # The UUID follows one byte of flags.
             return previous + 1 if span.gtid.startswith(_PREFIX, 1) else None
         return previous + 1 if _TAGGED_PREFIX in span.gtid[:12] else None
 
@@ -156,24 +155,22 @@ class MySqlBackupSource(MariaDbBackupSource):
         self.remove_leftovers()
         require_space(self._settings)
         try:
-            start_sequence = _executed(sql)
+            first = _executed(sql)
             rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(self._folder))
-            end_sequence = _executed(sql)
+            last = _executed(sql)
             # If `archived` is given, the backup may rely on the archive for its tail, and stores
             # none.
-            tail_end = end_sequence if archived is None else start_sequence
+            tail_end = last if archived is None else first
             with (scratch / _TAIL_NAME).open("wb") as tail:
                 reader = MySqlLogReader(self._settings)
-                if tail_end > start_sequence:
-                    copied_to, _ = reader.copy(start_sequence, end_sequence, tail, math.inf)
-                    if copied_to != end_sequence:
-                        raise Unavailable("the binary log was reset meanwhile", hint="Try again.")
+                if tail_end > first and reader.copy(first, last, tail, math.inf)[0] != last:
+                    raise Unavailable("the binary log was reset meanwhile", hint="Try again.")
             argv = ["tar", "--create", "--sparse", "--hard-dereference", "--file=-"]
             argv += ["--sort=name", "--mtime=@0", _TAIL_NAME]  # Idle files give the same bytes.
             run_blocking([*argv, "-C", str(self._folder), "."], scratch, sink=out)
         finally:
             self.remove_leftovers()
-        return end_sequence, "", tail_end
+        return last, "", tail_end
 
 
 class MySqlRestorer(MariaDbRestorer):

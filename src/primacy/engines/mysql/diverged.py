@@ -49,14 +49,10 @@ async def save_diverged(
     first_unknown_epoch = parting(branches, shared_epochs, end)
     if not branches or (first_unknown_epoch is None and not errant):
         return Diverged()
-    first_sequence = end + 1 if first_unknown_epoch is None else first_unknown_epoch.first_sequence
-    # Read back to a file that begins before that sequence and before every errant transaction.
+    first = end + 1 if first_unknown_epoch is None else first_unknown_epoch.first_sequence
     tail, files = await read_tail(
-        settings,
-        lambda gtids: sequence_of(gtids) < first_sequence and not gtids & errant,
-        "--verbose",
+        settings, lambda before: sequence_of(before) < first and not before & errant, "--verbose"
     )
-    # The epoch rows in the tail may show that more epochs are shared than was known.
     branch = parting(branches, [*shared_epochs, *map(branch_of, tail.epochs)], end)
     parts_at = end + 1 if branch is None else branch.first_sequence
     lost = []
@@ -97,8 +93,8 @@ async def _save(
     A damaged log is saved as far as it can be read. Any other failure must stop the clone.
     """
     await to_its_end(make_private, folder)
-    for name, row_format in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
-        options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={row_format}")
+    for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
+        options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")
         with (folder / name).open("wb") as copy:
             await read_log(settings, files, *options, copy=copy, check=is_whole)
     await to_its_end(keep_files, folder, files, "")

@@ -56,10 +56,8 @@ class MySqlEngine(BinlogEngine):
         logged = parse_set(status.logged_text)
         starts = self._seals.notes.starts
         foreign = logged - written_by(logged)
-        # At the first check, the GTIDs are compared with themselves.
-        earlier_starts, earlier_foreign = self._foreign or (starts, foreign)
-        self._foreign = starts, foreign
-        if earlier_starts == starts and (added := foreign - earlier_foreign):
+        before, self._foreign = self._foreign, (starts, foreign)
+        if before and before[0] == starts and (added := foreign - before[1]):
             self._notices.add_event(
                 "foreign-gtids-added",
                 f"GTIDs of another server appeared ({added.sources[0]}). A failover can lose such"

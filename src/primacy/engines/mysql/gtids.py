@@ -35,20 +35,18 @@ def parse_set(text: object) -> GtidSet:
 
     A tag becomes a source of its own, `uuid:tag`.
     """
-    intervals: dict[str, list[Interval]] = {}
+    found: dict[str, list[Interval]] = {}
     server = source = ""
     for part in re.findall(r"[^\s,:]+", str(text or "")):
         if _UUID.fullmatch(part):
             server = source = part
         elif server and (numbers := _INTERVAL.fullmatch(part)):
-            intervals.setdefault(source, []).append(
-                (int(numbers[1]), int(numbers[2] or numbers[1]))
-            )
+            found.setdefault(source, []).append((int(numbers[1]), int(numbers[2] or numbers[1])))
         elif server and _TAG.fullmatch(part):
             source = f"{server}:{part}"
         else:
             raise Corrupt(f"{part!r} is not part of a GTID set", hint="Check the server's version.")
-    return GtidSet.of(intervals)
+    return GtidSet.of(found)
 
 
 def written_by(gtids: GtidSet, prefix: str = UUID_PREFIX) -> GtidSet:

@@ -16,7 +16,7 @@ from primacy.replication.gtid import Gtid
 
 XA_WRONG_STATE = 1399
 FORMAT_DESCRIPTION_ENDS = ("126", "127")
-"""Where a binary log's format description ends. No event of a transaction ends at these offsets."""
+"""No event of a transaction ends at these offsets of a binary log."""
 _FAILURE = re.compile(r"transaction '([0-9a-f-]{36}):(\d{1,19})' at .*?end_log_pos (\d+)")
 """Finds the GTID's UUID and number, and the failed event's end offset, in a worker's error."""
 
@@ -27,20 +27,17 @@ def partial_xa_of(code: int, message: str, *, received: str, executed: str) -> P
     The result is "reached" if all earlier transactions are applied, and "ahead" if not. `received`
     and `executed` are the replica's GTID sets.
 
-    Commits keep their order, so all earlier transactions are applied once the directly preceding
-    one is. Another worker can still be busy with that one when the error appears.
+    Commits keep their order, so only the part is left once the preceding transaction has been
+    executed. Another worker can still be busy with that one when the error appears.
     """
     failure = _FAILURE.search(message) if code == XA_WRONG_STATE else None
-    if failure is None:
+    if failure is None or failure[3] not in FORMAT_DESCRIPTION_ENDS:
         return None
-    uuid, number, end_offset = failure.groups()
-    if end_offset not in FORMAT_DESCRIPTION_ENDS:
-        return None
-    applied = parse_set(executed)
-    unapplied = parse_set(received) - applied
+    done = parse_set(executed)
+    unapplied = parse_set(received) - done
     if unapplied - written_by(unapplied):  # The order of other servers' GTIDs is unknown.
         return None
-    preceding = Gtid(uuid, int(number) - 1)
-    if preceding in applied:
+    preceding = Gtid(failure[1], int(failure[2]) - 1)
+    if preceding in done:
         return "reached"
     return "ahead" if preceding in unapplied else None

@@ -98,9 +98,9 @@ class MySqlReceiver(Receiver):
     async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
         """Find the epoch rows in the relay log. The applier may delete files meanwhile."""
         epochs = []
-        skip_applied = f"--exclude-gtids={status.logged_text}"
+        skipped = f"--exclude-gtids={status.logged_text}"
         for path in relay_logs(self._settings.layout.data):
-            epochs += (await read_log(self._settings, [path], "--verbose", skip_applied)).epochs
+            epochs += (await read_log(self._settings, [path], "--verbose", skipped)).epochs
         return tuple(epochs)
 
     async def salvage(self) -> None:
@@ -175,16 +175,14 @@ class MySqlReceiver(Receiver):
         node is pointed to an upstream again.
         """
         await self.stop_receiving()
-        current_number = log_number(Path(upstream.relay_file))
-        later_files = [
-            it for it in relay_logs(self._settings.layout.data) if log_number(it) > current_number
-        ]
-        # Without a later file it cannot skip, and the base class raises the applier's error.
-        if not later_files:
+        current = log_number(Path(upstream.relay_file))
+        later = [it for it in relay_logs(self._settings.layout.data) if log_number(it) > current]
+        # The base class raises the applier's error.
+        if not later:
             await super()._revive_applier(upstream)
         await self._server.execute(
             "CHANGE REPLICATION SOURCE TO SOURCE_AUTO_POSITION = 0,"
-            f" RELAY_LOG_FILE = '{later_files[0].name}', RELAY_LOG_POS = 4"
+            f" RELAY_LOG_FILE = '{later[0].name}', RELAY_LOG_POS = 4"
         )
 
     async def _wait_applied(self, status: Status, *, within_s: float) -> None:
@@ -206,12 +204,12 @@ class MySqlFollower(Follower):
         Once the primary has begun its epoch, a later seal needs only those noted transactions that
         are still unapplied here and that the primary has too.
         """
-        history = await super()._check(primary, status, epoch)
-        if epoch is not None and history.begins(epoch) is not None:
+        theirs = await super()._check(primary, status, epoch)
+        if epoch is not None and theirs.begins(epoch) is not None:
             layout = self._settings.layout
             unapplied = parse_set(GtidNotes.load(layout).relayed) - parse_set(status.logged_text)
-            await to_its_end(GtidNotes.update, layout, relayed=str(unapplied & history.gtids))
-        return history
+            await to_its_end(GtidNotes.update, layout, relayed=str(unapplied & theirs.gtids))
+        return theirs
 
     def _divergence(self, status: Status, theirs: History) -> str | None:
         """Return why this log is not a prefix of the upstream's history, or None if it is."""
@@ -247,8 +245,8 @@ class MySqlFollower(Follower):
         """
         del until  # Only a rewind stops at a position.
         settings = self._settings
-        own_gtids = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)
-        await to_its_end(GtidNotes.update, settings.layout, shared=str(own_gtids))
+        own = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)
+        await to_its_end(GtidNotes.update, settings.layout, shared=str(own))
         await self._receiver.detach()
         if status.upstream is None:
             # A crash during an earlier reset can have left a position in a deleted relay log.

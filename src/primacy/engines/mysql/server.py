@@ -87,21 +87,19 @@ class MySqlStatus(Status):
 def read_logged(connection: Connection) -> GtidSet:
     """Return the transactions in the server's log. A commit that waits for its acknowledgement is
     in `gtid_owned`, and moves to `gtid_executed` later, so they are read in this order."""
-    variables = rows(connection, "SELECT @@global.gtid_owned AS owned, @@server_uuid AS uuid")[0]
-    waiting = written_by(parse_set(variables["owned"]), str(variables["uuid"]))
+    own = rows(connection, "SELECT @@global.gtid_owned AS owned, @@server_uuid AS uuid")[0]
+    waiting = written_by(parse_set(own["owned"]), str(own["uuid"]))
     return waiting | parse_set(value(connection, "SELECT @@global.gtid_executed"))
 
 
 def read_upstream(connection: Connection) -> Upstream | None:
     """Return the state of replication, or None if no upstream is configured."""
-    default_channel = [
-        each for each in rows(connection, "SHOW REPLICA STATUS") if not each["Channel_Name"]
-    ]
-    if not default_channel:
+    found = [each for each in rows(connection, "SHOW REPLICA STATUS") if not each["Channel_Name"]]
+    if not found:
         return None
     row = {
         name.replace("Source", "Master").replace("Replica_", "Slave_"): each
-        for name, each in default_channel[0].items()
+        for name, each in found[0].items()
     }
     if row["Last_SQL_Errno"] == EARLIER_WORKER_FAILED:
         row.update(*rows(connection, _FIRST_WORKER_ERROR))

@@ -92,11 +92,11 @@ class ArchiveQueue:
         self._server = server
         self._notices = notices
         self._path = server.layout.pgdata / ARCHIVE_RECORD
-        self._status_dir = server.wal.directory / "archive_status"
-        self._failed_count = 0
+        self._status = server.wal.directory / "archive_status"
+        self._failed = 0
         self._deferred: dict[str, int] = {}
         """The files that failed, each with the number of successes at that time."""
-        self._archived_count = 0
+        self._archived = 0
         self._advanced_s = 0.0
         """When the number of archived files last rose, or nothing was waiting."""
         self._timeline = 0
@@ -126,10 +126,8 @@ class ArchiveQueue:
                 await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
                 self._path.unlink()
             return []
-        old_record = await asyncio.to_thread(self._read)
-        record, is_changed, gap = await asyncio.to_thread(
-            self._advance, old_record, archiver, flushed
-        )
+        before = await asyncio.to_thread(self._read)
+        record, is_changed, gap = await asyncio.to_thread(self._advance, before, archiver, flushed)
         if record.writer != self._timeline:
             await to_its_end(self._copy_partial_segments)
             self._timeline = record.writer
@@ -143,7 +141,7 @@ class ArchiveQueue:
             )
         if is_changed:
             server.signal(signal.SIGHUP, child=archiver.pid)  # This wakes it.
-        if record != old_record and not record.inherited:
+        if record != before and not record.inherited:
             await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
         return self._findings(archiver)
 
@@ -161,13 +159,13 @@ class ArchiveQueue:
                 suppress(FileNotFoundError),  # A checkpoint has removed it.
                 os.fdopen(os.open(partial, os.O_RDONLY | os.O_NOFOLLOW), "rb") as source,
             ):
-                replace_file(self._status_dir / f"{plain.name}.done", [], owner=owner)
+                replace_file(self._status / f"{plain.name}.done", [], owner=owner)
                 replace_file(plain, _pieces(source), owner=owner)
 
     def _findings(self, archiver: Archiver) -> list[Finding]:
         now_s = self._server.clock.now_s()
-        if archiver.archived != self._archived_count or not any(self._status_dir.glob("*.ready")):
-            self._archived_count = archiver.archived
+        if archiver.archived != self._archived or not any(self._status.glob("*.ready")):
+            self._archived = archiver.archived
             self._advanced_s = now_s
         if now_s - self._advanced_s < (FAILING_AFTER_S if archiver.failing else HANGING_AFTER_S):
             return []
@@ -181,22 +179,20 @@ class ArchiveQueue:
         """Return the new record, whether the queue has changed, and any WAL that is missing."""
         wal, gap = self._server.wal, ""
         history = wal.history()
-        segment_bytes = wal.segment_bytes
-        is_new_primary = record is None or record.writer != history.timeline
-        if record is None or is_new_primary:
+        size = wal.segment_bytes
+        is_new = record is None or record.writer != history.timeline
+        if record is None or is_new:
             record, gap = self._inherit(record, history, is_always=archiver.mode == "always")
             self._deferred.clear()
-            self._failed_count = archiver.failed
+            self._failed = archiver.failed
             self._write(record)
         inherited = {name for name in record.inherited if self._is_waiting(name)}
-        is_changed = self._requeue(inherited, archiver) or is_new_primary
-        waiting_names = inherited | self._ready_names()
-        lsns = [
-            lsn for name in waiting_names if (lsn := segment_lsn(name, segment_bytes)) is not None
-        ]
-        has_history = any(name.endswith(".history") for name in waiting_names)
+        is_changed = self._requeue(inherited, archiver) or is_new
+        waiting = inherited | self._ready()
+        lsns = [lsn for name in waiting if (lsn := segment_lsn(name, size)) is not None]
+        has_history = any(name.endswith(".history") for name in waiting)
         record = Record(
-            lsn=min([flushed - flushed % segment_bytes, *lsns]),
+            lsn=min([flushed - flushed % size, *lsns]),
             timeline=record.timeline if has_history else history.timeline,
             writer=history.timeline,
             inherited=frozenset(inherited),
@@ -216,33 +212,30 @@ class ArchiveQueue:
         size, (timeline, fork) = wal.segment_bytes, history.starts[-1]
         # `starts` has each timeline of the history with its first LSN, so `fork` is where this
         # primary's timeline leaves its parent.
-        parent = history.starts[-2][0] if len(history.starts) > 1 else timeline
+        parent = history.starts[:-1][-1][0] if len(history.starts) > 1 else timeline
         # The history files up to this timeline are taken to be archived.
-        archived_timeline = parent if old is None else min(old.timeline, parent)
-        names = {history_name(each) for each in range(archived_timeline + 1, timeline)}
-        # Without a record, a former standby of the cluster queues all the WAL that it has. Imported
-        # data, whose parent timeline belongs to no epoch, still has its own queue.
+        floor = parent if old is None else min(old.timeline, parent)
+        names = {history_name(each) for each in range(floor + 1, timeline)}
+        # Without a record, imported data knows its own queue, but a former standby knows nothing.
         default_start = 0 if parent in history.epochs else fork
         start = old.lsn if old else default_start
         if not is_always:
-            present_lsns = {
+            present = {
                 lsn
                 for path in wal.directory.iterdir()
                 if (lsn := segment_lsn(path.name, size)) is not None
                 and start <= lsn <= fork - size
                 and path.name == history.segment(lsn, size)
             }
-            names |= {history.segment(lsn, size) for lsn in present_lsns}
+            names |= {history.segment(lsn, size) for lsn in present}
             # The oldest segment here begins after the end of what is known to be archived.
-            if old and start < (oldest_lsn := min(present_lsns, default=fork - fork % size)):
-                gap = f"{format_lsn(start)} to {format_lsn(oldest_lsn)}"
-        names |= {name for name in self._ready_names() if not name.startswith(f"{timeline:08X}")}
+            if old and start < (first := min(present, default=fork - fork % size)):
+                gap = f"{format_lsn(start)} to {format_lsn(first)}"
+        names |= {name for name in self._ready() if not name.startswith(f"{timeline:08X}")}
         for name in names:
-            (self._status_dir / f"{name}.done").unlink(missing_ok=True)
+            (self._status / f"{name}.done").unlink(missing_ok=True)
             self._queue(name)
-        record = Record(
-            lsn=start, timeline=archived_timeline, writer=timeline, inherited=frozenset(names)
-        )
+        record = Record(lsn=start, timeline=floor, writer=timeline, inherited=frozenset(names))
         return record, gap
 
     def _requeue(self, inherited: set[str], archiver: Archiver) -> bool:
@@ -252,37 +245,33 @@ class ArchiveQueue:
         the queue has changed.
         """
         name, is_changed = archiver.failing, False
-        has_failed = archiver.failed != self._failed_count
-        self._failed_count = archiver.failed
-        if has_failed and name in inherited and (self._status_dir / f"{name}.ready").exists():
+        has_failed = archiver.failed != self._failed
+        self._failed = archiver.failed
+        if has_failed and name in inherited and (self._status / f"{name}.ready").exists():
             is_changed = True
             # It has failed before, and another file has been archived since, so give it up.
             if self._deferred.get(name, archiver.archived) != archiver.archived:
-                write_owned(self._status_dir / f"{name}.done", "", self._server.settings.owner)
+                write_owned(self._status / f"{name}.done", "", self._server.settings.owner)
                 inherited.remove(name)
             self._deferred[name] = archiver.archived
-            (self._status_dir / f"{name}.ready").unlink(missing_ok=True)
+            (self._status / f"{name}.ready").unlink(missing_ok=True)
         for name in inherited:
             is_due = self._deferred.get(name) != archiver.archived
-            if (
-                is_due
-                and not (self._status_dir / f"{name}.ready").exists()
-                and self._is_waiting(name)
-            ):
+            if is_due and not (self._status / f"{name}.ready").exists() and self._is_waiting(name):
                 self._queue(name)
                 is_changed = True
         return is_changed
 
     def _is_waiting(self, name: str) -> bool:
-        is_done = (self._status_dir / f"{name}.done").exists()
+        is_done = (self._status / f"{name}.done").exists()
         return not is_done and (self._server.wal.directory / name).exists()
 
-    def _ready_names(self) -> set[str]:
-        return {path.name.removesuffix(".ready") for path in self._status_dir.glob("*.ready")}
+    def _ready(self) -> set[str]:
+        return {path.name.removesuffix(".ready") for path in self._status.glob("*.ready")}
 
     def _queue(self, name: str) -> None:
         if (self._server.wal.directory / name).exists():
-            write_owned(self._status_dir / f"{name}.ready", "", self._server.settings.owner)
+            write_owned(self._status / f"{name}.ready", "", self._server.settings.owner)
 
     def _read(self) -> Record | None:
         with suppress(FileNotFoundError):

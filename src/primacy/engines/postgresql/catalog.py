@@ -145,10 +145,8 @@ def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0)
 
 def generations(settings: PostgresSettings) -> list[dict[str, str]]:
     """Return the verifiers that any release may have set, newest first."""
-    slow_verifiers = (
-        verifiers(settings, version, SCRAM_ITERATIONS) for version in PASSWORD_VERSIONS
-    )
-    return [verifiers(settings, PASSWORD_VERSIONS[0], FAST_ITERATIONS), *slow_verifiers]
+    slow = (verifiers(settings, version, SCRAM_ITERATIONS) for version in PASSWORD_VERSIONS)
+    return [verifiers(settings, PASSWORD_VERSIONS[0], FAST_ITERATIONS), *slow]
 
 
 @lru_cache(maxsize=256)
@@ -156,7 +154,7 @@ def _verifier(password: str, role: str, iterations: int) -> str:
     """Return a SCRAM verifier. Its salt is fixed, so it can be compared with the stored one."""
     salt = hashlib.sha256(role.encode()).digest()[:16]
     key = salted_password(password.encode(), salt, iterations)
-    stored_key = hashlib.sha256(hmac.digest(key, b"Client Key", "sha256")).digest()
-    parts = (salt, stored_key, hmac.digest(key, b"Server Key", "sha256"))
+    stored = hashlib.sha256(hmac.digest(key, b"Client Key", "sha256")).digest()
+    parts = (salt, stored, hmac.digest(key, b"Server Key", "sha256"))
     encoded = (base64.b64encode(part).decode() for part in parts)
     return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *encoded)

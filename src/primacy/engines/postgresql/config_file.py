@@ -39,7 +39,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     acknowledges: bool = False
     is_cascaded: bool = False
     is_repairing: bool = False
-    """The standby streams only to become consistent after pg_rewind, without a slot."""
+    """It streams only to become consistent after pg_rewind, without a slot."""
     is_primary: bool = False
     is_open: bool = False
     """Whether a primary admits clients. See `primary.py`."""
@@ -59,8 +59,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     has_slot: bool = True
     """False if the upstream had no replication slot to spare."""
     is_attaching: bool = False
-    """The standby is connecting to a new upstream. Commits may be waiting for it, so it saves time
-    by not zero-filling its first segment of the new timeline."""
+    """Commits may wait for its first segment of the new timeline, so that is not zero-filled."""
     install_user: str = ""
     """The role that initdb created, if an upgrade needs it and it is not the agent's superuser."""
     password_version: int = 0
@@ -94,12 +93,12 @@ def render_parameters(parameters: Mapping[str, object]) -> str:
 
 def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     layout = settings.layout
-    own_address = settings.peer(settings.node)
+    own = settings.peer(settings.node)
     sockets = str(layout.sockets)
     if len(os.fsencode(sockets)) > SOCKET_DIRECTORY_BYTES_MAX or '"' in sockets:
         sockets = os.path.relpath(sockets, layout.pgdata)
     host = ",".join(role.bound) or settings.listen_host
-    role_json = msgspec.json.encode(role).decode()
+    encoded = msgspec.json.encode(role).decode()
     values: dict[str, object] = {
         **DEFAULTS,
         **settings.cache_sizes,
@@ -110,7 +109,7 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
         **role.minimums,
         "cluster_name": settings.tag,
         "listen_addresses": "*" if host == "::" else host,
-        "port": own_address.port,
+        "port": own.port,
         "unix_socket_directories": f'"{sockets}"',
         "hba_file": layout.hba_file,
         "lc_messages": "C",
@@ -118,14 +117,13 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
         "wal_log_hints": True,
         "synchronous_commit": "remote_apply" if role.ack_on == "applied" else "on",
         "synchronous_standby_names": _standby_names(settings, role),
-        **_upstream_parameters(settings, role),
+        **_upstream(settings, role),
         "primacy.node": settings.node,
-        "primacy.role": role_json,
+        "primacy.role": encoded,
     }
     if role.is_primary and not role.is_open:
         values["autovacuum"] = False  # WAL written during a switchover would have to be rewound.
-        # This interval keeps the server from restarting subscription workers that have been ended.
-        values["wal_retrieve_retry_interval"] = "20d"
+        values["wal_retrieve_retry_interval"] = "20d"  # Ended subscription workers stay away.
     if role.is_attaching and role.upstream is not None:
         values["wal_init_zero"] = False
     values["log_destination"] = _log_destination(values)
@@ -139,17 +137,15 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
         values["allow_alter_system"] = False
     if synchronises_slots(settings, version):
         values |= _slot_synchronisation(settings, role)
-    return f"{HEADER}# {role_json}\n{render_parameters(values)}"
+    return f"{HEADER}# {encoded}\n{render_parameters(values)}"
 
 
 def _log_destination(values: Mapping[str, object]) -> str:
     """Add standard error unless the log goes to a file, where the agent looks for errors."""
-    destinations = str(values.get("log_destination", "stderr"))
+    wanted = str(values.get("log_destination", "stderr"))
     is_collected = str(values.get("logging_collector")).lower() in ("on", "true", "yes", "1")
-    has_file = "stderr" in destinations or (
-        is_collected and re.search("csvlog|jsonlog", destinations)
-    )
-    return destinations if has_file else ",".join(filter(None, ("stderr", destinations)))
+    has_file = "stderr" in wanted or (is_collected and re.search("csvlog|jsonlog", wanted))
+    return wanted if has_file else ",".join(filter(None, ("stderr", wanted)))
 
 
 def _standby_names(settings: PostgresSettings, role: Role) -> str:
@@ -164,17 +160,17 @@ def _standby_names(settings: PostgresSettings, role: Role) -> str:
     return f"ANY {role.acks} ({quoted})" if role.acks else ""
 
 
-def _upstream_parameters(settings: PostgresSettings, role: Role) -> dict[str, str]:
+def _upstream(settings: PostgresSettings, role: Role) -> dict[str, str]:
     """Return the parameters with which a standby streams. They are empty if it has no upstream."""
     if role.upstream is None or role.upstream not in settings.peers:
         return {"primary_conninfo": "", "primary_slot_name": ""}
-    own_slot = node_role(settings.node)
+    own = node_role(settings.node)
     login = _upstream_login(settings, role) | {"passfile": str(settings.layout.passfile)}
     del login["password"]
     name = standby_name(settings.node, role.epoch) if role.acknowledges else settings.node
     return {
         "primary_conninfo": conninfo(login | {"application_name": name}),
-        "primary_slot_name": own_slot if role.has_slot and not role.is_repairing else "",
+        "primary_slot_name": own if role.has_slot and not role.is_repairing else "",
     }
 
 
@@ -302,8 +298,8 @@ def reset_overrides(
     lines = _override_lines(pgdata)
     removed = [name for name, _, _ in lines if is_unwanted(name)]
     if removed:
-        kept_lines = [line for name, _, line in lines if name not in removed]
-        replace_file(pgdata / OVERRIDES_NAME, kept_lines, owner=settings.owner)
+        kept = [line for name, _, line in lines if name not in removed]
+        replace_file(pgdata / OVERRIDES_NAME, kept, owner=settings.owner)
     return removed
 
 
@@ -312,8 +308,8 @@ def _override_lines(pgdata: Path) -> list[tuple[str, str, bytes]]:
     path = pgdata / OVERRIDES_NAME
     if not path.exists() or path.is_symlink():
         return []
-    entries = []
+    found = []
     for line in path.read_bytes().splitlines(keepends=True):
         name, _, value = line.decode(errors="replace").partition("=")
-        entries.append((name.strip().lower(), value.strip().strip("'"), line))
-    return entries
+        found.append((name.strip().lower(), value.strip().strip("'"), line))
+    return found

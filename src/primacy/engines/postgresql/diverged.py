@@ -75,19 +75,19 @@ class Tally:
     own_commits: int = 0
     relations: set[tuple[int, int]] = field(default_factory=set)
     """The database and file number of each changed table."""
-    _own_xids: set[str] = field(default_factory=set)
+    _own: set[str] = field(default_factory=set)
     """The open transactions that primacy has labelled as its own with a logical message."""
 
     def add(self, line: str) -> None:
-        if not (match := _RECORD.match(line)):
+        if not (found := _RECORD.match(line)):
             return
-        manager, xid, _, kind, detail = match.groups()
+        manager, xid, _, kind, detail = found.groups()
         if manager == "LogicalMessage" and 'prefix "primacy"' in detail:
-            self._own_xids.add(xid)
+            self._own.add(xid)
         elif manager == "Transaction" and kind in ("COMMIT", "COMMIT_PREPARED", "PREPARE"):
             self.commits += 1
-            self.own_commits += xid in self._own_xids
-            self._own_xids.discard(xid)
+            self.own_commits += xid in self._own
+            self._own.discard(xid)
         elif manager.startswith("Heap") and xid != "0" and len(self.relations) < RELATIONS_MAX:
             pairs = re.findall(r"rel \d+/(\d+)/(\d+)", detail)  # Tablespace/database/file.
             self.relations.update((int(database), int(file)) for database, file in pairs)
@@ -106,36 +106,29 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
     wal = server.wal
     newest = max(branches, key=lambda each: each.epoch, default=None)
     try:
-        own_history = wal.history()
-        if newest is None or own_history.epoch == newest.epoch:
+        ours = wal.history()
+        if newest is None or ours.epoch == newest.epoch:
             return Diverged()
         end = await wal.end()
     except (Corrupt, Unavailable) as error:
         return Diverged(is_certain=False, obstacle=error.what)
     with peer_pool(server.settings, newest.node) as sql:
-        primary_state = await read_upstream(sql)
-    primary_history = primary_state.history
-    if primary_history.epoch != newest.epoch:
+        state = await read_upstream(sql)
+    theirs = state.history
+    if theirs.epoch != newest.epoch:
         raise Unavailable(f"{newest.node} is not in epoch {newest.epoch}", hint="Try again.")
-    fork = own_history.fork_from(primary_history, end)
-    if fork is None or primary_state.system != wal.system_identifier:
+    fork = ours.fork_from(theirs, end)
+    if fork is None or state.system != wal.system_identifier:
         return Diverged()
-    # The result belongs to the first epoch of the primary's history that this node lacks. There is
-    # none after a `pg_promote()` on this node, when only its own history has a further branch.
-    epoch = Epoch(
-        min(
-            (its_epoch for _, _, its_epoch in primary_history.branches - own_history.branches),
-            default=newest.epoch,
-        )
-    )
-    digest = hashlib.sha256(f"{own_history.timeline} {fork} {end}".encode()).hexdigest()[:8]
+    # After `pg_promote()` on this node, only its own history has a further branch.
+    # The result belongs to the first epoch of their history that this node lacks.
+    epoch = Epoch(min((e for _, _, e in theirs.branches - ours.branches), default=newest.epoch))
+    digest = hashlib.sha256(f"{ours.timeline} {fork} {end}".encode()).hexdigest()[:8]
     ident = f"{server.settings.node}-{epoch}-{digest}"
     listing = server.layout.diverged / ident / LISTING_NAME
-    tally, is_complete = await _save(
-        server, own_history, range(fork, end), primary_state.segment_bytes, listing
-    )
+    tally, is_complete = await _save(server, ours, range(fork, end), state.segment_bytes, listing)
     obstacle = "" if is_complete else "the WAL at the point of divergence has been recycled"
-    if primary_state.has_removed(fork):
+    if state.has_removed(fork):
         obstacle = f"{newest.node} no longer has the WAL at {format_lsn(fork)}"
     return Diverged(
         ident=ident,
@@ -197,7 +190,6 @@ async def _save(
             last = min(end, span.stop)
             if first >= last:
                 continue
-            # Each segment of this timeline's part, by the first LSN that is needed from it.
             paths = {
                 max(lsn, first): server.wal.directory / segment_name(timeline, lsn, size)
                 for lsn in range(first - first % size, last, size)
@@ -223,14 +215,11 @@ async def _table_names(
     names: list[str] = []
     for oid in {database for database, _ in relations}:
         with suppress(Unavailable), peer_pool(server.settings, primary) as sql:
-            if database_names := await sql.value(_DATABASE, oid):
-                name, quoted = database_names
+            if found := await sql.value(_DATABASE, oid):
+                name, quoted = found
                 files = [file for database, file in relations if database == oid]
-                with peer_pool(server.settings, primary, name) as database_sql:
-                    names += [
-                        f"{quoted}.{table}"
-                        for table in await database_sql.value(_TABLES, files) or ()
-                    ]
+                with peer_pool(server.settings, primary, name) as inside:
+                    names += [f"{quoted}.{e}" for e in await inside.value(_TABLES, files) or ()]
     return tuple(sorted(names))
 
 
@@ -240,8 +229,8 @@ async def _run_pg_rewind(server: Server, primary: NodeId, login: Mapping[str, st
     conditions = server.notices.conditions
 
     def report(line: str) -> None:
-        if match := re.search(r"\((\d+)%\) copied", line):
-            message = f"its data is being rewound: {match[1]}% copied"
+        if found := re.search(r"\((\d+)%\) copied", line):
+            message = f"its data is being rewound: {found[1]}% copied"
             shown = [Finding("database", "warning", message, "Wait until it has finished.")]
             loop.call_soon_threadsafe(conditions.__setitem__, "rewind", shown)
 
@@ -294,14 +283,13 @@ async def _watch_recovery(server: Server, standby: Standby, consistent_at: int) 
         await clock.sleep(WATCH_EVERY_S)
         if not server.process.is_alive():
             continue
-        # A consistent server that is still starting after a whole round is refusing connections.
-        if server.wal_end >= consistent_at:
+        if server.wal_end >= consistent_at:  # It has had a whole round to accept connections.
             server.lacks_sql = True
         # `stream` has this node's positions as the primary's WAL sender sees them, or is None.
-        earlier_stream = server.stream
+        before = server.stream
         await standby.ask_upstream(AGENT_ROLE)
         error = server.log.receiver_error()
-        if not error or server.stream not in (None, earlier_stream):
+        if not error or server.stream not in (None, before):
             served_s = clock.now_s()
         if is_removed_wal(error) or clock.now_s() - served_s >= SOURCE_SILENT_S:
             raise Unavailable(f"recovery gets no WAL: {error}", hint="The node will be copied.")
@@ -322,8 +310,8 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
     else:
         await server.sql.value("CHECKPOINT", within_s=START_S)
     control = await server.programs.control_data(server.layout.pgdata)
-    has_checkpoint = int(control["Latest checkpoint's TimeLineID"]) == server.wal.history().timeline
-    if not has_checkpoint and server.version < REWIND_READS_TIMELINE_VERSION:
+    is_known = int(control["Latest checkpoint's TimeLineID"]) == server.wal.history().timeline
+    if not is_known and server.version < REWIND_READS_TIMELINE_VERSION:
         raise Conflict("its last timeline has no checkpoint", hint="The node will be copied.")
     await _shut_down(server)
     await to_its_end(seals.mark_rewinding, epoch)

@@ -82,29 +82,27 @@ def awaited_slots(
     are waiting, and a failover could remove them, so the consumers wait for every candidate.
     """
     role = sample.role
-    direct_slots = frozenset(map(node_role, settings.direct_standbys))
-    node_by_slot = {node_role(node): node for node in settings.others}
+    direct = frozenset(map(node_role, settings.direct_standbys))
+    nodes = {node_role(node): node for node in settings.others}
     senders = {each.pid: each for each in sample.senders}
-    sender_by_slot = {
+    in_use = {
         name: senders[slot.pid]
         for name, slot in present.items()
-        if name in node_by_slot and slot.pid in senders
+        if name in nodes and slot.pid in senders
     }
     if not role.acks:
-        return direct_slots.intersection(
-            name for name, sender in sender_by_slot.items() if sender.is_caught_up
-        )
+        return direct.intersection(name for name, sender in in_use.items() if sender.is_caught_up)
     acknowledging = frozenset(
         name
-        for name, sender in sender_by_slot.items()
+        for name, sender in in_use.items()
         # A standby uses this application name only while it acknowledges in this epoch.
-        if sender.name.lower() == standby_name(node_by_slot[name], role.epoch)
-        and node_by_slot[name] not in role.excluded
+        if sender.name.lower() == standby_name(nodes[name], role.epoch)
+        and nodes[name] not in role.excluded
     )
     if len(acknowledging) >= role.acks:
         return acknowledging
     # Some minor versions reject the whole list if one of its slots does not exist.
-    candidates = direct_slots | role.slots | acknowledging
+    candidates = direct | role.slots | acknowledging
     existing = candidates.intersection(present)
     return existing if len(existing) >= role.acks else candidates
 
@@ -148,11 +146,7 @@ class FailoverSlots:
             for name, slot in (await slots.read_slots(self._sql)).items()
             if _is_usable(name, slot) and not slot.is_failover
         }
-        self._disconnected_s = {
-            slot_name: time_s
-            for slot_name, time_s in self._disconnected_s.items()
-            if slot_name in unmarked
-        }
+        self._disconnected_s = {n: s for n, s in self._disconnected_s.items() if n in unmarked}
         for name, slot in unmarked.items():
             if not slot.is_active:
                 await self._mark(name)
@@ -200,12 +194,8 @@ class FailoverSlots:
         if not originals or server.role.upstream is None or not server.synchronises_slots:
             return []
         with peer_pool(server.settings, server.role.upstream) as upstream:
-            upstream_slots = await slots.read_slots(upstream)
-        blocking = [
-            name
-            for name in originals
-            if name in upstream_slots and upstream_slots[name].is_failover
-        ]
+            theirs = await slots.read_slots(upstream)
+        blocking = [name for name in originals if name in theirs and theirs[name].is_failover]
         for name in [name for name in blocking if own[name].is_failover]:
             # While a slot retains the same WAL and rows, the new copy is ready at once. Otherwise
             # it has to wait until the consumer advances.
@@ -241,9 +231,9 @@ class FailoverSlots:
             self._maintained_s = now_s
         if not server.synchronises_slots or now_s - self._maintained_s < STALE_AFTER_S:
             return
-        own_slots = await slots.read_slots(self._sql)
+        own = await slots.read_slots(self._sql)
         self._maintained_s = now_s
-        names = [name for name, slot in own_slots.items() if slot.is_synced]
+        names = [name for name, slot in own.items() if slot.is_synced]
         if names and server.role is role:
             server.notices.add_restart(
                 ReasonCode.OUTDATED_SLOTS,
@@ -262,17 +252,13 @@ class FailoverSlots:
         server = self._server
         if not server.synchronises_slots or not copies_slots(server.settings, server.role):
             return
-        own_slots = await slots.read_slots(self._sql)
-        originals = {
-            n: slot for n, slot in theirs.items() if _is_usable(n, slot) and slot.is_failover
-        }
-        ready_copies = {
-            n: slot for n, slot in own_slots.items() if slot.is_synced and not slot.is_temporary
-        }
-        if any(slot.is_active and name not in ready_copies for name, slot in originals.items()):
+        own = await slots.read_slots(self._sql)
+        wanted = {n: slot for n, slot in theirs.items() if _is_usable(n, slot) and slot.is_failover}
+        ready = {n: slot for n, slot in own.items() if slot.is_synced and not slot.is_temporary}
+        if any(slot.is_active and name not in ready for name, slot in wanted.items()):
             await upstream.value("SELECT pg_log_standby_snapshot()")
-        is_current = originals.keys() == ready_copies.keys() and all(
-            ready_copies[name].confirmed >= slot.confirmed for name, slot in originals.items()
+        is_current = wanted.keys() == ready.keys() and all(
+            ready[name].confirmed >= slot.confirmed for name, slot in wanted.items()
         )
         if not is_current and (worker := backends.child_titled(server.pid, b"slotsync worker")):
             server.signal(signal.SIGHUP, child=worker)

@@ -58,7 +58,7 @@ def affecting_results(settings: Mapping[str, str], server: str, owner: Owner) ->
     described = run_briefly([server, "--describe-config"], owner=owner).stdout.splitlines()
     # Each row begins with the setting's name, its context and its group.
     rows = [line.split("\t") for line in described if line.count("\t") > 1]
-    names = {name.lower() for name, _, group, *_ in rows if group.startswith(_GROUPS)}
+    names = {row[0].lower() for row in rows if row[2].startswith(_GROUPS)}
     return {
         name: value
         for name, value in settings.items()
@@ -74,11 +74,11 @@ def _is_allowed(name: str) -> bool:
 
 def configuration_file(pgdata: Path) -> Path | None:
     """Find the file with which the data was last started. Debian keeps it below /etc."""
-    candidates = [pgdata / "postgresql.conf"]
+    places = [pgdata / "postgresql.conf"]
     with suppress(OSError):
-        start_options = (pgdata / "postmaster.opts").read_text(errors="replace")
-        candidates[:0] = map(Path, re.findall(r'config[_-]file=([^"]+)"', start_options))
-    return next((path for path in candidates if path.is_file()), None)
+        started = (pgdata / "postmaster.opts").read_text(errors="replace")
+        places[:0] = map(Path, re.findall(r'config[_-]file=([^"]+)"', started))
+    return next((path for path in places if path.is_file()), None)
 
 
 def read_configuration(path: Path) -> dict[str, str]:
@@ -90,8 +90,7 @@ def _assignments(path: Path, depth: int) -> Iterator[tuple[str, str]]:
     if not depth or not path.is_file():
         return
     for line in filter(None, map(_LINE.match, path.read_text(errors="replace").split("\n"))):
-        name, quoted_value, plain_value = line.groups()
-        name, value = name.lower(), plain_value or _unescaped(quoted_value)
+        name, value = line[1].lower(), line[3] or _unescaped(line[2])
         if name == "include_dir":
             for included in sorted((path.parent / value).glob("[!.]*.conf")):
                 yield from _assignments(included, depth - 1)

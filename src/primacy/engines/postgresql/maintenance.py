@@ -64,7 +64,7 @@ class Maintenance:
         self._sql = server.sql
         self._settings = server.settings
         self._peers = {n: (each, {each.host}) for n, each in server.settings.peers.items()}
-        """Each peer's address and the IP addresses of its host, as the server's files have them."""
+        """Each with the IP addresses of its host, which the server's files contain."""
         self.nodes_seen = set(self._peers)
         """Every node that has been a peer since this object was created."""
         self._repairs = Repairs(server)
@@ -157,15 +157,13 @@ class Maintenance:
     async def _reconcile_files(self) -> None:
         """Undo ALTER SYSTEM for managed settings, and reload after that or a change of nodes."""
         server, settings = self._server, self._settings
-        peers = {
-            node: (each, {*known(each.host).addresses}) for node, each in settings.peers.items()
-        }
+        peers = {n: (each, {*known(each.host).addresses}) for n, each in settings.peers.items()}
         self.nodes_seen.update(peers)
         removed = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
-        remaining = sorted((await asyncio.to_thread(overrides, server.layout.pgdata)).items())
+        kept = sorted((await asyncio.to_thread(overrides, server.layout.pgdata)).items())
         self._overrides = tuple(
             LocalObject(SYSTEM_SETTING, name, is_copy=True, checksum=zlib.crc32(text.encode()))
-            for name, text in remaining[:PUBLISHED_MAX]
+            for name, text in kept[:PUBLISHED_MAX]
         )
         if removed:
             server.notices.add(
@@ -183,12 +181,10 @@ class Maintenance:
         other = next(name for name in DATABASES if name != current)
         if current != DATABASES[0] or await sql.value(_IS_DATABASE_WANTED, current):
             # A `datconnlimit` of -2 marks a database whose DROP was interrupted.
-            is_open_query = (
+            is_open = (
                 "SELECT datallowconn AND datconnlimit > -2 FROM pg_database WHERE datname = %s"
             )
-            if await sql.value(is_open_query, other) and not await sql.value(
-                _IS_DATABASE_WANTED, other
-            ):
+            if await sql.value(is_open, other) and not await sql.value(_IS_DATABASE_WANTED, other):
                 server.prefer_database(other)
         await asyncio.to_thread(server.record_login)
         return []
@@ -200,10 +196,10 @@ class Maintenance:
             return
         with peer_pool(self._settings, role.upstream) as upstream:
             await self._archive.mirror(upstream)
-            upstream_slots = await slots.read_slots(upstream)
+            theirs = await slots.read_slots(upstream)
             # `slots_for("")` names the slots of the nodes that stream from the primary.
-            await slots.mirror(server.sql, self._settings.slots_for(""), upstream_slots)
-            await self.failover_slots.hasten_copies(upstream, upstream_slots)
+            await slots.mirror(server.sql, self._settings.slots_for(""), theirs)
+            await self.failover_slots.hasten_copies(upstream, theirs)
 
     async def checkpoint_new_timeline(self) -> None:
         """Finish the checkpoint after a promotion early, because pg_rewind depends on it."""
@@ -248,7 +244,6 @@ class Maintenance:
     async def read_unlogged(self) -> list[Finding]:
         """Survey the primary's unlogged relations, and bring `local_objects` up to date."""
         relations = await survey_unlogged(self._settings, self._sql)
-        # `relations` maps each name to whether the relation may have contents.
         filled = sorted(filter(relations.get, relations))[:PUBLISHED_MAX]
         self._unlogged = tuple(LocalObject(UNLOGGED_CONTENTS, name) for name in filled)
         return risks.of_unlogged(relations)
@@ -257,28 +252,26 @@ class Maintenance:
         """Drop the node slots that have long been unused, and report users' stuck slots."""
         settings = self._settings
         now_s = self._server.clock.now_s()
-        all_slots = await self.read_slots()
-        blocking_findings = (
-            await self.failover_slots.drop_superseded(all_slots) if sample.is_streaming else []
-        )
-        # Needed are the slots of the nodes that stream from this one, and of those that stream from
+        present = await self.read_slots()
+        blocking = await self.failover_slots.drop_superseded(present) if sample.is_streaming else []
+        # Wanted are the slots of the nodes that stream from this one, and of those that stream from
         # the primary (""), which this node may become unless it is delayed.
-        needed_slots = settings.slots_for(settings.node)
-        needed_slots |= frozenset() if settings.delay_s else settings.slots_for("")
+        wanted = settings.slots_for(settings.node)
+        wanted |= frozenset() if settings.delay_s else settings.slots_for("")
         # The slots that may be stuck or unused, each with the LSN by which its progress is judged.
         positions = [
             (name, slot.confirmed or slot.restart)
-            for name, slot in all_slots.items()
-            if name not in needed_slots and (slot.is_logical or not slot.is_active)
+            for name, slot in present.items()
+            if name not in wanted and (slot.is_logical or not slot.is_active)
         ]
         self._still_since_s = {each: self._still_since_s.get(each, now_s) for each in positions}
         still_s = {name: now_s - since_s for (name, _), since_s in self._still_since_s.items()}
         for name in filter(slots.is_node_slot, still_s):
             if still_s[name] >= UNUSED_SLOT_S:
                 await slots.drop_slots(self._sql, "slot_name = %s", name)
-        awaited_nodes = [node for node in settings.others if node_role(node) in sample.role.slots]
+        awaited = [node for node in settings.others if node_role(node) in sample.role.slots]
         return [
-            *blocking_findings,
-            *user_slots.findings(all_slots, still_s, settings.node, is_standby=sample.in_recovery),
-            *(() if sample.in_recovery else user_slots.stalls(all_slots, still_s, awaited_nodes)),
+            *blocking,
+            *user_slots.findings(present, still_s, settings.node, is_standby=sample.in_recovery),
+            *(() if sample.in_recovery else user_slots.stalls(present, still_s, awaited)),
         ]

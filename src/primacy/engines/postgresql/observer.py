@@ -77,7 +77,7 @@ class Observer:
         # seen.
         self._oldest_commit: tuple[str, ...] = ()
         self._waits_at = 0
-        self._sender_roles: dict[int, str] = {}
+        self._users: dict[int, str] = {}
         """The role with which each WAL sender was first seen. It may be renamed or dropped."""
         # The flushed LSN, and when it last moved or had nothing to wait for.
         self._flushed = 0
@@ -153,8 +153,8 @@ class Observer:
         applied = sample.replayed if sample.in_recovery else sample.flushed
         # While a standby is detached or being promoted, `flushed` may lie within a record, so only
         # `wal_end`, the end of the last complete record, counts.
-        is_not_receiving = sample.in_recovery and (server.is_detached or sample.role.is_primary)
-        received = max(applied, server.wal_end, 0 if is_not_receiving else sample.flushed)
+        is_still = sample.in_recovery and (server.is_detached or sample.role.is_primary)
+        received = max(applied, server.wal_end, 0 if is_still else sample.flushed)
         if sample.in_recovery and not sample.role.is_primary:
             # A hole is the start of a timeline whose first segment this standby lacks.
             received = min(received, server.wal.hole(history, applied) or received)
@@ -175,13 +175,13 @@ class Observer:
                 f"{name} is {value}, not as configured: it cannot be below the primary's value"
                 for name, value in sample.role.minimums.items()
             ),
-            findings=tuple(self._standby_findings(sample)),
+            findings=tuple(self._of_standby(sample)),
             version=short_version(sample.version),
             heartbeat=heartbeat,
             heartbeat_age_s=self.liveness.heartbeat_age_s(heartbeat),
         )
 
-    def _standby_findings(self, sample: Sample) -> Iterator[Finding]:
+    def _of_standby(self, sample: Sample) -> Iterator[Finding]:
         """Yield the findings about a standby that does not replay, serve reads or stream."""
         target = self._standby.target
         remedy = "Remove the cause. It is tried again."
@@ -225,21 +225,21 @@ class Observer:
     def _replication(self, sample: Sample) -> Replication:
         """Describe the standby's connection to its upstream."""
         target, receiver = self._standby.target, sample.receiver
-        replication = Replication(
+        seen = Replication(
             is_applying=sample.in_recovery and sample.startup.wait != "RecoveryPause",
             acknowledges=sample.role.acknowledges or sample.is_acknowledging,
             delay_s=sample.delay_s,
         )
         if target is None:
-            return replication
+            return seen
         # A delayed standby reconnects only after it has replayed the WAL that it already has.
         is_accepted = sample.role.upstream is not None or self._server.may_await_tail
         is_deferred = is_accepted and sample.startup.wait == "RecoveryApplyDelay"
         return replace(
-            replication,
+            seen,
             upstream=target.upstream,
             is_receiving=sample.is_streaming or self._standby.is_reconnecting or is_deferred,
-            acknowledges=replication.acknowledges or target.acknowledges,
+            acknowledges=seen.acknowledges or target.acknowledges,
             lag_bytes=max(0, receiver.upstream_end - sample.flushed) if receiver else None,
             error=target.error,
             is_diverged=target.is_diverged,
@@ -253,18 +253,12 @@ class Observer:
         name of a node in this epoch.
         """
         role, others = sample.role, self._server.settings.others
-        node_by_role = {node_role(node): node for node in others}
-        acknowledging_names = {standby_name(node, role.epoch) for node in others}
-        self._sender_roles = {
-            each.pid: self._sender_roles.get(each.pid, each.user) for each in sample.senders
-        }
-        connections = Counter(
-            node_by_role[user] for user in self._sender_roles.values() if user in node_by_role
-        )
-        acknowledging_roles = [
-            self._sender_roles[each.pid]
-            for each in sample.senders
-            if each.name.lower() in acknowledging_names
+        nodes = {node_role(node): node for node in others}
+        names = {standby_name(node, role.epoch) for node in others}
+        self._users = {each.pid: self._users.get(each.pid, each.user) for each in sample.senders}
+        connections = Counter(nodes[user] for user in self._users.values() if user in nodes)
+        acknowledging = [
+            self._users[each.pid] for each in sample.senders if each.name.lower() in names
         ]
         if sample.waiting[:1] != self._oldest_commit:
             # The server does not report a waiting commit's LSN. The end of the WAL at the time
@@ -277,8 +271,8 @@ class Observer:
             repeats_acks=True,
             receivers=frozenset(connections),
             connections=connections,
-            unknown_replicas=frozenset(acknowledging_roles).difference(node_by_role),
-            acknowledging_count=len(acknowledging_roles),
+            unknown_replicas=frozenset(acknowledging).difference(nodes),
+            acknowledging_count=len(acknowledging),
             excluded=role.excluded,
             waiting_commits=len(sample.waiting),
             waits_at=self._waits_at if sample.waiting else 0,

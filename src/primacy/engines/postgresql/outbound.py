@@ -77,21 +77,17 @@ _FOREIGN_SERVERS = (
 
 def find_outbound(settings: PostgresSettings, pgdata: Path, report: Report) -> Outbound:
     """List what the settings of ALTER SYSTEM and the catalogs of all databases would start."""
-    user_overrides = {
-        parameter: value
-        for parameter, value in overrides(pgdata).items()
-        if value and not is_managed(settings, parameter)
-    }
-    commands = sorted(filter(ARCHIVING.fullmatch, user_overrides.keys() - {"archive_mode"}))
+    kept = {k: v for k, v in overrides(pgdata).items() if v and not is_managed(settings, k)}
+    commands = sorted(filter(ARCHIVING.fullmatch, kept.keys() - {"archive_mode"}))
     outbound = Outbound(active=[f"the {name} of ALTER SYSTEM" for name in commands])
-    preloaded = str(settings.parameters.get(PRELOAD, user_overrides.get(PRELOAD, "")))
+    preloaded = str(settings.parameters.get(PRELOAD, kept.get(PRELOAD, "")))
     libraries = {Path(each).stem for each in re.findall(r'[^\s,"]+', preloaded)}
     for name in sorted(libraries - _PASSIVE_LIBRARIES - {"pg_cron"}):
         outbound.active.append(f"any background workers of the library {name}")
     try:
         with _single_user(settings, pgdata) as server:
             outbound.active += _texts(server, None, _SUBSCRIPTIONS)
-            outbound.warnings += _superuser_warnings(server, settings.superuser)
+            outbound.warnings += _about_superuser(server, settings.superuser)
             for database in _texts(server, None, _DATABASES):
                 report(f"looking for scheduled jobs in {database}")
                 outbound.on_request += _texts(server, database, _FOREIGN_SERVERS)
@@ -116,17 +112,17 @@ def isolate(settings: PostgresSettings, pgdata: Path, report: Report) -> list[st
     return ["this copy has max_worker_processes = 0, so it runs no parallel queries either"]
 
 
-def _superuser_warnings(server: ScratchServer, name: str) -> list[str]:
+def _about_superuser(server: ScratchServer, name: str) -> list[str]:
     """Warn if the configured superuser's name belongs to an ordinary role in this data.
 
     Otherwise the superuser exists, or the first start creates it.
     """
     if name not in _texts(server, None, "SELECT rolname FROM pg_roles WHERE NOT rolsuper"):
         return []
-    names = set(_texts(server, None, "SELECT rolname FROM pg_roles WHERE rolsuper")) - {AGENT_ROLE}
+    others = set(_texts(server, None, "SELECT rolname FROM pg_roles WHERE rolsuper")) - {AGENT_ROLE}
     return [
         f"{name} is an ordinary role in this data, so `primacy sql --admin` would lack most rights."
-        f" Set postgresql.superuser to one of its superusers: {', '.join(sorted(names))}"
+        f" Set postgresql.superuser to one of its superusers: {', '.join(sorted(others))}"
     ]
 
 
@@ -134,10 +130,8 @@ def _replace_overrides(path: Path) -> None:
     """Remove the archiving settings from ALTER SYSTEM's file, and add those of `_ISOLATED`."""
     text = os.fsdecode(path.read_bytes()) if path.is_file() and not path.is_symlink() else ""
     lines = text.split("\n")
-    kept_lines = [
-        f"{each}\n" for each in lines if each and not ARCHIVING.match(each.strip().lower())
-    ]
-    replace_file(path, map(os.fsencode, [*kept_lines, render_parameters(_ISOLATED)]))
+    kept = [f"{each}\n" for each in lines if each and not ARCHIVING.match(each.strip().lower())]
+    replace_file(path, map(os.fsencode, [*kept, render_parameters(_ISOLATED)]))
 
 
 def _texts(server: ScratchServer, database: str | None, query: str) -> list[str]:

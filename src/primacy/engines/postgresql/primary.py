@@ -145,21 +145,19 @@ class Primary:
         server = self._server
         if server.role.is_open:
             return
-        files_by_database = await asyncio.to_thread(
-            sequences.find, server.layout.pgdata, *server.primary_pages
-        )
-        if not files_by_database:
+        found = await asyncio.to_thread(sequences.find, server.layout.pgdata, *server.primary_pages)
+        if not found:
             return
         unchecked: set[str] = set()
         try:
-            pending_databases = await self._sql.value(_DATABASES, list(files_by_database)) or []
+            pending = await self._sql.value(_DATABASES, list(found)) or []
         except Unavailable:
-            pending_databases, unchecked = [], {f"(OID {oid})" for oid in files_by_database}
+            pending, unchecked = [], {f"(OID {oid})" for oid in found}
 
         async def visit_pending() -> None:
-            while pending_databases:
-                oid, name = pending_databases.pop()
-                if not await self._advance_in(name, files_by_database[oid]):
+            while pending:
+                oid, name = pending.pop()
+                if not await self._advance_in(name, found[oid]):
                     unchecked.add(name)
 
         async with asyncio.TaskGroup() as tasks:
@@ -174,8 +172,8 @@ class Primary:
     async def _advance_in(self, database: str, files: list[int]) -> bool:
         """Return whether all the sequences among `files` could be checked."""
         with suppress(Unavailable), peer_pool(self._settings, self._settings.node, database) as sql:
-            locked_counts = [await sql.value(each) for each in sequences.statements(files)]
-            return not any(locked_counts)
+            locked = [await sql.value(each) for each in sequences.statements(files)]
+            return not any(locked)
         return False
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
@@ -184,9 +182,9 @@ class Primary:
         Raises `Conflict` if lowering it would release waiting commits, unless `may_release` is set.
         """
         server = self._server
-        acks_max = len(self._settings.others)
-        if not 0 <= acks <= acks_max:
-            raise Rejected(f"acks = {acks} is out of range", hint=f"Use 0 to {acks_max}.")
+        most = len(self._settings.others)
+        if not 0 <= acks <= most:
+            raise Rejected(f"acks = {acks} is out of range", hint=f"Use 0 to {most}.")
         sample = await server.sample()
         if acks < sample.role.acks and sample.waiting and not may_release:
             raise Conflict(
@@ -248,8 +246,8 @@ class Primary:
             if sample.role.is_open:
                 waiting = set(sample.waiting)
                 await server.until(
-                    lambda later: (
-                        waiting.isdisjoint(later.waiting) and not self._heartbeat_lock.locked()
+                    lambda now: (
+                        waiting.isdisjoint(now.waiting) and not self._heartbeat_lock.locked()
                     ),
                     "finish the commits that wait for standbys",
                     CLOSE_S,

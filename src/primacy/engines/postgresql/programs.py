@@ -105,14 +105,14 @@ def version_warnings(settings: PostgresSettings, pgdata: Path) -> list[str]:
         place = bin_dir_of(settings, pgdata)
     except Rejected:
         return []
-    needed = data_version(pgdata)
-    installed = program_version(place / "postgres", server_owner(settings.unix_user))
-    if installed.partition(".")[0] in ("", str(needed)):
+    wanted = data_version(pgdata)
+    found = program_version(place / "postgres", server_owner(settings.unix_user))
+    if found.partition(".")[0] in ("", str(wanted)):
         return []
     return [
-        f"the data is of PostgreSQL {needed}, and cannot start with version {installed} in {place}."
-        f" Install version {needed}, or name its programs in postgresql.bin_dir."
-        f" {_install_hint(needed)}"
+        f"the data is of PostgreSQL {wanted}, and cannot start with version {found} in {place}."
+        f" Install version {wanted}, or name its programs in postgresql.bin_dir."
+        f" {_install_hint(wanted)}"
     ]
 
 
@@ -150,14 +150,13 @@ class Programs:
         """
         environment = {}
         if server is not None:
-            option, node = server
             login = {
-                **self._settings.login(node),
+                **self._settings.login(server[1]),
                 "application_name": APPLICATION,
                 **(login or {}),
             }
             environment["PGPASSWORD"] = login.pop("password")
-            arguments = (*arguments, option, conninfo(login))
+            arguments = (*arguments, server[0], conninfo(login))
         code, output = await run_collecting(
             [self.path(name), *map(str, arguments)],
             owner=self._settings.owner,
@@ -173,4 +172,4 @@ class Programs:
     async def control_data(self, pgdata: Path) -> dict[str, str]:
         """Return the fields of the control file, by their labels in pg_controldata."""
         lines = (await self.run("pg_controldata", pgdata)).splitlines()
-        return {label: value.strip() for label, _, value in (line.partition(":") for line in lines)}
+        return {label: value.strip() for label, _, value in (n.partition(":") for n in lines)}

@@ -122,8 +122,8 @@ class Provisioner:
         await self._server.kill()
         pgdata = await to_its_end(self._make_incoming)
         with suppress(Corrupt):  # The discarded timelines may be in the user's own archive.
-            first_timeline = b"%d" % self._server.wal.history().next_timeline(epoch)
-            await to_its_end(replace_file, pgdata.with_name(FIRST_TIMELINE), [first_timeline])
+            first = b"%d" % self._server.wal.history().next_timeline(epoch)
+            await to_its_end(replace_file, pgdata.with_name(FIRST_TIMELINE), [first])
         return pgdata
 
     async def _convert(self, pgdata: Path, *, is_first: bool = False) -> None:
@@ -153,7 +153,7 @@ class Provisioner:
         settings = self._settings
         # Sequence pages up to this LSN need no advancing. The replay removes the file that gives
         # it.
-        exact_lsn = await to_its_end(sequences.exact_until, pgdata)
+        exact = await to_its_end(sequences.exact_until, pgdata)
         await restore_access(settings, pgdata, is_new=True)
         scratch = ScratchServer(
             pgdata=pgdata,
@@ -161,7 +161,7 @@ class Provisioner:
             owner=settings.owner,
             configured=settings.parameters,
         )
-        for warning in await to_its_end(advance_stopped, scratch, exact_lsn):
+        for warning in await to_its_end(advance_stopped, scratch, exact):
             self._server.notices.add(warning, sequences.REMEDY)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
@@ -173,13 +173,13 @@ class Provisioner:
             self._directory.check_is(ServerState.STOPPED)  # This raises `Rejected`.
         loop = asyncio.get_running_loop()
 
-        latest = Progress("", 0, 0)
+        step = Progress("", 0, 0)
 
         def report(line: str) -> None:
-            nonlocal latest
-            if match := re.match(r"\s*(\d+)/(\d+) kB", line):  # As in `1024/23000 kB (4%)`.
-                latest = Progress(f"copying from {donor}", int(match[1]) << 10, int(match[2]) << 10)
-                loop.call_soon_threadsafe(progress, latest)
+            nonlocal step
+            if found := re.match(r"\s*(\d+)/(\d+) kB", line):  # As in `1024/23000 kB (4%)`.
+                step = Progress(f"copying from {donor}", int(found[1]) << 10, int(found[2]) << 10)
+                loop.call_soon_threadsafe(progress, step)
 
         pgdata = await to_its_end(self._make_incoming)
         options = ["--wal-method=stream", "--checkpoint=fast", "--progress", "--no-manifest", "-w"]
@@ -192,8 +192,8 @@ class Provisioner:
                 await self._standby.detach()  # The copy takes over this node's slot.
         # This node's slots on all other nodes retain the WAL that the copy needs in order to catch
         # up.
-        copy_slots = slots.CopySlots(settings, donor)
-        options.append(f"--slot={copy_slots.name}" if await copy_slots.create() else "--no-slot")
+        held = slots.CopySlots(settings, donor)
+        options.append(f"--slot={held.name}" if await held.create() else "--no-slot")
         copying = Programs(settings, server.donor_version).run(
             "pg_basebackup",
             "-D",
@@ -203,14 +203,14 @@ class Provisioner:
             login={"options": "-c wal_sender_timeout=10min"},  # A busy disk delays its replies.
             on_line=report,
         )
-        await watched(copying, self._watch_donor(donor, copy_slots, lambda: latest))
+        await watched(copying, self._watch_donor(donor, held, lambda: step))
         await server.kill()
         await to_its_end(self._adopt)
         # Record the end of the copy's WAL as this node's position in its durable state.
         await to_its_end(server.seals.reset_to, server.wal.position(await server.wal.end()))
 
     async def _watch_donor(
-        self, donor: NodeId, copy_slots: slots.CopySlots, progress: Callable[[], Progress]
+        self, donor: NodeId, held: slots.CopySlots, progress: Callable[[], Progress]
     ) -> None:
         """Advance the slots, and raise `Unavailable` once the donor neither answers nor sends.
 
@@ -219,13 +219,13 @@ class Provisioner:
         clock = self._server.clock
         served_s = clock.now_s()
         while True:
-            earlier_progress = progress()
+            before = progress()
             await clock.sleep(slots.ADVANCE_EVERY_S)
             try:
-                await copy_slots.advance()
+                await held.advance()
                 served_s = clock.now_s()
             except Unavailable as error:
-                if progress() != earlier_progress:
+                if progress() != before:
                     served_s = clock.now_s()
                 elif clock.now_s() - served_s >= SOURCE_SILENT_S:
                     raise Unavailable(
@@ -254,15 +254,10 @@ class Provisioner:
 
     def _adopt(self) -> None:
         """Make `incoming` the data directory, under a new incarnation."""
-        directory = self._directory
+        own = self._directory
         incarnation = new_incarnation()
-        directory.adopt(
-            Mark(
-                engine=directory.engine,
-                cluster=directory.cluster,
-                node=directory.node,
-                incarnation=incarnation,
-            )
+        own.adopt(
+            Mark(engine=own.engine, cluster=own.cluster, node=own.node, incarnation=incarnation)
         )
         # Reset the node's durable replication state, except for the epochs that it refuses.
         self._server.seals.bind(incarnation, current_position=ORIGIN)

@@ -66,69 +66,60 @@ class Repairs:
         self._known_roles = {AGENT_ROLE, *map(node_role, server.settings.peers)}
         """The roles that should exist already, so that creating one of them is a repair."""
         self._missing_roles: set[str] = set()
-        """The expected roles that the last round did not find."""
-        self._obsolete: set[str] = set()
+        """The wanted roles that the last round did not find."""
+        self._left_over: set[str] = set()
         """The roles of removed nodes that the last round found."""
 
     async def roles(self) -> list[Finding]:
         """Restore changed and dropped roles, create those of new nodes, and drop removed ones."""
-        # Both map a role's name to its verifier.
-        stored = await self._sql.value(_ROLES) or {}
-        expected = await self._renew_passwords(stored)
+        present = await self._sql.value(_ROLES) or {}
+        wanted = await self._renew_passwords(present)
         # A dump creates a role soon after it has dropped it, so wait for one round.
-        missing_before, self._missing_roles = self._missing_roles, expected.keys() - stored.keys()
-        deferred = (self._missing_roles - missing_before) & self._known_roles
-        damaged = [
-            name for name in expected.keys() - deferred if stored.get(name) != expected[name]
-        ]
+        was_missing, self._missing_roles = self._missing_roles, wanted.keys() - present.keys()
+        deferred = (self._missing_roles - was_missing) & self._known_roles
+        damaged = [name for name in wanted.keys() - deferred if present.get(name) != wanted[name]]
         for name in damaged:
-            create = [] if name in stored else [f"CREATE ROLE {name}"]
-            await self._sql.value("; ".join(create + catalog.role_statements(name, expected[name])))
+            create = [] if name in present else [f"CREATE ROLE {name}"]
+            await self._sql.value("; ".join(create + catalog.role_statements(name, wanted[name])))
         if restored := self._known_roles.intersection(damaged):
             message = f"these roles were changed or dropped, and are restored: {listed(restored)}"
             self._notices.add(message, _LEAVE)
-        self._known_roles = set(expected)
+        self._known_roles = set(wanted)
         if damaged:  # A session of a dropped role would be unknown to the next agent.
             await catalog.disconnect(self._sql, _IS_ORPHAN)
         # The role of a removed node is dropped once it has been seen in two rounds in a row.
-        obsolete_before, self._obsolete = (self._obsolete, stored.keys() - expected.keys())
-        for name in obsolete_before & self._obsolete:
+        was_left, self._left_over = self._left_over, present.keys() - wanted.keys()
+        for name in was_left & self._left_over:
             await catalog.disconnect(self._sql, "usesysid = to_regrole(%s)", name)
             await self._sql.value(f"DROP ROLE IF EXISTS {name}")
         return []
 
-    async def _renew_passwords(self, stored: dict[str, str | None]) -> dict[str, str]:
-        """Move the roles to the newest allowed passwords, and return the verifiers to expect.
+    async def _renew_passwords(self, present: dict[str, str | None]) -> dict[str, str]:
+        """Move the roles to the newest passwords when that is allowed, and return those wanted.
 
-        `stored` is updated to match. All roles change in one transaction, because a standby takes
-        the password of its own role to be of the same version as the agent's. Open connections are
-        not affected.
+        All roles change in one transaction, because a standby takes the password of its own role
+        to be of the same version as the agent's. Open connections are not affected.
         """
         settings = self._server.settings
         allowed, generations = catalog.verifiers(settings), catalog.generations(settings)
         # `generations` has the possible verifiers, newest first. Take the newest that is allowed or
         # already in use, since this node may hear of the feature level later than the previous
         # primary did.
-        expected, *older_generations = dropwhile(
-            lambda each: each != allowed and each.items().isdisjoint(stored.items()), generations
+        wanted, *older = dropwhile(
+            lambda each: each != allowed and each.items().isdisjoint(present.items()), generations
         )
-        if outdated := [
-            role
-            for role in expected
-            if any(stored.get(role) == each[role] for each in older_generations)
-        ]:
+        if outdated := [n for n in wanted if any(present.get(n) == each[n] for each in older)]:
             await self._sql.value(
-                "; ".join(f"ALTER ROLE {name} PASSWORD '{expected[name]}'" for name in outdated)
+                "; ".join(f"ALTER ROLE {name} PASSWORD '{wanted[name]}'" for name in outdated)
             )
-            stored.update({name: expected[name] for name in outdated})
-        return expected
+            present.update({name: wanted[name] for name in outdated})
+        return wanted
 
     async def database(self) -> list[Finding]:
         """Recreate or reopen the database `postgres` if a user has dropped or closed it."""
         name = DATABASES[0]
         query = "SELECT datallowconn FROM pg_database WHERE datname = %s"
-        is_open = await self._sql.value(query, name)  # None if the database does not exist.
-        if is_open or await self._sql.value(_IS_LOADING):
+        if (is_open := await self._sql.value(query, name)) or await self._sql.value(_IS_LOADING):
             return []
         if is_open is None:
             await self._sql.value(catalog.CREATE_DATABASE, within_s=None)

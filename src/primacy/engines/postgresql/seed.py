@@ -50,19 +50,15 @@ def take_over_settings(
         return f"the other cluster's settings and access rules are not taken over. {advice}"
     if (path := initial_settings.configuration_file(source)) is None:
         return f"postgresql.conf was not found, so it and pg_hba.conf are not taken over. {advice}"
-    source_settings = initial_settings.read_configuration(path)
+    given = initial_settings.read_configuration(path)
     for name in settings.parameters:
-        source_settings.pop(name.lower(), None)
+        given.pop(name.lower(), None)
     kept = {}
     with suppress(Rejected):  # This host may lack the programs. Then every setting is listed.
         server = str(bin_dir_of(settings, target) / "postgres")
-        kept = initial_settings.affecting_results(
-            source_settings, server, server_owner(settings.unix_user)
-        )
+        kept = initial_settings.affecting_results(given, server, server_owner(settings.unix_user))
     initial_settings.keep_settings(target, kept, None)
-    dropped = ", ".join(
-        shown(name, value) for name, value in source_settings.items() if name not in kept
-    )
+    dropped = ", ".join(shown(name, value) for name, value in given.items() if name not in kept)
     return (
         f"of {path}, these settings stay in effect: {', '.join(kept) or 'none'}. pg_hba.conf and"
         f" these are not taken over: {dropped or 'none'}. {advice}"

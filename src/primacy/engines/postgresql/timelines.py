@@ -97,16 +97,12 @@ class History:
         PostgreSQL would give two standbys that are promoted independently the same ID, and
         pg_rewind could not tell their histories apart.
         """
-        epoch_timelines = [
-            (each, self.epochs[each]) for each, _ in self.starts if each in self.epochs
-        ]
+        known = [(each, self.epochs[each]) for each, _ in self.starts if each in self.epochs]
         # The first epoch has one candidate, which continues the numbering of imported data.
-        base, base_epoch = (
-            epoch_timelines[-1] if epoch_timelines else (max(self.timeline, epoch) + 1, epoch)
-        )
-        ideal_id = base + epoch - base_epoch
-        # The first ID after the current one that equals `ideal_id` modulo `TIMELINE_CYCLE`.
-        return self.timeline + 1 + (ideal_id - self.timeline - 1) % TIMELINE_CYCLE
+        base, base_epoch = known[-1] if known else (max(self.timeline, epoch) + 1, epoch)
+        wanted = base + epoch - base_epoch
+        # The first ID after the current one that equals `wanted` modulo `TIMELINE_CYCLE`.
+        return self.timeline + 1 + (wanted - self.timeline - 1) % TIMELINE_CYCLE
 
     def position(self, end: int) -> Position:
         """Return the position of a log that ends at `end`.

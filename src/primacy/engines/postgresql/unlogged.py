@@ -22,12 +22,10 @@ _FORK = re.compile(r"(\d+)(_fsm|_vm)?(\.\d+)?")
 
 def find(pgdata: Path) -> dict[int, list[int]]:
     """Return the file numbers of the unlogged relations in each database that has any."""
-    files_by_database: dict[int, list[int]] = {}
+    found: dict[int, list[int]] = {}
     for path in pgdata.glob("base/[0-9]*/[0-9]*_init"):
-        files_by_database.setdefault(int(path.parent.name), []).append(
-            int(path.name.partition("_")[0])
-        )
-    return files_by_database
+        found.setdefault(int(path.parent.name), []).append(int(path.name.partition("_")[0]))
+    return found
 
 
 def set_aside(layout: PostgresLayout) -> None:
@@ -36,10 +34,10 @@ def set_aside(layout: PostgresLayout) -> None:
     Call this for a primary that was shut down cleanly.
     """
     for database, numbers in find(layout.pgdata).items():
-        unlogged_numbers = set(map(str, numbers))
+        wanted = set(map(str, numbers))
         with without_links(layout.pgdata, "base", str(database)) as directory:
             for path in list(directory.iterdir()):
-                if (fork := _FORK.fullmatch(path.name)) and fork[1] in unlogged_numbers:
+                if (fork := _FORK.fullmatch(path.name)) and fork[1] in wanted:
                     layout.unlogged.mkdir(mode=0o700, exist_ok=True)
                     path.rename(layout.unlogged / f"{database}-{path.name}")
 
@@ -49,9 +47,9 @@ def put_back(layout: PostgresLayout) -> None:
     if not layout.unlogged.exists():
         return
     names = [each.name.partition("-") for each in layout.unlogged.iterdir()]
-    for database in {prefix for prefix, _, _ in names}:
+    for database in {each[0] for each in names}:
         with without_links(layout.pgdata, "base", database) as directory:
-            for file in (name for prefix, _, name in names if prefix == database):
+            for file in (each[2] for each in names if each[0] == database):
                 (layout.unlogged / f"{database}-{file}").rename(directory / file)
             sync_directory(directory)
     layout.unlogged.rmdir()

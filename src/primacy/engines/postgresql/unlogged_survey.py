@@ -33,16 +33,13 @@ async def survey_unlogged(settings: PostgresSettings, sql: Pool) -> dict[str, bo
     with suppress(TimeoutError):
         async with asyncio.timeout(WITHIN_S):
             for database, quoted in databases.items():
-                with (
-                    suppress(Unavailable),
-                    peer_pool(settings, settings.node, database) as database_sql,
-                ):
-                    relations |= await _survey_database(database_sql, quoted)
+                with suppress(Unavailable), peer_pool(settings, settings.node, database) as inside:
+                    relations |= await _of_database(inside, quoted)
                     del relations[f"{quoted}.*"]
     return relations
 
 
-async def _survey_database(sql: Pool, database: str) -> dict[str, bool]:
+async def _of_database(sql: Pool, database: str) -> dict[str, bool]:
     """Survey one database. A table whose size does not tell is read, or else counts as filled."""
     rows = await sql.value(_RELATIONS) or ()
     relations = {f"{database}.{name}": contents != "empty" for _, name, contents in rows}

@@ -100,7 +100,6 @@ class Wal:
         try:
             names = os.listdir(self.directory)  # noqa: PTH208 - there can be very many.
             newest = max(filter(SEGMENT_NAME.fullmatch, names))
-            # Every timeline but the first has a history file, once its promotion has finished.
             if history_name(int(newest[:8], 16)) not in names and int(newest[:8], 16) > 1:
                 newest = self._before_unfinished_promotion(newest, names)
             timeline = int(newest[:8], 16)
@@ -133,8 +132,8 @@ class Wal:
         for _, fork in history.starts[1:]:
             if fork >= replayed:
                 size = self.segment_bytes
-                own_segment = segment_name(history.timeline_at(fork + 1), fork, size)
-                names = (own_segment, history.segment(fork, size))
+                own = segment_name(history.timeline_at(fork + 1), fork, size)
+                names = (own, history.segment(fork, size))
                 if not any((self.directory / name).exists() for name in names):
                     return fork
         return None
@@ -180,21 +179,19 @@ class Wal:
                 return end
         control = await self._programs.control_data(self._pgdata)
         size = int(control["Bytes per WAL segment"])
-        read_from = (
-            known or self._backup_start() or parse_lsn(control["Latest checkpoint location"])
-        )
+        first = known or self._backup_start() or parse_lsn(control["Latest checkpoint location"])
         # The newest timeline may have no record yet, so go back until one has.
         for timeline, start in reversed(self.history().starts):
-            report = await self.dump(timeline, max(read_from, start), size, "--stats")
-            if match := re.search(r"WAL statistics between \S+ and (\S+):", report):
-                end = parse_lsn(match[1])
+            report = await self.dump(timeline, max(first, start), size, "--stats")
+            if found := re.search(r"WAL statistics between \S+ and (\S+):", report):
+                end = parse_lsn(found[1])
                 await to_its_end(sync_file, self.directory / segment_name(timeline, end - 1, size))
                 return end
-            if start <= read_from:
+            if start <= first:
                 break
         if not known:
             raise Unavailable(
-                f"the checkpoint at {format_lsn(read_from)} is not in {self.directory}",
+                f"the checkpoint at {format_lsn(first)} is not in {self.directory}",
                 hint="Rebuild the node with `primacy reinit`.",
             )
         return known
@@ -219,16 +216,15 @@ class Wal:
             rest = file.read(-start % page_bytes) if page_bytes else b""
         length = int.from_bytes(rest[:4], sys.byteorder)
         length += -length % _RECORD_ALIGNMENT
-        is_last_record = 0 < length < len(rest) and not any(rest[length:])
-        return int(start + length) if is_last_record else 0
+        return int(start + length) if 0 < length < len(rest) and not any(rest[length:]) else 0
 
     def segments(self, timeline: int, start: int, size: int) -> list[Path]:
         """Return the consecutive segment files from the one that holds `start`."""
-        paths = []
+        found = []
         while (path := self.directory / segment_name(timeline, start, size)).exists():
-            paths.append(path)
+            found.append(path)
             start += size
-        return paths
+        return found
 
     async def dump(
         self,
@@ -249,9 +245,9 @@ class Wal:
 
     def later_files(self, end: int) -> list[Path]:
         """Return the files of timelines that this node has seen but holds no record of."""
-        own_timeline = f"{self.history().timeline_at(end):08X}"
+        own = f"{self.history().timeline_at(end):08X}"
         paths = self.directory.glob("[0-9A-F]" * 8 + "*")
-        return sorted((path for path in paths if path.name[:8] > own_timeline), reverse=True)
+        return sorted((path for path in paths if path.name[:8] > own), reverse=True)
 
     def fill_histories(self, below: int) -> None:
         """Create the missing history files of all timelines before `below`.
@@ -269,8 +265,8 @@ class Wal:
         """Return the LSN of the checkpoint in `backup_label`, or 0 if there is no such file."""
         label = self._pgdata / "backup_label"
         text = label.read_text(errors="replace") if label.exists() else ""
-        match = re.search(r"CHECKPOINT LOCATION: (\S+)", text)
-        return parse_lsn(match[1]) if match else 0
+        found = re.search(r"CHECKPOINT LOCATION: (\S+)", text)
+        return parse_lsn(found[1]) if found else 0
 
 
 def primary_redo(pgdata: Path) -> int:

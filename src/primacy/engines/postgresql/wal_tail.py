@@ -80,20 +80,18 @@ class WalTail:
         """Take steps 3 and 4, after `keep`. The server may be running, but not receiving WAL."""
         # An archive may have the unchanged segment, and would refuse this one for ever. The new
         # timeline's first segment repeats everything before the fork.
-        ready_file = self.directory / "archive_status" / f"{self._path(self.fork).name}.ready"
+        queued = self.directory / "archive_status" / f"{self._path(self.fork).name}.ready"
         with suppress(FileNotFoundError):
-            ready_file.rename(ready_file.with_suffix(".done"))
-            sync_directory(ready_file.parent)
+            queued.rename(queued.with_suffix(".done"))
+            sync_directory(queued.parent)
         # The first page that has not arrived is where recovery expects the rest of the record.
-        awaited_lsn = next(
-            lsn for lsn in count(self._next_page, PAGE_BYTES) if not self._has_page(lsn)
-        )
-        page = self._empty_page(awaited_lsn)
-        if self._path(awaited_lsn).exists():
-            self._write(awaited_lsn, page)
+        awaited = next(lsn for lsn in count(self._next_page, PAGE_BYTES) if not self._has_page(lsn))
+        page = self._empty_page(awaited)
+        if self._path(awaited).exists():
+            self._write(awaited, page)
         else:
             rest = repeat(bytes(PAGE_BYTES), self.segment_bytes // PAGE_BYTES - 1)
-            replace_file(self._path(awaited_lsn), chain([page], rest), owner=owner)
+            replace_file(self._path(awaited), chain([page], rest), owner=owner)
         self._write(self.fork, bytes(self._next_page - self.fork))
 
     @property
@@ -105,15 +103,13 @@ class WalTail:
 
         The fields that depend on the server come from the segment with the fork.
         """
-        segment_header = self._read(
-            self.fork - self.fork % self.segment_bytes, _SEGMENT_HEADER_BYTES
-        )
-        magic, *_ = _PAGE_HEADER.unpack_from(segment_header)
+        model = self._read(self.fork - self.fork % self.segment_bytes, _SEGMENT_HEADER_BYTES)
+        magic = _PAGE_HEADER.unpack_from(model)[0]
         if lsn % self.segment_bytes:
             header = _PAGE_HEADER.pack(magic, 0, self.timeline, lsn)
         else:
             header = _PAGE_HEADER.pack(magic, _BEGINS_SEGMENT, self.timeline, lsn)
-            header += segment_header[_PAGE_HEADER.size :]
+            header += model[_PAGE_HEADER.size :]
         return header.ljust(PAGE_BYTES, b"\0")
 
     def _has_page(self, lsn: int) -> bool:

@@ -124,10 +124,10 @@ class SqliteEngine(ReleasedNames):
         self._server = LocalServer(settings, self._client, self._incarnation)
         self._rewinder = Rewinder(settings, self._server, clock)
         self._clone_server = CloneServer(settings, self._server, clock=clock, events=events)
-        self._liveness = LivenessTracker(clock, health_s=settings.timing.health_s)
-        self._diverged: Diverged | None = None
+        self._watching = LivenessTracker(clock, health_s=settings.timing.health_s)
+        self._found: Diverged | None = None
         """The result of `save_diverged`, kept until the server starts."""
-        self._writes_disabled_at: int | None = None
+        self._closed_at: int | None = None
         """The log's last index when writes were disabled, or None if they may be enabled."""
 
     @property
@@ -153,18 +153,18 @@ class SqliteEngine(ReleasedNames):
     # Status
 
     async def observe(self) -> Observation:
-        result = await probe_server(
+        seen = await probe_server(
             self._directory.state(),
             self._process,
             observe=self._observe_once,
             silent=self._silent,
-            watching=self._liveness,
+            watching=self._watching,
             is_starting=lambda: self._lifecycle.is_starting,
             lacks_processors=is_loop_overloaded,
         )
         # The server refuses writes below its reserve, so another node should then take over.
         full_bytes = max(FULL_BYTES, self._settings.limits.reserve_bytes)
-        return replace(result, is_disk_full=self._directory.is_full(full_bytes=full_bytes))
+        return replace(seen, is_disk_full=self._directory.is_full(full_bytes=full_bytes))
 
     async def _observe_once(self) -> Observation:
         """Read the server's status, and save whether its database is *unfit* for its log."""
@@ -172,9 +172,9 @@ class SqliteEngine(ReleasedNames):
         if shown.delay_s and (delay_s := self._settings.delay_s) not in (0, shown.delay_s):
             await self._client.do(control.SetDelay(delay_s=delay_s), within_s=self._timing.health_s)
         with suppress(OSError):  # On a full disk it is still reported, and saved later.
-            unfit_reason = unfit(shown, self._seals.notes)
+            why = unfit(shown, self._seals.notes)
             mismatch = shown.mismatch if shown.must_clone else self._seals.notes.mismatch
-            self._seals.note(unfit=unfit_reason, mismatch=mismatch if unfit_reason else "")
+            self._seals.note(unfit=why, mismatch=mismatch if why else "")
         self.damage.observe(shown)
         reason = stuck(shown, health_s=self._timing.health_s)
         return self._silent(ServerState.HUNG, reason) if reason else self._observation(shown)
@@ -195,7 +195,7 @@ class SqliteEngine(ReleasedNames):
         await self.kill()
         await to_its_end(self._directory.adopt_seed, seed)
         self.damage.note_new_data()
-        self._diverged = None
+        self._found = None
         await self._bind_notes()
         self._seals.refuse_before(epoch)
 
@@ -207,30 +207,27 @@ class SqliteEngine(ReleasedNames):
                 self.damage.require_database()
                 self.damage.before_start(self._lifecycle.last_output())
                 await self._bind_notes()
-                diverged = self._diverged
+                diverged = self._found
                 # `parts_at` is the first record that the cluster's history lacks, or 0 if none.
                 if diverged is not None and diverged.parts_at and not as_primary:
                     await self._cut(diverged)
             await self._lifecycle.start()
-        self._diverged = None  # Cleared last, so that a retried start truncates again.
-        self._liveness.note_answer()
+        self._found = None  # Cleared last, so that a retried start truncates again.
+        self._watching.note_answer()
         if not was_alive:
             self._emit("database-started")
 
-    async def _cut(self, diverged: Diverged) -> None:
+    async def _cut(self, found: Diverged) -> None:
         """Truncate the diverged records, unless some are applied and need a rewind or a clone."""
         # Record first that the log may be incomplete, so that the node cannot return as primary.
         self._seals.cut()
-        is_cut = await cut_unapplied(self._settings, diverged)
+        is_cut = await cut_unapplied(self._settings, found)
         if is_cut:
             end = (await log_end(self._settings)).position
-            # The position that this node has published in a seal must not lie beyond the new end.
             published = min(end, self._seals.notes.published)
             # Any error may have concerned the truncated records.
             self._seals.note(published=published, unfit="")
-        self._emit(
-            "parted-tail-cut" if is_cut else "parted-tail-applied", parts_at=diverged.parts_at
-        )
+        self._emit("parted-tail-cut" if is_cut else "parted-tail-applied", parts_at=found.parts_at)
 
     async def stop(self) -> None:
         await self._lifecycle.stop()
@@ -264,15 +261,10 @@ class SqliteEngine(ReleasedNames):
     async def seal(self, epoch: Epoch) -> Observation:
         self._seals.seal(epoch)
         with self.damage.noticing():
-            final_state = await self._final_observation()
-        self._seals.publish(final_state.received)
-        self._emit(
-            "sealed",
-            epoch=epoch,
-            received=str(final_state.received),
-            applied=str(final_state.applied),
-        )
-        return final_state
+            seen = await self._final_observation()
+        self._seals.publish(seen.received)
+        self._emit("sealed", epoch=epoch, received=str(seen.received), applied=str(seen.applied))
+        return seen
 
     async def follow(
         self,
@@ -292,13 +284,13 @@ class SqliteEngine(ReleasedNames):
             )
         self._seals.follow(epoch)
         await self._end_drain()
-        self._writes_disabled_at = None
+        self._closed_at = None
         await self._server.follow(primary, epoch, acknowledge=acknowledge, upstream=source)
         self._seals.forget_primary_epoch(published=self._seals.notes.published)
-        await self._wait_for_upstream(source)
+        await self._attaches(source)
         self._emit("following", upstream=source, epoch=epoch, acknowledges=acknowledge)
 
-    async def _wait_for_upstream(self, source: NodeId) -> None:
+    async def _attaches(self, source: NodeId) -> None:
         """Wait briefly for the upstream to respond. Raises `Conflict` if the logs diverge."""
         deadline_s = self._clock.now_s() + ATTACHES_WITHIN_S
         while True:
@@ -330,7 +322,7 @@ class SqliteEngine(ReleasedNames):
             raise Conflict("the server is running", hint="Stop it before reading its log.")
         with self.damage.noticing():
             diverged = await save_diverged(self._settings, branches)
-        self._diverged = diverged
+        self._found = diverged
         self._emit(
             "diverged-saved",
             epoch=diverged.epoch,
@@ -368,7 +360,7 @@ class SqliteEngine(ReleasedNames):
         await self._lifecycle.stop()
         await to_its_end(self._directory.adopt_incoming)
         self.damage.note_new_data("".join(damage))
-        self._diverged = None
+        self._found = None
         await self._bind_notes()
         self._emit("database-cloned", donor=donor, position=str(point.position))
 
@@ -396,7 +388,7 @@ class SqliteEngine(ReleasedNames):
         if shown.role is RoleNow.FOLLOWING:
             await self._server.rest()
         self._seals.lead(epoch)
-        self._writes_disabled_at = None
+        self._closed_at = None
         sequence = await self._become_primary(epoch)
         self._seals.record_epoch_row(sequence)
         self._emit("epoch-begun", epoch=epoch, first_sequence=sequence)
@@ -442,15 +434,15 @@ class SqliteEngine(ReleasedNames):
         shown = await self._server.shown()
         if shown.acks == 0:  # It may be unset if the previous agent died, so set it explicitly.
             await self.set_acks(0)
-        self._writes_disabled_at = None
+        self._closed_at = None
         await self._server.do(control.EnableWrites())
 
     async def disable_writes(self) -> int:
         within_s = self._timing.disable_writes_s
-        self._writes_disabled_at = await self._server.do(
+        self._closed_at = await self._server.do(
             control.DisableWrites(within_s=within_s), within_s=within_s
         )
-        return self._writes_disabled_at
+        return self._closed_at
 
     async def write_marker(self) -> int:
         """Append a marker, and return its index without waiting for acknowledgements."""
@@ -468,9 +460,9 @@ class SqliteEngine(ReleasedNames):
         return frozenset()
 
     async def demote(self) -> None:
-        if self._writes_disabled_at is None:
+        if self._closed_at is None:
             raise Conflict("writes are still enabled", hint="Call disable_writes first.")
-        await self._server.do(control.Demote(index=self._writes_disabled_at))
+        await self._server.do(control.Demote(index=self._closed_at))
 
     async def beat(self) -> None:
         await self._client.do(control.Beat(), within_s=self._timing.health_s)
@@ -491,12 +483,12 @@ class SqliteEngine(ReleasedNames):
         """
         if self._lifecycle.is_starting:
             raise Unavailable("the server is starting", hint="Try again.")
-        if self._process.is_alive() and not await self._liveness.answers(self._server.shown):
+        if self._process.is_alive() and not await self._watching.answers(self._server.shown):
             await self._lifecycle.kill()
         if self._process.is_alive():
             shown = await self._server.shown()
-            stuck_reason = stuck(shown, health_s=self._timing.health_s)
-            if shown.role is RoleNow.PRIMARY or stuck_reason:
+            is_of_no_use = stuck(shown, health_s=self._timing.health_s)
+            if shown.role is RoleNow.PRIMARY or is_of_no_use:
                 await self._lifecycle.kill()
         if not self._process.is_alive():
             return await self._read_from_files()
@@ -551,7 +543,7 @@ class SqliteEngine(ReleasedNames):
         known = Known(
             notes=self._seals.notes,
             incarnation=self._incarnation(),
-            heartbeat_age_s=self._liveness.heartbeat_age_s(shown.heartbeat),
+            heartbeat_age_s=self._watching.heartbeat_age_s(shown.heartbeat),
             has_old_data=self._directory.has_old_data,
         )
         return observation(shown, known)

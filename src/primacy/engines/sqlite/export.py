@@ -75,17 +75,15 @@ def make_plain(
     `keep_site` keeps those that the copy needs in order to join linked sites, and `keep_shard`
     those that it needs in order to serve as a shard. `keep` names further tables.
     """
-    list_internal_tables = (
-        f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
-    )
+    own = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
     try:
         with closing(open_copy(path)) as copy:
             copy.pragma("secure_delete", "on")
-            for (name,) in list(copy.execute(list_internal_tables)):
-                kept_prefixes: tuple[str, ...] = (SITE,) if keep_site else ()
+            for (name,) in list(copy.execute(own)):
+                prefixes: tuple[str, ...] = (SITE,) if keep_site else ()
                 if keep_shard:
-                    kept_prefixes += (shards.PREFIX,)
-                if name not in keep and not name.startswith(kept_prefixes):
+                    prefixes += (shards.PREFIX,)
+                if name not in keep and not name.startswith(prefixes):
                     copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:
         raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error

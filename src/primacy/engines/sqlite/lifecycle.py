@@ -96,10 +96,10 @@ class Lifecycle:
         self._seals.note(starts=starts, following_epoch=Epoch(0))
         await to_its_end(self._prepare)
         # This sets TMPDIR if the usual temporary directories are read-only.
-        tmpdir_variables = await to_its_end(spare_variables, self._settings.layout.root)
+        temporary = await to_its_end(spare_variables, self._settings.layout.root)
         await self._process.start(
             [sys.executable, "-P", "-m", PROGRAM, str(self._settings.layout.spec)],
-            environment={"PYTHONPATH": SOURCES, **tmpdir_variables},
+            environment={"PYTHONPATH": SOURCES, **temporary},
         )
 
     async def stop(self) -> None:
@@ -167,24 +167,22 @@ class Lifecycle:
 def spec_of(settings: SqliteSettings) -> Spec:
     """Build the startup settings of this node's server."""
     layout, node = settings.layout, settings.node
-    sql_address = settings.addresses[node]
-    pull_address = settings.pull_addresses[node]
+    own = settings.addresses[node]
+    pull = settings.pull_addresses[node]
     return Spec(
         cluster=settings.cluster,
         node=node,
         directory=str(layout.data),
         database=settings.database,
-        host=sql_address.host,
-        port=sql_address.port,
+        host=own.host,
+        port=own.port,
         users_path=str(_users_path(settings) or ""),
         user_changes_path=str(layout.root / CHANGES_FILE),
         allowed_path=str(layout.root / allowed.FILE_NAME),
         network=_server_network(settings),
         account=settings.account,
         page_path=str(settings.page),
-        pull=PullSpec(
-            host=pull_address.host, port=pull_address.port, secret_path=str(layout.secret)
-        ),
+        pull=PullSpec(host=pull.host, port=pull.port, secret_path=str(layout.secret)),
         control_path=str(layout.control),
         logging=settings.logging,
         functions=settings.functions,

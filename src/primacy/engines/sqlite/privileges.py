@@ -48,22 +48,15 @@ def account_for(user: str, state_dir: Path) -> Account | None:
     """
     if not user or os.geteuid() != 0 or not is_linux():
         return None
-    # With `auto`, take the first of `AUTO_USERS` that exists.
-    entry = next(filter(None, map(_passwd_entry, AUTO_USERS if user == AUTO else (user,))), None)
+    entry = next(filter(None, map(_entry, AUTO_USERS if user == AUTO else (user,))), None)
     reason = "there is no such user"
     if entry is not None:
         places = (state_dir, Path(__file__).parent, Path(sys.prefix), Path(sys.base_prefix))
-        barriers = [
-            each
-            for place in places
-            for each in _inaccessible_directories(entry.pw_uid, place.resolve())
-        ]
-        required = _AGENT_NEEDS | (_DAC_READ_SEARCH if barriers else 0)
-        if _capabilities() & required == required and _is_mapped(entry.pw_uid):
-            return Account(entry.pw_uid, entry.pw_gid, bool(barriers))
-        reason = (
-            f"it may not enter {barriers[0]}" if barriers else "this process may not change users"
-        )
+        closed = [each for place in places for each in _closed_to(entry.pw_uid, place.resolve())]
+        needed = _AGENT_NEEDS | (_DAC_READ_SEARCH if closed else 0)
+        if _capabilities() & needed == needed and _is_mapped(entry.pw_uid):
+            return Account(entry.pw_uid, entry.pw_gid, bool(closed))
+        reason = f"it may not enter {closed[0]}" if closed else "this process may not change users"
     if user == AUTO:
         return None
     raise Rejected(
@@ -82,11 +75,8 @@ def chown_directory(directory: Path, account: Account) -> None:
 
 
 def drop_privileges(account: Account, page: Path) -> None:
-    """Become the account for good. Call it before any thread is started.
-
-    `page` is the deadline page, which is first made readable for the account's group.
-    """
-    guard_pid = os.getppid()
+    """Become the account for good. Call it before any thread is started."""
+    guard = os.getppid()
     os.chown(page, -1, account.gid)
     page.chmod(0o640)
     _check(_LIBC.prctl(_PR_SET_KEEPCAPS, int(account.needs_search), 0, 0, 0))
@@ -99,18 +89,18 @@ def drop_privileges(account: Account, page: Path) -> None:
     _check(_LIBC.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     # Fencing needs the server to die with its guard, and changing users has cleared that signal.
     _check(_LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0))
-    if os.getppid() != guard_pid:
+    if os.getppid() != guard:
         raise Unavailable("the guard exited during startup", hint="The agent starts it again.")
 
 
-def _passwd_entry(name: str) -> pwd.struct_passwd | None:
+def _entry(name: str) -> pwd.struct_passwd | None:
     try:
         return pwd.getpwnam(name)
     except KeyError:
         return None
 
 
-def _inaccessible_directories(uid: int, place: Path) -> list[Path]:
+def _closed_to(uid: int, place: Path) -> list[Path]:
     """The directories on the way to `place` that the user neither owns nor may enter as "other"."""
     stats = {each: each.stat() for each in (place, *place.parents) if each.exists()}
     return [each for each, stat in stats.items() if stat.st_uid != uid and not stat.st_mode & 0o001]

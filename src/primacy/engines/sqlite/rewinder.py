@@ -73,7 +73,7 @@ class Rewinder:
     async def prepare(self, found: Diverged) -> Rewind:
         """Stop replication and plan the rewind. Raises `Conflict` if it is not possible."""
         await self._actions.rest()
-        rewind = await asyncio.to_thread(self._plan, found)
+        rewind = await asyncio.to_thread(self._read, found)
         # Fail early if the tables are too large to compare.
         await self._actions.table_sums(rewind.tables)
         return rewind
@@ -93,32 +93,30 @@ class Rewinder:
         if not rewind.tables:  # Only internal records were undone.
             await self._actions.follow(primary, epoch)
             return
-        primary_sums = await fetch_checksums(self._settings, primary, rewind.tables)
-        compared_index = primary_sums.point.index
-        if compared_index < rewind.current_position.sequence:
+        theirs = await fetch_checksums(self._settings, primary, rewind.tables)
+        at = theirs.point.index
+        if at < rewind.current_position.sequence:
             raise Conflict(
-                f"{primary} has applied only up to {primary_sums.point.position}, which is before"
-                " the last common record",
+                f"{primary} has applied only up to {theirs.point.position}, which is before the"
+                " last common record",
                 hint="Clone the node.",
             )
-        await self._actions.follow(primary, epoch, apply_until=compared_index)
-        await self._wait_until_applied(compared_index)
-        local_sums = await self._actions.table_sums(rewind.tables, compared_index)
-        local_by_table = {each.table: each for each in local_sums.sums}
-        differing_tables = [
-            each.table for each in primary_sums.sums if local_by_table.get(each.table) != each
-        ]
-        if local_sums.point != primary_sums.point or differing_tables:
+        await self._actions.follow(primary, epoch, apply_until=at)
+        await self._reach(at)
+        own = await self._actions.table_sums(rewind.tables, at)
+        here = {each.table: each for each in own.sums}
+        different = [each.table for each in theirs.sums if here.get(each.table) != each]
+        if own.point != theirs.point or different:
             raise Conflict(
-                f"after the rewind {', '.join(differing_tables) or 'the history'} differ(s) from"
-                f" {primary} at {primary_sums.point.position}",
+                f"after the rewind {', '.join(different) or 'the history'} differ(s) from {primary}"
+                f" at {theirs.point.position}",
                 hint="Clone the node.",
             )
         await self._actions.follow(primary, epoch)
 
-    async def _wait_until_applied(self, at: int) -> None:
+    async def _reach(self, at: int) -> None:
         """Wait until the record at index `at` is applied. Raises if replication fails or stalls."""
-        applied_index, advanced_at_s = 0, self._clock.now_s()
+        reached, advanced_s = 0, self._clock.now_s()
         while True:
             shown = await self._actions.shown()
             upstream = shown.upstream
@@ -131,9 +129,9 @@ class Rewinder:
                 )
             if shown.trouble:
                 raise Conflict(f"after the rewind: {shown.trouble}", hint="Clone the node.")
-            if shown.applied.index > applied_index:
-                applied_index, advanced_at_s = shown.applied.index, self._clock.now_s()
-            elif self._clock.now_s() - advanced_at_s >= STALLED_S:
+            if shown.applied.index > reached:
+                reached, advanced_s = shown.applied.index, self._clock.now_s()
+            elif self._clock.now_s() - advanced_s >= STALLED_S:
                 reason = f": {upstream.reason}" if upstream and upstream.reason else ""
                 raise Unavailable(
                     f"after the rewind, replication stopped at {shown.applied.position}{reason}",
@@ -141,25 +139,25 @@ class Rewinder:
                 )
             await self._clock.sleep(POLL_S)
 
-    def _plan(self, diverged: Diverged) -> Rewind:
+    def _read(self, found: Diverged) -> Rewind:
         """Read the diverged tail. The server must be idle, so that its log does not change."""
         log = opened(self._settings.layout.data / LOG_NAME)
-        after = diverged.parts_at - 1
+        after = found.parts_at - 1
         point = log.point(after)
         if point is None or log.end.index <= after:
             raise Conflict(
-                f"the log does not have both sides of record {diverged.parts_at}: it goes from "
+                f"the log does not have both sides of record {found.parts_at}: it goes from "
                 f"{log.first.position} to {log.end.position}",
                 hint="Clone the node.",
             )
-        summary = TailSummary()
+        tally = TailSummary()
         while after < log.end.index:
             for header, payload in decode(log.read(after, bytes_max=READ_BYTES)):
-                summary.add(header, payload)
+                tally.add(header, payload)
                 after = header.index
-        if summary.obstacle:
+        if tally.obstacle:
             raise Conflict(
-                f"these transactions cannot be undone: {summary.obstacle}",
+                f"these transactions cannot be undone: {tally.obstacle}",
                 hint="Clone the node.",
             )
-        return Rewind(current_position=point.position, tables=tuple(sorted(summary.touched)))
+        return Rewind(current_position=point.position, tables=tuple(sorted(tally.touched)))

@@ -89,9 +89,7 @@ class Evaluation:
         self._op_count += max(map(len, (request.compare, request.success, request.failure)))
         if self._op_count > TXN_PARTS_MAX:
             raise Failure.TOO_MANY_OPS.error()
-        response = pb.TxnResponse(
-            header={}, succeeded=all(map(self._comparison_holds, request.compare))
-        )
+        response = pb.TxnResponse(header={}, succeeded=all(map(self._holds, request.compare)))
         for op in request.success if response.succeeded else request.failure:
             match op.WhichOneof("kind"):
                 case "request_range":
@@ -172,7 +170,7 @@ class Evaluation:
         header = {"revision": self.revision}
         return pb.DeleteResponse(header=header, deleted=len(items), prev_kvs=previous)
 
-    def _comparison_holds(self, compare: Message) -> bool:
+    def _holds(self, compare: Message) -> bool:
         """As in etcd, even a nested comparison sees the state before the transaction."""
         test = _enum_value(_TESTS, compare.result)
         field = _enum_value(_COMPARE_FIELDS, compare.target)
@@ -199,11 +197,11 @@ class Evaluation:
 
     def _visible_items(self, span: Span) -> list[Version]:
         """Return the keys in `span` as this transaction's earlier operations have left them."""
-        untouched = [
+        kept = [
             i for i in self._history.read(span, self._base_revision) if i.key not in self._changed
         ]
         written = [i for i in self._changed.values() if i.version and span.has(i.key)]
-        return sorted(untouched + written) if written else untouched
+        return sorted(kept + written) if written else kept
 
     def _to_message(self, item: Version) -> Message:
         """Convert a key for the response, and count it against the response's size limit."""

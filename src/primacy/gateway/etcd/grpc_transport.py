@@ -83,10 +83,8 @@ class GrpcConnection(Server):
             self._mapping[f"/etcdserverpb.{method.rpc}"] = handler
 
     def protocol(self) -> asyncio.Protocol:
-        standard_protocol = self._protocol_factory()
-        return _Protocol(
-            standard_protocol.handler, standard_protocol.config, standard_protocol.h2_config
-        )
+        made = self._protocol_factory()
+        return _Protocol(made.handler, made.config, made.h2_config)
 
     async def _call(self, method: Method, stream: Stream[Message, Message]) -> None:
         async with aclosing(self._requests(method, stream)) as requests:

@@ -89,7 +89,5 @@ async def time_to_live(caller: Caller, request: Message) -> Message:
 async def list_all(caller: Caller, _request: Message) -> Message:
     """List the caller's own leases, or all of them if the caller has no user name."""
     await caller.mirror.sync()
-    visible_leases = [
-        each for each in caller.mirror.leases.values() if caller.user in (None, each.user)
-    ]
-    return pb.LeasesResponse(leases=[{"ID": each.id} for each in visible_leases])
+    own = [each for each in caller.mirror.leases.values() if caller.user in (None, each.user)]
+    return pb.LeasesResponse(leases=[{"ID": each.id} for each in own])

@@ -143,10 +143,7 @@ async def serving(
     )
     with closing(running.listening):
         async with asyncio.TaskGroup() as tasks:
-            background_tasks = [
-                tasks.create_task(service.mirror.run()),
-                tasks.create_task(refresh()),
-            ]
+            own = [tasks.create_task(service.mirror.run()), tasks.create_task(refresh())]
             yield running
-            for task in background_tasks:
+            for task in own:
                 task.cancel()

@@ -53,9 +53,9 @@ def parse(sql: str) -> AlterColumn | None:
 async def run(connection: AsyncConnection, change: AlterColumn) -> None:
     """Change the column atomically, as part of the open transaction if there is one."""
     pragmas = connection.session_state.pragmas
-    is_own_transaction = not connection.in_transaction
-    # Inside the client's transaction, the pragma below cannot turn foreign keys off.
-    are_keys_on = bool(pragmas.get("foreign_keys", 1)) and not is_own_transaction
+    is_alone = not connection.in_transaction
+    # Whether foreign keys stay on during the rebuild, since only a transaction can keep them on.
+    are_keys_on = bool(pragmas.get("foreign_keys", 1)) and not is_alone
     limit_s = max(pragmas.get(TIME_LIMIT, 0), REBUILD_LIMIT_S)
     try:
         await connection.execute(f"PRAGMA {TIME_LIMIT} = {limit_s}")
@@ -70,7 +70,7 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
             raise
         await connection.execute(f"RELEASE {_SCRATCH}")
     finally:
-        if is_own_transaction and connection.is_aborted:
+        if is_alone and connection.is_aborted:
             await connection.rollback()
         if not connection.is_aborted:
             await connection.execute(f"PRAGMA {TIME_LIMIT} = {pragmas.get(TIME_LIMIT, 0)}")
@@ -86,12 +86,10 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
     async def ask(sql: str, *parameters: object) -> list[Any]:
         return await (await connection.execute(sql, parameters)).fetchall()
 
-    table_query = (
-        "SELECT name, wr FROM pragma_table_list(?) WHERE type = 'table' AND schema = 'main'"
-    )
-    if not (tables := await ask(table_query, change.table)):
+    listed = "SELECT name, wr FROM pragma_table_list(?) WHERE type = 'table' AND schema = 'main'"
+    if not (found := await ask(listed, change.table)):
         raise sqlite_error(f"no such table: {change.table}", "Only ordinary tables can be altered.")
-    ((name, is_without_rowid),) = tables
+    ((name, is_without_rowid),) = found
     await _check_allowed(connection, name, are_keys_on=are_keys_on)
     # The table's own definition comes first, and then its indexes and triggers.
     (create,), *dependents = await ask(
@@ -100,13 +98,13 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
         name,
     )
     create = _with_definition(create, change)
-    columns_query = "SELECT name, pk, hidden FROM pragma_table_xinfo(?)"
-    old_columns = await ask(columns_query, name)
+    layout = "SELECT name, pk, hidden FROM pragma_table_xinfo(?)"
+    before = await ask(layout, name)
     table = quoted_name(name)
-    columns = [quoted_name(column) for column, _, hidden in old_columns if not hidden]
+    columns = [quoted_name(column) for column, _, hidden in before if not hidden]
     # Copy the rowid too, under the first of its names that no column has taken.
     if not is_without_rowid:
-        taken = {fold(column) for column, *_ in old_columns}
+        taken = {fold(column) for column, *_ in before}
         columns[:0] = [each for each in ("rowid", "_rowid_", "oid") if each not in taken][:1]
     counter = []
     if await ask("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'"):
@@ -116,7 +114,7 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
     await ask(f"DROP TABLE {table}")
     await ask(create)
     # Compare each column's place in the primary key, and whether it is generated.
-    if [each[1:] for each in await ask(columns_query, name)] != [each[1:] for each in old_columns]:
+    if [each[1:] for each in await ask(layout, name)] != [each[1:] for each in before]:
         raise sqlite_error(
             "ALTER COLUMN cannot change a primary key, or whether a column is generated",
             "Rebuild the table instead.",

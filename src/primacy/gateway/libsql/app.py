@@ -126,12 +126,10 @@ class Gateway:
         key = call.idempotency_key
         # Python's libsql can recover from a lost stream only by a ROLLBACK that succeeds. Such a
         # request therefore gets a new stream, for which the baton is empty.
-        rolls_back_lost_stream = self._pool.has_expired(login, baton) and _is_rollback(
-            pipeline.requests
-        )
-        stream = await self._pool.take(login, "" if rolls_back_lost_stream else baton)
+        gives_up = self._pool.has_expired(login, baton) and _is_rollback(pipeline.requests)
+        stream = await self._pool.take(login, "" if gives_up else baton)
         try:
-            if rolls_back_lost_stream:
+            if gives_up:
                 # Give the ROLLBACK an empty transaction to end.
                 await stream.connection.begin(read_only=True)
             if key is None:

@@ -100,23 +100,21 @@ def _rewritten(query: str) -> str:
     names = [identifier(e, _ENGINE) if e.kind in ("word", "quoted") else e.text for e in tokens]
     if not tokens or {"insert", "update", "delete"} & {each.keyword.lower() for each in tokens}:
         return ""
-    schema_by_catalog = _catalogs(names)
-    if not schema_by_catalog:
+    used = _catalogs(names)
+    if not used:
         return ""
     system_columns = "".join(f", {each}" for each in _SYSTEM_COLUMNS if each in names)
     queries = ", ".join(
         f'"{name}" AS NOT MATERIALIZED (SELECT *{system_columns if _is_table(name) else ""}'
         f" FROM {schema}.{name} WHERE {_FILTERS[schema][name]})"
-        for name, schema in schema_by_catalog.items()
+        for name, schema in used.items()
     )
     # If the query has a WITH clause, ours go right after its WITH or WITH RECURSIVE.
-    with_keywords = 0 if tokens[0].keyword != "WITH" else 1 + (names[1:2] == ["recursive"])
+    skipped = 0 if tokens[0].keyword != "WITH" else 1 + (names[1:2] == ["recursive"])
     # Only text after the WITH is removed, so `start` is valid in `body` too.
-    body = _unqualified(query, tokens, names, schema_by_catalog)
-    start = tokens[with_keywords - 1].end if with_keywords else 0
-    return (
-        f"{query[:start]} {queries}, {body[start:]}" if with_keywords else f"WITH {queries} {body}"
-    )
+    body = _unqualified(query, tokens, names, used)
+    start = tokens[skipped - 1].end if skipped else 0
+    return f"{query[:start]} {queries}, {body[start:]}" if skipped else f"WITH {queries} {body}"
 
 
 _remembered = lru_cache(maxsize=256)(_rewritten)
@@ -130,7 +128,7 @@ def _is_table(name: str) -> bool:
 def _catalogs(names: list[str]) -> dict[str, str]:
     """The schema of each catalog that is named, unless the query has its own use for the name."""
     used: dict[str, str] = {}
-    shadowed = set()
+    taken = set()
     # Each name is seen with the two tokens before it and the two after it.
     padded = ["", "", *names, "", ""]
     for index, name in enumerate(names):
@@ -141,18 +139,16 @@ def _catalogs(names: list[str]) -> dict[str, str]:
             used[name] = "pg_catalog"
         elif before in ("from", "join", "with", "recursive") or (before == "," and after[0] != "."):
             # The query defines this name, or reads another table of that name.
-            shadowed.add(name)
-    return {name: schema for name, schema in used.items() if name not in shadowed}
+            taken.add(name)
+    return {name: schema for name, schema in used.items() if name not in taken}
 
 
-def _unqualified(
-    query: str, tokens: list[Token], names: list[str], schema_by_catalog: dict[str, str]
-) -> str:
+def _unqualified(query: str, found: list[Token], names: list[str], used: dict[str, str]) -> str:
     """Remove the schema before each replaced catalog, so that the name means the WITH query."""
     parts = []
     end = 0
     for index, name in enumerate(names[2:]):
-        if names[index : index + 2] == [schema_by_catalog.get(name), "."]:
-            parts.append(query[end : tokens[index].start])
-            end = tokens[index + 2].start
+        if names[index : index + 2] == [used.get(name), "."]:
+            parts.append(query[end : found[index].start])
+            end = found[index + 2].start
     return "".join(parts) + query[end:]

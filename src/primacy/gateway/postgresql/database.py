@@ -5,7 +5,7 @@ outlast a switchover.
 
 `execute` sends transaction control and settings to `Blocks`, answers the statements in `_commands`
 itself, and gives all others to the `Runner`. A cursor is a *portal*, as in PostgreSQL's protocol: a
-statement whose rows are handed out in parts. `tokens` and `found` are a statement's top-level
+statement whose rows are handed out in parts. Throughout, `found` is the statement's top-level
 tokens, and `bind` has its parameters and result formats.
 
 A token of the kind `group` is a whole parenthesized part. The `executor` has the client's sessions
@@ -96,8 +96,8 @@ class Database:
             query = _query_of(statement, top_level(statement.sql, ENGINE))
             statement.signature = Signature(self._runner.describe(query).types)
         elif verb in ("EXECUTE", "FETCH"):
-            tokens = top_level(statement.sql, ENGINE)
-            source = self._source(verb, tokens)
+            found = top_level(statement.sql, ENGINE)
+            source = self._source(verb, found)
             statement.signature = Signature(statement.declared, source.fields)
         elif verb in ENDING_WORDS:
             statement.signature = Signature(statement.declared)
@@ -105,11 +105,11 @@ class Database:
             statement.signature = self._runner.describe(statement)
         return statement.signature
 
-    def _source(self, verb: str, tokens: list[Token]) -> Statement:
+    def _source(self, verb: str, found: list[Token]) -> Statement:
         """Return the statement whose rows an EXECUTE or a FETCH returns."""
         if verb == "FETCH":
-            return self.portals.find(_name(tokens, -1)).statement
-        return self.statements.find(_name(tokens, 1))
+            return self.portals.find(_name(found, -1)).statement
+        return self.statements.find(_name(found, 1))
 
     def execute(self, statement: Statement, bind: Bind | None) -> Output:
         """Run any statement but COPY. `bind` is None for a simple query."""
@@ -143,33 +143,29 @@ class Database:
 
     # Prepared statements.
 
-    def _prepare(self, statement: Statement, tokens: list[Token], _bind: Bind | None) -> Output:
-        text = prepared_text(statement, tokens)
-        type_names = split_list(tokens[2].text[1:-1], ENGINE) if tokens[2].kind == "group" else []
+    def _prepare(self, statement: Statement, found: list[Token], _bind: Bind | None) -> Output:
+        text = prepared_text(statement, found)
+        names = split_list(found[2].text[1:-1], ENGINE) if found[2].kind == "group" else []
         sql = qualified("SELECT n::regtype::oid FROM unnest(%s::text[]) n")
         first = self.executor.sessions.map.first_shard
-        types = (
-            [oid for (oid,) in self.executor.ask(first, sql, [type_names]).rows]
-            if type_names
-            else []
-        )
+        types = [oid for (oid,) in self.executor.ask(first, sql, [names]).rows] if names else []
         inner = Statement(text, tuple(types), is_named=True)
         if inner.verb not in (*QUERY_WORDS, "INSERT", "UPDATE", "DELETE", "MERGE"):
             raise syntax_error(f"{inner.verb} cannot be prepared")
         self.describe(inner)
-        self.statements.add(_name(tokens, 1), inner, len(inner.sql))
+        self.statements.add(_name(found, 1), inner, len(inner.sql))
         return Output(b"PREPARE")
 
-    def _execute_prepared(self, _: Statement, tokens: list[Token], bind: Bind | None) -> Output:
-        prepared = self.statements.find(_name(tokens, 1))
+    def _execute_prepared(self, _: Statement, found: list[Token], bind: Bind | None) -> Output:
+        prepared = self.statements.find(_name(found, 1))
         if (
-            len(tokens) > 3
-            or (tokens[2:] and tokens[2].kind != "group")
+            len(found) > 3
+            or (found[2:] and found[2].kind != "group")
             or prepared.verb in (*self._commands, "COPY")
         ):
             raise syntax_error("expected EXECUTE name (arguments)")
         signature = self.describe(prepared)
-        arguments = split_list(tokens[2].text[1:-1], ENGINE) if tokens[2:] else []
+        arguments = split_list(found[2].text[1:-1], ENGINE) if found[2:] else []
         if len(arguments) != len(signature.types):
             raise SqlError("42601", "wrong number of parameters for prepared statement")
         formats = bind.result_formats if bind else ()
@@ -189,25 +185,25 @@ class Database:
             raise refused("an argument of EXECUTE returns a set", "Pass single values.")
         return rows[0]
 
-    def _deallocate(self, _: Statement, tokens: list[Token], _bind: Bind | None) -> Output:
-        if tokens[-1].keyword == "ALL":
+    def _deallocate(self, _: Statement, found: list[Token], _bind: Bind | None) -> Output:
+        if found[-1].keyword == "ALL":
             # The unnamed statement stays.
             for name in list(filter(None, self.statements.items)):
                 self.statements.remove(name)
             return Output(b"DEALLOCATE ALL")
         # This raises the error for an unknown name.
-        self.statements.find(name := _name(tokens, -1))
+        self.statements.find(name := _name(found, -1))
         self.statements.remove(name)
         return Output(b"DEALLOCATE")
 
     # Cursors.
 
-    def _declare(self, statement: Statement, tokens: list[Token], bind: Bind | None) -> Output:
-        query = cursor_query(statement, tokens)
-        is_held = "WITH HOLD" in outline(tokens[2 : find(tokens, "FOR")])
+    def _declare(self, statement: Statement, found: list[Token], bind: Bind | None) -> Output:
+        query = cursor_query(statement, found)
+        is_held = "WITH HOLD" in outline(found[2 : find(found, "FOR")])
         if not (is_held or self.blocks.is_open):
             raise SqlError("25P01", "DECLARE CURSOR can only be used in transaction blocks")
-        self.portals.check_room(name := _name(tokens, 1), len(query.sql))
+        self.portals.check_room(name := _name(found, 1), len(query.sql))
         bind = (bind or NO_VALUES)._replace(result_formats=(), encoded=b"")
         output = self.execute_inner(query, bind)
         if is_held:  # Otherwise it would occupy the shards for as long as the client likes.
@@ -217,9 +213,9 @@ class Database:
         self.portals.add(name, portal, len(query.sql))
         return Output(b"DECLARE CURSOR")
 
-    def _fetch(self, statement: Statement, tokens: list[Token], bind: Bind | None) -> Output:
-        portal = self.portals.find(_name(tokens, -1))
-        count = fetched_count(tokens)
+    def _fetch(self, statement: Statement, found: list[Token], bind: Bind | None) -> Output:
+        portal = self.portals.find(_name(found, -1))
+        count = fetched_count(found)
         if portal.output is None or portal.bind is None or any(portal.bind.result_formats):
             raise refused("only a cursor from DECLARE can be fetched", "Send an Execute message.")
         chunks = portal.take(count)
@@ -233,22 +229,22 @@ class Database:
         )
         return Output(b"FETCH ", chunks, queries.row_description(fields))
 
-    def _close(self, _: Statement, tokens: list[Token], bind: Bind | None) -> Output:
-        if tokens[-1].keyword == "ALL":
+    def _close(self, _: Statement, found: list[Token], bind: Bind | None) -> Output:
+        if found[-1].keyword == "ALL":
             for name in [each for each in self.portals.items if not bind or each != bind.portal]:
                 self.close_portal(name)
             return Output(b"CLOSE CURSOR ALL")
-        self.portals.find(name := _name(tokens, -1))
+        self.portals.find(name := _name(found, -1))
         self.close_portal(name)
         return Output(b"CLOSE CURSOR")
 
-    def _discard(self, statement: Statement, tokens: list[Token], _bind: Bind | None) -> Output:
-        what = discarded(tokens)
+    def _discard(self, statement: Statement, found: list[Token], _bind: Bind | None) -> Output:
+        what = discarded(found)
         if what == "ALL":
             if self.blocks.is_open:
                 raise SqlError("25001", "DISCARD ALL cannot run inside a transaction block")
-            self._close(statement, tokens, None)
-            self._deallocate(statement, tokens, None)
+            self._close(statement, found, None)
+            self._deallocate(statement, found, None)
             old = self.executor
             self._open(old.sessions.url.secret)
             self.executor.state.inherit_custom_names(old.state)
@@ -257,18 +253,18 @@ class Database:
         return Output(f"DISCARD {what.removesuffix('ORARY')}".encode())
 
 
-def _name(tokens: list[Token], index: int) -> bytes:
+def _name(found: list[Token], index: int) -> bytes:
     """Return the name at `index`, as in `EXECUTE name` (1) or `FETCH ... name` (-1)."""
-    if len(tokens) < 2 or tokens[index].kind not in ("word", "quoted"):
+    if len(found) < 2 or found[index].kind not in ("word", "quoted"):
         raise syntax_error("a name is missing")
-    return identifier(tokens[index], ENGINE).encode()
+    return identifier(found[index], ENGINE).encode()
 
 
-def _query_of(statement: Statement, tokens: list[Token]) -> Statement:
-    index = find(tokens, "FOR")
-    if not find(tokens, "CURSOR") < index < len(tokens) - 1:
+def _query_of(statement: Statement, found: list[Token]) -> Statement:
+    index = find(found, "FOR")
+    if not find(found, "CURSOR") < index < len(found) - 1:
         raise syntax_error("expected DECLARE name CURSOR FOR query")
-    query = Statement(statement.sql[tokens[index + 1].start :], statement.declared)
+    query = Statement(statement.sql[found[index + 1].start :], statement.declared)
     if query.verb not in QUERY_WORDS:
         raise syntax_error("a cursor needs a query")
     return query

@@ -45,10 +45,8 @@ def translated_fields(
     The OIDs of tables differ too, so the table and position are 0, as for a computed column.
     """
     types = first_shard_types(executor, shard, [each.type for each in fields])
-    return tuple(
-        field._replace(table=0, position=0, type=oid)
-        for field, oid in zip(fields, types, strict=True)
-    )
+    # The remaining fields are the size, the type modifier and the format.
+    return tuple(Field(f.name, 0, 0, oid, *f[4:]) for f, oid in zip(fields, types, strict=True))
 
 
 def description_of(executor: GatewayExecutor, shard: str, columns: bytes) -> bytes:

@@ -82,9 +82,9 @@ class Types:
 
     def base_of(self, oid: int) -> int:
         """Return the type whose encoding a domain or citext shares. Others are returned as is."""
-        while (user_type := self._find(oid)).kind == "d":
-            oid = user_type.inner
-        return TEXT if user_type.kind == "s" else oid
+        while (found := self._find(oid)).kind == "d":
+            oid = found.inner
+        return TEXT if found.kind == "s" else oid
 
     def oid_in(self, other: "Types", oid: int) -> int:
         """Return the OID that the shard with the types `other` has for this shard's `oid`."""
@@ -106,13 +106,13 @@ class Types:
     def _translate(self, other: "Types", oid: int, data: memoryview, depth: int) -> None:
         """Rewrite in place the OIDs in `data`, a value of this shard's type `oid`."""
 
-        def translate_oid(offset: int) -> int:
+        def replace(offset: int) -> int:
             """Translate the OID at `offset`, and return the original one."""
             original: int = _OID.unpack_from(data, offset)[0]
             _OID.pack_into(data, offset, self.oid_in(other, original))
             return original
 
-        def translate_nested(inner: int, offset: int) -> int:
+        def nested(inner: int, offset: int) -> int:
             """Translate the value whose length is at `offset`, and return where it ends."""
             length: int = _INTEGER.unpack_from(data, offset)[0]
             end = offset + 4 + max(length, 0)
@@ -126,16 +126,12 @@ class Types:
         # Where the nested values start. A type without any skips the loop below.
         offset = {"c": 4, "m": 4, "r": 1}.get(kind, len(data))
         if kind == "oid":
-            translate_oid(0)
+            replace(0)
         elif kind == "d":
             self._translate(other, inner, data, depth + 1)
         elif kind == "a":
             # The elements follow a header of 12 bytes, and 8 more for each dimension.
-            inner = translate_oid(8)
+            inner = replace(8)
             offset = 12 + 8 * _OID.unpack_from(data)[0]
         while offset < len(data):
-            offset = (
-                translate_nested(translate_oid(offset), offset + 4)
-                if kind == "c"
-                else translate_nested(inner, offset)
-            )
+            offset = nested(replace(offset), offset + 4) if kind == "c" else nested(inner, offset)

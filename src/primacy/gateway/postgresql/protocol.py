@@ -208,22 +208,20 @@ class Conversation:
         else:
             database.blocks.check_not_failed()
         # All rows are wanted at once, so they can pass without being counted.
-        passes_uncounted = is_new and not limit and not output.tag.endswith(b" ")
+        is_whole = is_new and not limit and not output.tag.endswith(b" ")
         try:
-            for chunk in (
-                (output.chunks or ()) if passes_uncounted else portal.take(limit or ALL_ROWS)
-            ):
+            for chunk in (output.chunks or ()) if is_whole else portal.take(limit or ALL_ROWS):
                 if database.executor.is_cancelled and statement.verb == "SELECT":
                     raise cancelled()
                 self._send(chunk)
         except BaseException:
             portal.close()
             raise
-        if not (passes_uncounted or portal.is_finished):
+        if not (is_whole or portal.is_finished):
             return queries.SUSPENDED
         portal.is_finished = True
         tag = output.reply.tag if output.reply else output.tag
-        if not passes_uncounted and tag.startswith((b"SELECT ", b"FETCH ")):
+        if not is_whole and tag.startswith((b"SELECT ", b"FETCH ")):
             tag = b"%b %d" % (tag.split()[0], portal.count)
         return queries.command_complete(tag)
 

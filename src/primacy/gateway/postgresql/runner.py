@@ -67,29 +67,25 @@ class Runner:
         As in PostgreSQL, it is an error if the result types of a prepared statement have changed.
         """
         schema = self._executor.planner.schema()
-        previous = statement.signature
-        if previous is not None and statement.epoch is schema:
-            return previous
+        old = statement.signature
+        if old is not None and statement.epoch is schema:
+            return old
         if statement.verb not in PLANNED_WORDS:
-            return previous or Signature(statement.declared)
+            return old or Signature(statement.declared)
         key = statement.sql, statement.declared
-        if (current := schema.signatures.get(key)) is None:
-            current = self._ask_for_signature(statement)
+        if (new := schema.signatures.get(key)) is None:
+            new = self._ask_for_signature(statement)
             with schema.lock:
-                schema.signatures.put(key, current, len(statement.sql))
-        if previous is not None and previous != current:
+                schema.signatures.put(key, new, len(statement.sql))
+        if old is not None and old != new:
             hint = "Prepare the statement again."
             text = "cached plan must not change result type"
             # Compare the columns' types, without their names, tables and positions.
-            if [each[3:] for each in previous.fields or ()] != [
-                each[3:] for each in current.fields or ()
-            ]:
+            if [each[3:] for each in old.fields or ()] != [each[3:] for each in new.fields or ()]:
                 raise SqlError("0A000", text, hint, R="RevalidateCachedQuery")
-            current = Signature(
-                previous.types, current.fields
-            )  # The client goes on encoding those.
-        statement.signature, statement.epoch = current, schema
-        return current
+            new = Signature(old.types, new.fields)  # The client goes on encoding those.
+        statement.signature, statement.epoch = new, schema
+        return new
 
     def _ask_for_signature(self, statement: Statement) -> Signature:
         executor = self._executor
@@ -150,10 +146,10 @@ class Runner:
         literals: Values = {}
         # Routes are kept by the text with placeholders, so literals are taken out of it first.
         if bind is not None and bind.values:
-            route_text = statement.template
+            key = statement.template
         else:
-            route_text, literals = router.generalized(statement.sql)
-        if (route := schema.routes.get(route_text)) is not None and not executor.is_serializable:
+            key, literals = router.generalized(statement.sql)
+        if (route := schema.routes.get(key)) is not None and not executor.is_serializable:
             value = (
                 literals.get(route.key) if literals else parameter_value(statement, bind, route.key)
             )
@@ -165,12 +161,10 @@ class Runner:
                 # A statement that is used repeatedly is kept prepared on the shard.
                 statement.is_named |= statement.is_repeated
                 return self._relay(shard, statement, bind, writes=route.writes)
-        return self._plan(statement, bind, schema, route_text)
+        return self._plan(statement, bind, schema, key)
 
-    def _plan(
-        self, statement: Statement, bind: Bind | None, schema: Schema, route_text: str
-    ) -> Output:
-        """Plan a statement, and relay or execute it. Any route is stored under `route_text`."""
+    def _plan(self, statement: Statement, bind: Bind | None, schema: Schema, key: str) -> Output:
+        """Plan a statement, and relay or execute it. Any route is remembered under `key`."""
         executor = self._executor
         has_values = bind is not None and bind.values and statement.template
         sql = statement.template if has_values else statement.sql
@@ -178,11 +172,11 @@ class Runner:
         plan = executor.plan(sql, parameters)
         if not executor.has_effects(plan) and (shard := plan.route(parameters)) is not None:
             # The `pin` is the table and the parameter that alone decide the shard.
-            if plan.plan.pin and route_text and (parameters or plan.template.text == sql):
+            if plan.plan.pin and key and (parameters or plan.template.text == sql):
                 table, name = plan.plan.pin
                 route = Route(table, str(plan.template.slots.get(name, name)), plan.writes)
                 with schema.lock:
-                    schema.routes.put(route_text, route, len(route_text))
+                    schema.routes.put(key, route, len(key))
             if executor.is_serializable and not plan.writes:
                 shard = executor.one_shard.for_query(plan.context, sql, shard)
             executor.release()
@@ -218,8 +212,8 @@ class Runner:
         is_first = shard == executor.sessions.map.first_shard
         signature = statement.signature
         if bind is not None and signature is not None:
-            stays_prepared = statement.is_named and not executor.planner.has_own_schema
-            version = executor.sessions.map.schema_version if stays_prepared else None
+            is_kept = statement.is_named and not executor.planner.has_own_schema
+            version = executor.sessions.map.schema_version if is_kept else None
             request = Request(statement.sql, signature.types, bind, version)
             if not is_first and any(map(may_differ, signature.types)):
                 request = self._with_shard_oids(shard, statement, bind, request)
@@ -296,7 +290,6 @@ def parameter_value(statement: Statement, bind: Bind | None, number: str) -> obj
     if bind is None or statement.signature is None or (data := bind.values[index]) is None:
         return None
     formats = bind.formats
-    # A Bind has no format code (all text), one for all parameters, or one for each.
     code = formats[index if len(formats) > 1 else 0] if formats else 0
     return value_of(statement.signature.types[index], data, code)
 

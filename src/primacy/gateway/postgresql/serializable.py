@@ -25,12 +25,11 @@ class OneShardRule:
         self.reset()
 
     def reset(self) -> None:
-        self._own_shard = ""
+        self._home = ""
         """The shard whose rows the transaction has used."""
         self._read: set[str] = set()
         """The reference tables that it has read on the first shard."""
         self._compared: set[str] = set()
-        """Those of them that have been found equal on its own shard."""
 
     def for_query(self, context: Context, sql: str, shard: str) -> str:
         """Return where to send a query that the planner would send to `shard`.
@@ -38,8 +37,8 @@ class OneShardRule:
         One that reads only reference tables, and no system catalog, goes to the transaction's
         shard.
         """
-        is_portable = self._own_shard and "pg_" not in sql.lower() and copies_read(context, sql)
-        return self._own_shard if is_portable else shard
+        is_portable = self._home and "pg_" not in sql.lower() and copies_read(context, sql)
+        return self._home if is_portable else shard
 
     def check(self, context: Context | None, first: str, shard: str, sql: str) -> None:
         """Refuse a request for a second shard, and compare the reference tables when that is due.
@@ -49,15 +48,13 @@ class OneShardRule:
         tables = copies_read(context, sql) if context and shard == first else None
         if tables is not None:
             self._read |= tables
-        elif self._own_shard in ("", shard):
-            self._own_shard = shard
+        elif self._home in ("", shard):
+            self._home = shard
         else:
             raise too_many_shards()
-        for table in (
-            sorted(self._read - self._compared) if self._own_shard not in ("", first) else ()
-        ):
+        for table in sorted(self._read - self._compared) if self._home not in ("", first) else ():
             query = _CHECKSUM.format(table)
-            if self._query(first, query) != self._query(self._own_shard, query):
+            if self._query(first, query) != self._query(self._home, query):
                 raise TransactionConflict(
                     f"could not serialize access: {table} has changed since the transaction read it"
                 )

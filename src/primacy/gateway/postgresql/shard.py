@@ -125,7 +125,6 @@ class WireSession(PostgresSession):
         self._answer = Reply()
         self._error: Fields | None = None
         self._is_waiting = False
-        """A request awaits its ReadyForQuery. `_answer` and `_error` collect what it returns."""
         self._status = b"I"
         """From the last ReadyForQuery: I for idle, T in a transaction, and E in a failed one."""
         self._prepared: dict[object, bytes] = {}
@@ -352,7 +351,6 @@ class WireSession(PostgresSession):
             preparation += messages.parse(name, sql.encode(), request.types)
         # The part of Bind after the names. Without `encoded`, cut off a header and two empty names.
         rest = bind.encoded or bytes(Bind(b"", b"", *bind[2:5]))[7:]
-        # The length counts its own four bytes, and a NUL after each of the two names.
         header = messages.HEADER.pack(FrontendType.BIND, len(name) + len(rest) + 6)
         return b"%b%b\0%b\0%b%b" % (preparation, header, name, rest, queries.EXECUTE_AND_SYNC)
 
@@ -365,10 +363,9 @@ class WireSession(PostgresSession):
         poll = select.poll()
         poll.register(link.socket, select.POLLIN | select.POLLOUT)
         for piece in _pieces(data):
-            # A server that cannot send its notices stops reading, so read until the only event on
-            # the socket is that it is writable.
+            # A server that cannot send its notices stops reading.
             while self._error is None and poll.poll()[0][1] != select.POLLOUT:
-                self._handle_arrived_messages()
+                self._note_arrived()
             if self._error is not None:
                 break
             link.write(messages.message(b"d", piece))
@@ -381,7 +378,7 @@ class WireSession(PostgresSession):
             raise
         return self._result(iter(()))
 
-    def _handle_arrived_messages(self) -> None:
+    def _note_arrived(self) -> None:
         link = self._server.link
         self._note(link.peek(), link.take_body())
         while self._error is None and link.buffer:
@@ -437,9 +434,9 @@ class WireSession(PostgresSession):
         elif kind == BackendType.PARAMETER_DESCRIPTION:
             answer.types = queries.decode_parameter_types(body)
         elif kind in _REPORTS:
-            self._handle_report(kind, body)
+            self._note_report(kind, body)
 
-    def _handle_report(self, kind: int, body: bytes) -> None:
+    def _note_report(self, kind: int, body: bytes) -> None:
         """Handle an error, a notice or a changed parameter.
 
         A fatal error is raised at once, and any other is kept for ReadyForQuery. A notice from
@@ -485,11 +482,9 @@ class WireSession(PostgresSession):
         ]
 
     def _result(self, rows: Iterator[Row]) -> Result:
-        columns, last_word_of_tag = self._answer.columns, self._answer.tag.rpartition(b" ")[2]
+        columns, last = self._answer.columns, self._answer.tag.rpartition(b" ")[2]
         description = None if columns is None else _description(columns, self.name)
-        return Result(
-            rows, lambda: description, int(last_word_of_tag) if last_word_of_tag.isdigit() else -1
-        )
+        return Result(rows, lambda: description, int(last) if last.isdigit() else -1)
 
 
 @lru_cache(maxsize=256)
@@ -515,10 +510,10 @@ def _request(sql: str, parameters: Parameters) -> bytes:
     given: Any = parameters
     numbers: dict[object, int] = {}
 
-    def numbered(match: re.Match[str]) -> str:
-        if match[0] == "%%":
+    def numbered(found: re.Match[str]) -> str:
+        if found[0] == "%%":
             return "%"
-        return f"${numbers.setdefault(match[1] or len(numbers), len(numbers) + 1)}"
+        return f"${numbers.setdefault(found[1] or len(numbers), len(numbers) + 1)}"
 
     text = _PERCENT.sub(numbered, sql).encode()
     if len(numbers) > 0xFFFF:

@@ -54,12 +54,8 @@ class Shortcut:
             return False
         request = self._client.link.buffer
         try:
-            build_reply = (
-                self._reply_to_query
-                if request[0] == FrontendType.QUERY
-                else self._reply_to_extended
-            )
-            reply = build_reply(request, executor.planner.schema())
+            read = self._simple if request[0] == FrontendType.QUERY else self._extended
+            reply = read(request, executor.planner.schema())
         except PrimacyError:
             return False
         if not reply or self._asked_shard is None:
@@ -76,7 +72,7 @@ class Shortcut:
             self._asked_shard.abandon_early_answer()
             self._asked_shard = None
 
-    def _reply_to_query(self, request: bytes, schema: Schema) -> bytes:
+    def _simple(self, request: bytes, schema: Schema) -> bytes:
         """Return the whole reply to a Query, or nothing if the shortcut does not apply."""
         if _end(request, 0) != len(request):
             return b""
@@ -93,7 +89,7 @@ class Shortcut:
         description = plain_description(answer[5:rows_start])
         return description + answer[rows_start:] if description else b""
 
-    def _reply_to_extended(self, request: bytes, schema: Schema) -> bytes:
+    def _extended(self, request: bytes, schema: Schema) -> bytes:
         """Do the same for Bind, Execute and Sync, with or without a Parse and a Describe."""
         parse_length = _end(request, 0) if request[0] == FrontendType.PARSE else 0
         bind_end = _end(request, parse_length)
@@ -110,8 +106,6 @@ class Shortcut:
         if statement is None or statement.epoch is not schema or not statement.is_named:
             return b""
         signature = statement.signature
-        # It must use the unnamed portal, bind the statement that it parses, and need no OIDs
-        # translated.
         if (
             bind.portal
             or (parse_length and bind.statement)

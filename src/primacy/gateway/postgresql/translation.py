@@ -43,14 +43,11 @@ class Translator:
         """Return a client's parameter with this shard's OIDs, also inside a binary value."""
         if not oids.may_differ(parameter.type):
             return parameter
-        first_types, shard_types = (
-            self._types_of(self._sessions.map.first_shard),
-            self._types_of(shard),
-        )
+        first, own = self._types_of(self._sessions.map.first_shard), self._types_of(shard)
         data = parameter.data
         if data and parameter.format:
-            data = first_types.value_in(shard_types, parameter.type, data)
-        return Parameter(first_types.oid_in(shard_types, parameter.type), data, parameter.format)
+            data = first.value_in(own, parameter.type, data)
+        return Parameter(first.oid_in(own, parameter.type), data, parameter.format)
 
     def end_statement(self) -> None:
         self._read.clear()

@@ -50,8 +50,7 @@ _ELEMENTS = {
 _ELEMENT = re.compile(rb'"((?:[^"\\]++|\\.)*)"|([^\s",{}\\]++)', re.DOTALL)
 _FLAT_ARRAY = re.compile(rb"\{(?:(?:%b)(?:,(?:%b))*)?\}" % ((_ELEMENT.pattern,) * 2), re.DOTALL)
 _MOMENT = re.compile(
-    r"(\d+)-(\d\d)-(\d\d)(?: (\d\d):(\d\d):(\d\d)(?:\.(?P<fraction>\d+))?"
-    r"(?:(?P<sign>[+-])(?P<offset>[\d:]+))?)?(?P<bc> BC)?"
+    r"(\d+)-(\d\d)-(\d\d)(?: (\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:([+-])([\d:]+))?)?( BC)?"
 )
 """A date, with an optional time, fraction, offset and era: `2024-05-01 12:00:00.5+02 BC`."""
 _EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 - it is also that of timestamps without a zone.
@@ -81,16 +80,16 @@ class Moment(str):
     def _microseconds(self) -> float:
         if self.endswith("infinity"):
             return float(self)
-        if (match := _MOMENT.fullmatch(self)) is None:
+        if (found := _MOMENT.fullmatch(self)) is None:
             raise refused("dates are sorted across shards only in ISO style", "Reset DateStyle.")
-        year, month, day, hour, minute, second = (int(each or 0) for each in match.groups()[:6])
+        year, month, day, hour, minute, second = (int(each or 0) for each in found.groups()[:6])
         # Python knows only the years 1 to 9999, so whole cycles are counted apart. 1 BC is year 0.
-        cycles, year = divmod(1 - year if match["bc"] else year, 400)
+        cycles, year = divmod(1 - year if found[10] else year, 400)
         days = cycles * _CYCLE_DAYS + date(year + 400, month, day).toordinal()
-        parts = zip((match["offset"] or "0").split(":"), (3600, 60, 1), strict=False)
-        offset = sum(int(each) * unit for each, unit in parts) * (-1 if match["sign"] == "-" else 1)
+        parts = zip((found[9] or "0").split(":"), (3600, 60, 1), strict=False)
+        offset = sum(int(each) * unit for each, unit in parts) * (-1 if found[8] == "-" else 1)
         seconds = days * 86_400 + hour * 3600 + minute * 60 + second - offset
-        return seconds * 10**6 + int((match["fraction"] or "").ljust(6, "0"))
+        return seconds * 10**6 + int((found[7] or "").ljust(6, "0"))
 
     def __lt__(self, other: Any) -> bool:
         return bool(self._microseconds < other._microseconds)
@@ -284,9 +283,9 @@ def _time_reader(pattern: str) -> Callable[[bytes], _Time]:
     """Return a reader that accepts a time only if its text matches `pattern`."""
 
     def read(text: bytes) -> _Time:
-        if not re.fullmatch(pattern, time_text := text.decode(), re.ASCII):
+        if not re.fullmatch(pattern, found := text.decode(), re.ASCII):
             raise ValueError
-        return _Time(time_text)
+        return _Time(found)
 
     return read
 

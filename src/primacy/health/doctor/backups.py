@@ -72,16 +72,10 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
         )
         yield critical(message, _ROLL_FORWARD, is_problem=True, code=FindingCode.ARCHIVE_NEWER)
     else:
-        problems = [
-            *_archiving_findings(state, now_s),
-            *_base_backup_findings(state, now_s),
-            *_nodes(evidence, state),
-        ]
-        problems += [*_restore_point_findings(evidence, now_s), *_lost_restore(evidence)]
-        problems += _unreplicated_findings(evidence, state)
-        yield from problems or [
-            _proof_finding(evidence, state) or _verification_finding(state, now_s)
-        ]
+        problems = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
+        problems += [*_restore_points(evidence, now_s), *_lost_restore(evidence)]
+        problems += _unreplicated(evidence, state)
+        yield from problems or [_proof(evidence, state) or _verification(state, now_s)]
         yield from map(_shared_fault, state.faults)
 
 
@@ -93,7 +87,7 @@ def _shared_fault(fault: Finding) -> Finding:
     )
 
 
-def _archiving_findings(state: BackupState, now_s: float) -> Iterator[Finding]:
+def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
     """Report a failed verification, an archiver that fails or lags, and a recent gap in the log."""
     if message := state.failed_verification:
         if (attempt := state.proofs.attempt) and attempt.failure and attempt.backup in message:
@@ -132,7 +126,7 @@ def _archiving_findings(state: BackupState, now_s: float) -> Iterator[Finding]:
         yield critical(message, remedy, is_problem=not is_closed, code=FindingCode.ARCHIVE_GAP)
 
 
-def _base_backup_findings(state: BackupState, now_s: float) -> Iterator[Finding]:
+def _bases(state: BackupState, now_s: float) -> Iterator[Finding]:
     """Report that there is no base backup yet, or that the newest is overdue."""
     if state.every_s is None:
         return
@@ -149,7 +143,7 @@ def _base_backup_findings(state: BackupState, now_s: float) -> Iterator[Finding]
         yield critical(message, remedy, is_problem=True, code=FindingCode.BACKUP_OVERDUE)
 
 
-def _unreplicated_findings(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
+def _unreplicated(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
     """A write that bypassed the log is missing from the archive until the next base backup."""
     for mark in evidence.status.unreplicated:
         if mark.wall_s > (state.last_backup_s or 0):
@@ -162,7 +156,7 @@ def _unreplicated_findings(evidence: Evidence, state: BackupState) -> Iterator[F
             )
 
 
-def _restore_point_findings(evidence: Evidence, now_s: float) -> Iterator[Finding]:
+def _restore_points(evidence: Evidence, now_s: float) -> Iterator[Finding]:
     if (state := evidence.restore_point) is None:
         return
     if now_s - state.since_s > RESTORE_POINT_AGE_MAX_S:
@@ -215,7 +209,7 @@ def _nodes(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
         yield warning(message, "If this lasts, upgrade or restart their agents.")
 
 
-def _proof_finding(evidence: Evidence, state: BackupState) -> Finding | None:
+def _proof(evidence: Evidence, state: BackupState) -> Finding | None:
     """Say why backups are not being proven, or else when the last one was.
 
     Returns None if proofs are off or impossible, or if only a manual verification has succeeded.
@@ -243,7 +237,7 @@ def _proof_finding(evidence: Evidence, state: BackupState) -> Finding | None:
     return ok(f"a restore was proven at {when(success.finished_s)} UTC; it {success.outcome}")
 
 
-def _verification_finding(state: BackupState, now_s: float) -> Finding:
+def _verification(state: BackupState, now_s: float) -> Finding:
     if state.last_verified_s is None:
         return warning("no backup has been verified", _VERIFY)
     message = f"last verified at {when(state.last_verified_s)} UTC"

@@ -112,18 +112,16 @@ def summarise(found: Sequence[Finding]) -> list[Finding]:
     summaries = []
     for name in dict.fromkeys([*(check.name for check in CHECKS), *(f.name for f in found)]):
         check_results = [each for each in found if each.name == name]
-        if actionable := findings(check_results):
+        if bad := findings(check_results):
             summaries.append(
                 Finding(
                     name,
-                    "critical"
-                    if any(each.status == "critical" for each in actionable)
-                    else "warning",
-                    "; ".join(each.message for each in actionable),
-                    " ".join(dict.fromkeys(each.remedy for each in actionable)),
-                    any(each.is_problem for each in actionable),
-                    code=actionable[0].code if len(actionable) == 1 else "",
-                    node=actionable[0].node if len(actionable) == 1 else None,
+                    "critical" if any(each.status == "critical" for each in bad) else "warning",
+                    "; ".join(each.message for each in bad),
+                    " ".join(dict.fromkeys(each.remedy for each in bad)),
+                    any(each.is_problem for each in bad),
+                    code=bad[0].code if len(bad) == 1 else "",
+                    node=bad[0].node if len(bad) == 1 else None,
                 )
             )
         else:
@@ -210,14 +208,14 @@ def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
     counts = Counter(f"in site {node.site}" for node in voters if node.site)
     counts.update(f"on host {'localhost' if is_loopback(n.host) else n.host}" for n in voters)
     # With an external store, nodes do not vote, and any survivor can take over.
-    # The loss of `fatal_count` nodes stops the cluster.
-    fatal_count, kind = (len(voters), "nodes") if config.store.url else (len(voters) / 2, "voters")
+    # `fatal` is the number of nodes whose loss stops the cluster.
+    fatal, kind = (len(voters), "nodes") if config.store.url else (len(voters) / 2, "voters")
     remedy = (
         "Spread the nodes over three hosts and sites: move one with `primacy node address` and"
         " apply its new `site`, or use `primacy node add`. The third needs only a witness."
     )
     for place, count in counts.items():
-        if count >= fatal_count:
+        if count >= fatal:
             yield warning(f"{count} of {len(voters)} {kind} are {place}", remedy)
     domains = (
         "host or site" if all(node.site for node in voters) else "host (set `site` to check sites)"
@@ -226,11 +224,7 @@ def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _clock_skew(evidence: Evidence) -> Iterator[Finding]:
-    offsets = [
-        (vitals, vitals.clock_offset_s)
-        for vitals in evidence.vitals
-        if vitals.clock_offset_s is not None
-    ]
+    offsets = [(v, v.clock_offset_s) for v in evidence.vitals if v.clock_offset_s is not None]
     if len(offsets) < min(2, len(evidence.config.members)):
         yield unknown("the clocks have not been compared yet")
         return
@@ -258,9 +252,7 @@ def _lag(evidence: Evidence) -> Iterator[Finding]:
             remedy = "Check the replica's disk, its network connection and its long queries."
             yield warning(f"{name} is {node.lag_s:.0f} s behind", remedy)
     successors = set(evidence.config.candidates) - {snapshot.primary.node}
-    lags_s = [
-        snapshot.nodes[each].lag_s or 0 for each in successors if is_reporting(snapshot, each)
-    ]
+    lags_s = [snapshot.nodes[it].lag_s or 0 for it in successors if is_reporting(snapshot, it)]
     if (least_s := min(lags_s, default=0)) >= BACKLOG_AFTER_S:
         yield warning(
             f"a failover would wait for a backlog of at least {least_s:.0f} s of writes",
@@ -314,18 +306,14 @@ def _elections(evidence: Evidence) -> Iterator[Finding]:
     period = (
         "since the lease was raised" if since_s == evidence.lease_raised_s else "in the last hour"
     )
-    drill_epochs = {each.epoch for each in evidence.drills}
+    drilled = {each.epoch for each in evidence.drills}
     failovers = sum(
-        each.kind in ("failover", "restart")
-        and each.wall_s > since_s
-        and each.epoch not in drill_epochs
+        each.kind in ("failover", "restart") and each.wall_s > since_s and each.epoch not in drilled
         for each in evidence.status.history
     )
-    store_elections = max((each.store_elections for each in evidence.vitals), default=0)
-    is_frequent = (
-        failovers > FAILOVERS_PER_HOUR_MAX or store_elections > STORE_ELECTIONS_PER_HOUR_MAX
-    )
-    message = f"{failovers} unplanned failover(s) and {store_elections} store election(s) {period}"
+    in_store = max((each.store_elections for each in evidence.vitals), default=0)
+    is_frequent = failovers > FAILOVERS_PER_HOUR_MAX or in_store > STORE_ELECTIONS_PER_HOUR_MAX
+    message = f"{failovers} unplanned failover(s) and {in_store} store election(s) {period}"
     remedy = (
         "See the causes in `primacy history`. If hosts only paused, raise cluster.lease_ttl_s."
         " Otherwise remove the cause; each election counts for an hour."
@@ -378,8 +366,8 @@ def _disk_space(evidence: Evidence) -> Iterator[Finding]:
             result = critical if each.free_bytes < GIB else warning
             message = f"{each.node} has {sizes} free"
             yield result(message, remedy, code=FindingCode.DISK_LOW, node=each.node)
-    least_bytes = min(each.free_bytes for each in evidence.vitals)
-    yield ok(f"each running node has at least {least_bytes / GIB:.1f} GiB free")
+    least = min(each.free_bytes for each in evidence.vitals)
+    yield ok(f"each running node has at least {least / GIB:.1f} GiB free")
 
 
 def _from_engines(message: str) -> Callable[[Evidence], Iterable[Finding]]:

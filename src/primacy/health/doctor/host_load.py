@@ -19,10 +19,7 @@ class HostMeter:
         """The total and the idle ticks at the last call."""
 
     def read(self) -> HostLoad | None:
-        """Return the host's load, or None if /proc cannot be read.
-
-        The processors' use is the mean since the last call, so the first call has none.
-        """
+        """The processors' use is the mean since the last call. None if /proc is hidden."""
         try:
             with (self._proc / "stat").open() as file:
                 ticks = [int(each) for each in file.readline().split()[_COUNTED_COLUMNS]]
@@ -32,11 +29,10 @@ class HostMeter:
         except (OSError, ValueError, LookupError):
             return None
         total, idle = sum(ticks), sum(ticks[_IDLE_COLUMNS])
-        last_total, last_idle = self._ticks or (total, idle)
-        self._ticks = (total, idle)
+        before, self._ticks = self._ticks, (total, idle)
         busy = None
-        if total > last_total:
-            busy = min(1.0, max(0.0, 1 - (idle - last_idle) / (total - last_total)))
+        if before is not None and total > before[0]:
+            busy = min(1.0, max(0.0, 1 - (idle - before[1]) / (total - before[0])))
         return HostLoad(
             processors=os.cpu_count() or 1,
             busy_fraction=busy,

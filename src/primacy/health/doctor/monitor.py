@@ -65,7 +65,7 @@ class Monitor:
     def __init__(self, parts: Components, snapshots: SnapshotSlot) -> None:
         self._parts = parts
         self._snapshots = snapshots
-        self._round_trips_s: deque[float] = deque(maxlen=ROUNDS_KEPT)
+        self._trips_s: deque[float] = deque(maxlen=ROUNDS_KEPT)
         self._stalls_s: deque[float] = deque(maxlen=ROUNDS_KEPT)
         """The longest stall of each round. Startup comes before the first and is ignored."""
         self._offsets_s: deque[float] = deque(maxlen=OFFSETS_KEPT)
@@ -127,11 +127,7 @@ class Monitor:
             await self._parts.clock.sleep(PROCESSES_EVERY_S)
             pause_s -= PROCESSES_EVERY_S
             vitals = self._snapshots.vitals
-            current = (
-                await self._outdated(),
-                self._failures.described(),
-                await self._other_processes_failures(),
-            )
+            current = (await self._outdated(), self._failures.described(), await self._impaired())
             if vitals and current != (vitals.outdated, vitals.failed_tasks, vitals.impaired):
                 return
             if vitals and vitals.start_problems != self.start_watch.problems:
@@ -161,7 +157,7 @@ class Monitor:
             list, outdated_processes(self._parts, kept, has_server=has_server)
         )
 
-    async def _other_processes_failures(self) -> list[tuple[int, str]]:
+    async def _impaired(self) -> list[tuple[int, str]]:
         """Return the failed background tasks of the node's other processes, with process IDs."""
         run_dir = self._parts.config.state_dir(self._parts.node) / "run"
         return await asyncio.to_thread(noted_failures, run_dir)
@@ -177,7 +173,7 @@ class Monitor:
         revision = (await store.range(PRIMARY_KEY)).revision  # This also opens the connection.
         sent_s = clock.now_s()
         primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
-        self._round_trips_s.append(clock.now_s() - sent_s)
+        self._trips_s.append(clock.now_s() - sent_s)
         self._stalls_s.append(0.0)
         if primary is not None:
             await self._compare_clocks(store, primary.node, revision)
@@ -186,7 +182,7 @@ class Monitor:
             node=node,
             free_bytes=disk.free,
             total_bytes=disk.total,
-            round_trip_s=sorted(self._round_trips_s)[(len(self._round_trips_s) - 1) // 2],
+            round_trip_s=sorted(self._trips_s)[(len(self._trips_s) - 1) // 2],
             stall_s=max(self._stalls_s),
             clock_offset_s=min(self._offsets_s, default=None),  # Delays only increase a sample.
             store_elections=sum(at_s > sent_s - HOUR_S for at_s in self._elections_at_s),
@@ -197,7 +193,7 @@ class Monitor:
             untrusted_code=list(map(str, await asyncio.to_thread(untrusted_code, None, config))),
             outdated=await self._outdated(),
             failed_tasks=self._failures.described(),
-            impaired=await self._other_processes_failures(),
+            impaired=await self._impaired(),
             start_problems=self.start_watch.problems,
             restarts=self._restarts.findings(clock.now_s()),
             saturated_router=await self._saturated_router(),

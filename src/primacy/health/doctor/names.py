@@ -9,21 +9,16 @@ from primacy.operations.evidence import Evidence
 
 
 def check_names(evidence: Evidence) -> Iterator[Finding]:
-    """Yield one warning that lists all problems, and where each occurs.
-
-    Unlike other checks, it yields no `ok` result, since many clusters use no host names.
-    """
-    places_by_problem: dict[str, list[str]] = defaultdict(list)
+    """It has no result while all is well, since many clusters use no names."""
+    places: dict[str, list[str]] = defaultdict(list)
     for vitals in evidence.vitals:
         for problem in vitals.name_problems:
-            places_by_problem[problem].append(vitals.node)
+            places[problem].append(vitals.node)
     for problem in evidence.name_problems:
-        places_by_problem.setdefault(problem, ["this machine"])
-    if places_by_problem:
+        places.setdefault(problem, ["this machine"])
+    if places:
         yield warning(
-            "; ".join(
-                f"{problem} on {', '.join(places)}" for problem, places in places_by_problem.items()
-            ),
+            "; ".join(f"{problem} on {', '.join(where)}" for problem, where in places.items()),
             "Repair the name servers in /etc/resolv.conf, or list the hosts in /etc/hosts. Nodes"
             " keep the addresses that they know, but a command cannot reach a name without one.",
         )

@@ -34,9 +34,9 @@ def check_tls(evidence: Evidence) -> Iterator[Finding]:
                 node=each.node,
             )
     # `shares_key`: the database's Unix user has, or may have kept, a key that opens the store.
-    if nodes := [each.node for each in evidence.vitals if each.shares_key]:
+    if sharing := [each.node for each in evidence.vitals if each.shares_key]:
         yield warning(
-            f"the database's Unix user on {', '.join(nodes)} has had a key that opens the store",
+            f"the database's Unix user on {', '.join(sharing)} has had a key that opens the store",
             "Once every node runs this release, run `primacy certs rotate --ca`, give clients the"
             " new CA, and run `primacy certs retire`. If you issue your own certificates, see"
             " docs/manual/security.md.",
@@ -57,13 +57,11 @@ def _expiry(evidence: Evidence) -> Iterator[Finding]:
     """Warn in advance. A node whose certificate has expired is reported as unavailable."""
     now_s = evidence.status.read_at_s
     # An expiry time of 0 stands for a certificate that is absent or unreadable.
-    ca_expiries_s = [each.certificates.get("ca", 0) for each in evidence.vitals]
-    expiries_s = {"the CA": min(filter(None, ca_expiries_s), default=0)}
-    expiries_s |= {each.node: each.certificates.get("node", 0) for each in evidence.vitals}
-    expiries_s["the administrator"] = evidence.admin_expires_s
-    expiring = {
-        name: at_s for name, at_s in expiries_s.items() if 0 < at_s < now_s + VALID_FOR_MIN_S
-    }
+    authorities = [each.certificates.get("ca", 0) for each in evidence.vitals]
+    ends_s = {"the CA": min(filter(None, authorities), default=0)}
+    ends_s |= {each.node: each.certificates.get("node", 0) for each in evidence.vitals}
+    ends_s["the administrator"] = evidence.admin_expires_s
+    expiring = {name: at_s for name, at_s in ends_s.items() if 0 < at_s < now_s + VALID_FOR_MIN_S}
     if not expiring:
         return
     first_s = min(expiring.values())

@@ -43,17 +43,13 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
     )
     replaced_nodes = [status for status in nodes.values() if _is_replaced(status)]
     if not is_upgrading:
-        yield from (_replaced_finding(evidence, status) for status in replaced_nodes)
+        yield from (_of_replaced(evidence, status) for status in replaced_nodes)
     versions = {status.version for status in nodes.values()}
     primary = snapshot.primary and snapshot.primary.node
     if primary in nodes and (older_nodes := unable_to_follow(nodes, primary)):
-        # If a failover has chosen this primary, the message says that there was no other choice.
-        last_change = snapshot.last
-        is_forced = (
-            last_change is not None
-            and last_change.kind == "failover"
-            and last_change.node == primary
-        )
+        # The latest change of primary.
+        change = snapshot.last
+        is_forced = change is not None and change.kind == "failover" and change.node == primary
         why = "was the only node that was safe to promote, and " if is_forced else ""
         message = (
             f"{primary} {why}runs version {nodes[primary].version}, which {', '.join(older_nodes)}"
@@ -69,12 +65,12 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
             is_minor = len(set(map(series_of, versions))) == 1
             remedy = "Install the same update on every host." if is_minor else _UPGRADE
         yield warning(f"the nodes run different versions: {', '.join(sorted(versions))}", remedy)
-    yield from _untested_findings(versions, evidence.config.engine.newest_tested)
+    yield from _of_untested(versions, evidence.config.engine.newest_tested)
     yield from collation_findings(nodes)
     yield ok(_summary(versions, evidence))
 
 
-def _untested_findings(versions: set[str], newest_tested: str) -> Iterator[Finding]:
+def _of_untested(versions: set[str], newest_tested: str) -> Iterator[Finding]:
     tested = numbers_of(newest_tested)
     if newer := sorted(each for each in versions if numbers_of(each)[: len(tested)] > tested):
         yield warning(
@@ -94,7 +90,7 @@ def _is_replaced(status: NodeStatus) -> bool:
     return has_changed and bool(status.installed_version)
 
 
-def _replaced_finding(evidence: Evidence, status: NodeStatus) -> Finding:
+def _of_replaced(evidence: Evidence, status: NodeStatus) -> Finding:
     """Report replaced programs, with the first remedy that applies.
 
     - Another major version: put the old one back, or upgrade if the engine can do so node by node.

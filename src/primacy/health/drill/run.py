@@ -146,7 +146,7 @@ class DrillRun:
         report: Report,
     ) -> None:
         self._context = context
-        self._old_primary = old
+        self._old = old
         self._probe = probe
         self._report = report
         self._result = Drill(at_s=context.clock.wall_s(), fault=fault, old_primary=old.node)
@@ -175,29 +175,29 @@ class DrillRun:
         """Cause the fault, wait for a new primary and for the old one, and fill in the result."""
         clock = self._context.clock
         probe = self._probe
-        await self._await_more_writes()
+        await self._more_writes()
         began_s = clock.now_s()
         await self._cause_fault(timeout_s)
         await self._until("a new primary", self._is_replaced)
         self._result = replace(self._result, outage_s=round(clock.now_s() - began_s, 2))
-        await self._await_more_writes()
+        await self._more_writes()
         if probe is not None:
             await asyncio.to_thread(probe.stop)
-            lost_at_s = await asyncio.to_thread(probe.lost_at_s)
+            lost = await asyncio.to_thread(probe.lost_at_s)
             self._result = replace(
                 self._result,
                 outage_s=round(probe.longest_pause_s(), 2),
                 acknowledged=len(probe.acknowledged),
-                lost=len(lost_at_s),
-                lost_s=round(lost_at_s[-1] - lost_at_s[0], 2) if lost_at_s else 0.0,
+                lost=len(lost),
+                lost_s=round(lost[-1] - lost[0], 2) if lost else 0.0,
             )
-        await self._until(f"{self._old_primary.node} to rejoin", self._has_rejoined)
+        await self._until(f"{self._old.node} to rejoin", self._has_rejoined)
         self._result = replace(self._result, diverged=await self._count_diverged())
 
     async def _count_diverged(self) -> int:
         """Count what the failover discarded. If that is only test writes, it needs no review."""
         saved = (await diverged.list_diverged(self._context.store)).diverged
-        recent = [each for each in saved if each.epoch > self._old_primary.epoch]
+        recent = [each for each in saved if each.epoch > self._old.epoch]
         for each in recent:
             # Dismiss the saved transactions only if they are known to touch the probe's table
             # alone.
@@ -210,54 +210,48 @@ class DrillRun:
         store = self._context.store
         fault = self._result.fault
         primary, mod = await read(store, PRIMARY_KEY, PrimaryRecord)
-        if primary != self._old_primary:
+        if primary != self._old:
             raise Conflict("the primary has changed meanwhile", hint="Run the drill again.")
         if fault == "switchover":
             await requests.switchover(self._context, to=None, timeout_s=timeout_s)
             return
-        request = DrillRequest(node=self._old_primary.node, primary_mod=mod, fault=fault)
+        request = DrillRequest(node=self._old.node, primary_mod=mod, fault=fault)
         put = Put(DRILL_REQUEST_KEY, encoded(request), (await store.grant(REQUEST_TTL_S)).lease)
-        mark_grant = await store.grant(min(timeout_s + REQUEST_TTL_S, LEASE_TTL_MAX_S))
+        granted = await store.grant(min(timeout_s + REQUEST_TTL_S, LEASE_TTL_MAX_S))
         # This key keeps the failover from causing a notification.
-        mark = Put(DRILLED_EPOCH_KEY, encoded(self._old_primary.epoch), mark_grant.lease)
+        mark = Put(DRILLED_EPOCH_KEY, encoded(self._old.epoch), granted.lease)
         with suppress(OutcomeUnknown):  # The failure itself can cut off the answer.
             if not (await store.txn(Txn((absent(DRILL_REQUEST_KEY),), (put, mark)))).is_success:
                 raise Conflict("another drill is starting", hint="Wait until it has finished.")
 
-    async def _await_more_writes(self) -> None:
+    async def _more_writes(self) -> None:
         """Wait until the probe has had `WARM_UP_WRITES` further writes acknowledged."""
         if self._probe is None:
             return
         rows = self._probe.acknowledged
-        target_count = len(rows) + WARM_UP_WRITES
+        wanted = len(rows) + WARM_UP_WRITES
 
         async def has_written() -> bool:
-            return len(rows) >= target_count
+            return len(rows) >= wanted
 
         await self._until("test writes", has_written)
 
     async def _is_replaced(self) -> bool:
         """Whether a primary of a new epoch is healthy. If so, it is noted in the result."""
         primary, _ = await read(self._context.store, PRIMARY_KEY, PrimaryRecord)
-        if (
-            primary is None
-            or primary == self._old_primary
-            or not await self._is_well(primary.node, primary)
-        ):
+        if primary is None or primary == self._old or not await self._works(primary.node, primary):
             return False
         self._result = replace(self._result, new_primary=primary.node, epoch=primary.epoch)
         return True
 
     async def _has_rejoined(self) -> bool:
         primary, _ = await read(self._context.store, PRIMARY_KEY, PrimaryRecord)
-        return primary is not None and await self._is_well(self._old_primary.node, primary)
+        return primary is not None and await self._works(self._old.node, primary)
 
-    async def _is_well(self, node: NodeId, primary: PrimaryRecord) -> bool:
-        node_status, _ = await read(self._context.store, NODES_PREFIX + node, NodeStatus)
+    async def _works(self, node: NodeId, primary: PrimaryRecord) -> bool:
+        seen, _ = await read(self._context.store, NODES_PREFIX + node, NodeStatus)
         return (
-            node_status is not None
-            and node_status.applied.epoch == primary.epoch
-            and is_healthy(node_status, primary)
+            seen is not None and seen.applied.epoch == primary.epoch and is_healthy(seen, primary)
         )
 
     async def _until(self, what: str, holds: Callable[[], Awaitable[bool]]) -> None:

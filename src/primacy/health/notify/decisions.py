@@ -88,7 +88,6 @@ def _assign(ledger: Ledger, faults: Sequence[Fault]) -> dict[str, Fault]:
     """
     unassigned_faults = {fault.subject.key: fault for fault in faults}
     by_incident = {}
-    # Match by key first, then by the wording of an earlier release, and last by check and node.
     for incident in ledger.incidents:
         if incident.subject.key in unassigned_faults:
             by_incident[incident.id] = unassigned_faults.pop(incident.subject.key)
@@ -119,12 +118,12 @@ def _assign(ledger: Ledger, faults: Sequence[Fault]) -> dict[str, Fault]:
 
 def _has_gained_code(incident: Incident, subject: Subject) -> bool:
     """Whether an earlier release has recorded this subject, by its words and perhaps no node."""
-    recorded_subject = incident.subject
-    is_same_node = recorded_subject.node in (None, subject.node)
+    known = incident.subject
+    is_same_node = known.node in (None, subject.node)
     return (
-        not recorded_subject.code
+        not known.code
         and is_same_node
-        and (recorded_subject.check, recorded_subject.topic) == (subject.check, subject.topic)
+        and (known.check, known.topic) == (subject.check, subject.topic)
     )
 
 
@@ -156,8 +155,8 @@ def _news(incident: Incident) -> Kind | None:
     subject, topics = incident.subject, incident.announced_topics
     identities = incident.announced_identities
     # Announcements by releases up to 0.5.0 have a topic, but no identity.
-    legacy_topics = topics[: len(topics) - len(identities)]
-    is_known = subject.identity in identities or subject.topic in (*legacy_topics, *identities)
+    earlier = topics[: len(topics) - len(identities)]
+    is_known = subject.identity in identities or subject.topic in (*earlier, *identities)
     return None if is_known or len(topics) >= TOPICS_MAX else "changed"
 
 
@@ -199,8 +198,7 @@ def _follow_occurrences(
     waiting, ledger.waiting = ledger.waiting, {}
     groups: dict[str, list[Occurrence]] = defaultdict(list)
     for each in sorted(occurrences, key=lambda each: each.wall_s):
-        is_known = each.id in ledger.known or each.former_id in ledger.known
-        if is_first or each.is_silent or is_known:
+        if is_first or each.is_silent or each.id in ledger.known or each.former_id in ledger.known:
             ledger.known[each.id] = now_s
         else:
             ledger.waiting[each.id] = waiting.get(each.id, now_s)

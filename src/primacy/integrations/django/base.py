@@ -35,10 +35,9 @@ _PLACEHOLDER = re.compile(r"%(?:%|s|\((\w+)\)s)")
 
 
 def _with_sqlite_placeholders(sql: str) -> str:
-    """Turn `%s` into `?`, `%(name)s` into `:name`, and `%%` into `%`."""
     if "%%" not in sql and "%(" not in sql:
         return sql.replace("%s", "?")
-    return _PLACEHOLDER.sub(lambda match: {"%%": "%", "%s": "?"}.get(match[0], f":{match[1]}"), sql)
+    return _PLACEHOLDER.sub(lambda m: {"%%": "%", "%s": "?"}.get(m[0], f":{m[1]}"), sql)
 
 
 def url_of(settings: Mapping[str, Any]) -> str:
@@ -91,9 +90,7 @@ class DatabaseOperations(operations.DatabaseOperations):
 class DatabaseIntrospection(introspection.DatabaseIntrospection):
     def get_table_list(self, cursor: Any) -> list[Any]:
         internal = (OWN_PREFIX, "sqlite_stat")
-        return [
-            table for table in super().get_table_list(cursor) if not table.name.startswith(internal)
-        ]
+        return [t for t in super().get_table_list(cursor) if not t.name.startswith(internal)]
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
@@ -144,7 +141,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     is_rollback_requested = False
     """The application has called `set_rollback(True)`."""
     _needs_rollback = False
-    _cluster_error: BaseException | None = None
+    _unusual_error: BaseException | None = None
     """The cause of `needs_rollback`, if it is an error that a SQLite file would not have given."""
 
     @property
@@ -161,23 +158,23 @@ class DatabaseWrapper(base.DatabaseWrapper):
         self._needs_rollback = value
         cause = getattr(sys.exception(), "__cause__", None)
         if value and isinstance(cause, driver.Error) and not cause.is_from_sqlite:
-            self._cluster_error = sys.exception()
+            self._unusual_error = sys.exception()
 
     @property
     def _must_report_rollback(self) -> bool:
         """Whether a rollback that the application has not asked for is due to the cluster."""
         if not self._needs_rollback or self.is_rollback_requested or self.connection is None:
             return False
-        return bool(self.connection.is_aborted or self._cluster_error)
+        return bool(self.connection.is_aborted or self._unusual_error)
 
     def set_rollback(self, rollback: bool) -> None:  # noqa: FBT001 - Django's signature.
         super().set_rollback(rollback)
         self.is_rollback_requested = rollback
-        self._cluster_error = None
+        self._unusual_error = None
 
     def _forget_rollback(self) -> None:
         self.is_rollback_requested = False
-        self._cluster_error = None
+        self._unusual_error = None
 
     def _savepoint(self, sid: str) -> None:
         try:
@@ -191,7 +188,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def close(self) -> None:
         """Stay open in a block that has lost its transaction, which would else end silently."""
         is_in_block = self.in_atomic_block and not self.closed_in_transaction
-        if is_in_block and self.connection and (self.connection.is_aborted or self._cluster_error):
+        if is_in_block and self.connection and (self.connection.is_aborted or self._unusual_error):
             self.validate_thread_sharing()
             self.needs_rollback = True
         else:
@@ -208,7 +205,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _commit(self) -> None:
         # If the transaction was aborted, the driver's commit raises by itself.
         if self._must_report_rollback and not self.connection.is_aborted:
-            raise transaction.TransactionManagementError(NOT_COMMITTED) from self._cluster_error
+            raise transaction.TransactionManagementError(NOT_COMMITTED) from self._unusual_error
         super()._commit()
 
     def get_connection_params(self) -> dict[str, Any]:

@@ -74,7 +74,7 @@ class ReplicaRouter:
             engine = "mariadb" if getattr(replica, "mysql_is_mariadb", False) else replica.vendor
         except Error:
             return self.primary
-        queries = partial(_query_value, primary), partial(_query_value, replica)
+        queries = partial(_value, primary), partial(_value, replica)
         positions = positions_of(engine)
         if not self._has_same_state(primary_tracker, replica_tracker):
             return self.primary
@@ -121,11 +121,9 @@ class ReplicaRouter:
             state = self._initial_states.get(key)
             if state is None and (state := _state_of(primary_tracker)) is not None:
                 self._initial_states = {key: replace(state, called=set(state.called))}
-        if state is None or (replica_state := _state_of(replica_tracker)) is None:
+        if state is None or (other := _state_of(replica_tracker)) is None:
             return False
-        reach = self._catalog.reach(
-            tuple(state.called), primary.vendor, partial(_query_value, primary)
-        )
+        reach = self._catalog.reach(tuple(state.called), primary.vendor, partial(_value, primary))
         if reach is None:
             return False
         # The primary has called the user's own function, which may have changed any setting.
@@ -133,10 +131,7 @@ class ReplicaRouter:
             state.note_unknown_change()
         state.called.clear()
         # An empty digest means that no statement has changed the primary's connection.
-        return state.settings == replica_state.settings and state.changes in (
-            b"",
-            replica_state.changes,
-        )
+        return state.settings == other.settings and state.changes in (b"", other.changes)
 
     def _divert(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         """Run a queryset on the primary if it locks or sets something, or reads what only that has.
@@ -147,7 +142,7 @@ class ReplicaRouter:
         replica, primary = context["connection"], connections[self.primary]
         text = text_of(sql, replica)
         if not is_read_by_queryset(text, replica.vendor) or self._catalog.suits_replica(
-            effects_of(text, replica.vendor), replica.vendor, partial(_query_value, primary)
+            effects_of(text, replica.vendor), replica.vendor, partial(_value, primary)
         ):
             return execute(sql, *arguments)
         cursor = primary.cursor()
@@ -161,7 +156,7 @@ def _state_of(tracker: Tracker) -> ConnectionState | None:
     """Connects if necessary. Returns None if the server cannot be reached."""
     if tracker.state.settings is None:
         query = SESSION_QUERIES[tracker.connection.vendor].settings
-        if (settings := unscoped(partial(_query_value, tracker.connection), query)) is None:
+        if (settings := unscoped(partial(_value, tracker.connection), query)) is None:
             return None
         tracker.state.settings = settings + custom_settings(tracker.connection.connection)
     return tracker.state
@@ -176,7 +171,7 @@ def _is_in_event_loop() -> bool:
     return True
 
 
-def _query_value(connection: Any, statement: str) -> str | None:
+def _value(connection: Any, statement: str) -> str | None:
     """Run a query for one value. Returns None, and closes the connection, if it fails."""
     try:
         with connection.cursor() as cursor, connection.wrap_database_errors:

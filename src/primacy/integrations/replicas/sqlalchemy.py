@@ -104,8 +104,8 @@ class Replicas:
         if statement._for_update_arg is not None:  # noqa: SLF001  # SQLite's text would omit it.
             return False
         options = primary.get_execution_options()
-        replica_schema_map = self.engine.get_execution_options().get("schema_translate_map")
-        if options.get("primary") or options.get("schema_translate_map") != replica_schema_map:
+        own_map = self.engine.get_execution_options().get("schema_translate_map")
+        if options.get("primary") or options.get("schema_translate_map") != own_map:
             return False
         # A `begin` hook that only the primary has may set something on which the read depends.
         if any(hook not in list(self.engine.dispatch.begin) for hook in primary.dispatch.begin):
@@ -113,10 +113,7 @@ class Replicas:
         if _wants_primary(statement.get_execution_options()) or not self._settings_of(primary):
             return False
         effects = self._effects_of(statement, primary.dialect)
-        engine, ask_primary = (
-            _engine_of(primary.dialect),
-            partial(_query_on_new_connection, primary),
-        )
+        engine, ask_primary = _engine_of(primary.dialect), partial(_ask, primary)
         return not self._may_have_state(primary) and self._catalog.suits_replica(
             effects, engine, ask_primary
         )
@@ -125,9 +122,7 @@ class Replicas:
         """Whether any connection of the pool has run something that can change its state."""
         callers = _callers.get(primary.pool, {})
         for name, marks in callers.copy().items():
-            reach = self._catalog.reach(
-                [name], _engine_of(primary.dialect), partial(_query_on_new_connection, primary)
-            )
+            reach = self._catalog.reach([name], _engine_of(primary.dialect), partial(_ask, primary))
             if reach in (Reach.RESULT, Reach.PRIMARY):
                 callers.pop(name, None)
             elif marks:
@@ -143,10 +138,8 @@ class Replicas:
             return None
         try:
             engine = _engine_of(replica.dialect)
-            positions, ask_replica = positions_of(engine), partial(_query_value, replica)
-            if self._policy.allows(
-                positions, token, partial(_query_on_new_connection, primary), ask_replica
-            ):
+            positions, ask_replica = positions_of(engine), partial(_value, replica)
+            if self._policy.allows(positions, token, partial(_ask, primary), ask_replica):
                 info = replica.info
                 if not info.get(_SETTINGS):
                     info[_SETTINGS] = unscoped(ask_replica, SESSION_QUERIES[engine].settings)
@@ -166,7 +159,7 @@ class Replicas:
         level = primary.get_execution_options().get("isolation_level")
         if level not in by_level:
             positions_of(primary.dialect.name)  # Refuses other databases.
-            ask = partial(unscoped, partial(_query_on_new_connection, primary))
+            ask = partial(unscoped, partial(_ask, primary))
             settings = ask(SESSION_QUERIES[primary.dialect.name].settings)
             if settings is None:
                 return ""
@@ -174,10 +167,8 @@ class Replicas:
             if is_protected is None:
                 return ""
             # MariaDB and MySQL have this level by default, so only a request for it counts.
-            requested_level = (
-                level or getattr(primary.dialect, "_on_connect_isolation_level", None) or ""
-            )
-            wants_snapshot = requested_level.upper().startswith("REPEATABLE")
+            asked = level or getattr(primary.dialect, "_on_connect_isolation_level", None) or ""
+            wants_snapshot = asked.upper().startswith("REPEATABLE")
             by_level[level] = "" if int(is_protected) or wants_snapshot else settings
         return by_level[level]
 
@@ -224,12 +215,8 @@ class ReplicaSession(Session):
         primary = super().get_bind(mapper, clause=clause, **options)
         if primary is not self.bind or not isinstance(primary, Engine):
             return primary  # It is another database, or a transaction that the caller manages.
-        is_primary_requested = options.get("primary") or options.get("bind") is not None
-        if (
-            self._has_written
-            or is_primary_requested
-            or not self._replicas.can_answer(primary, clause)
-        ):
+        is_asked = options.get("primary") or options.get("bind") is not None
+        if self._has_written or is_asked or not self._replicas.can_answer(primary, clause):
             self._has_written = True
             return primary
         if not self._has_chosen:
@@ -275,15 +262,15 @@ def _engine_of(dialect: Dialect) -> str:
     return "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
 
 
-def _query_on_new_connection(engine: Engine, statement: str) -> str | None:
+def _ask(engine: Engine, statement: str) -> str | None:
     try:
         with engine.connect() as connection:
-            return _query_value(connection, statement)
+            return _value(connection, statement)
     except DBAPIError:
         return None
 
 
-def _query_value(connection: Connection, statement: str) -> str | None:
+def _value(connection: Connection, statement: str) -> str | None:
     """Run a query for one value, or return None if it fails.
 
     It has a transaction of its own, so that the caller's snapshot is taken afterwards.

@@ -45,11 +45,9 @@ def _run_hidden_module() -> None:
     from importlib.machinery import PathFinder
     from importlib.util import module_from_spec
 
-    own_directory = os.path.dirname(__file__)  # noqa: PTH120 - pathlib is slow to import.
-    other_paths = [
-        each for each in sys.path if not each.endswith(("integrations/startup", own_directory))
-    ]
-    spec = PathFinder.find_spec("sitecustomize", other_paths)
+    own = os.path.dirname(__file__)  # noqa: PTH120 - pathlib is slow to import.
+    others = [each for each in sys.path if not each.endswith(("integrations/startup", own))]
+    spec = PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
         sys.modules["sitecustomize"] = module = module_from_spec(spec)
         spec.loader.exec_module(module)

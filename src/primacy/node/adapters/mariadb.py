@@ -181,17 +181,15 @@ class MariaDbAdapter:
         # Only data from `primacy restore` has a companion file.
         warnings = check_contents(source, variables, is_restored=companion(source).exists())
         copy_tree(source, target, report=report)
-        dropped_warning = "the old server's option files and binary logs are not taken over"
-        if setting_names := dropped_settings(source):
-            dropped_warning += (
-                f", including these settings: {Redactor(()).text(', '.join(setting_names))}"
-            )
+        dropped = "the old server's option files and binary logs are not taken over"
+        if listed := dropped_settings(source):
+            dropped += f", including these settings: {Redactor(()).text(', '.join(listed))}"
         if not companion(source).exists():
-            dropped_warning += (
+            dropped += (
                 f". `my_print_defaults --mysqld` on its host lists the settings of files elsewhere."
                 f" Put what you need, such as sql_mode, in [{config.cluster.engine}.settings]"
             )
-        return [*warnings, dropped_warning]
+        return [*warnings, dropped]
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
         """List the ways in which the seed's data could act outside its cluster."""
@@ -219,19 +217,19 @@ class MariaDbAdapter:
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         """Report a foreign data directory or, if there is none yet, bad settings or versions."""
         key = f"nodes.{node}.state_dir"
-        state_dir = config.state_dir(node)
+        place = config.state_dir(node)
         try:
             state, reason = Directory(_settings(self, config, node, secret=b"")).state()
         except Rejected as error:
-            yield Problem(key, repr(str(state_dir)), str(error))
+            yield Problem(key, repr(str(place)), str(error))
             return
         # Foreign data is data that does not belong to this node of this cluster.
         if state is ServerState.FOREIGN:
             rule = f"{reason}. It is never touched: move it away, or choose another directory"
-            yield Problem(key, repr(str(state_dir)), rule)
+            yield Problem(key, repr(str(place)), rule)
         elif state is ServerState.ABSENT:
             yield from self.setting_problems(config)
-            if not (state_dir / "notes").exists():  # The node has never had data.
+            if not (place / "notes").exists():  # The node has never had data.
                 yield from self.version_problems(config)
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
@@ -269,10 +267,8 @@ class MariaDbAdapter:
             section = self.section(config)
             owner = server_owner(section.user)
             return MariaDbRestorer(self.installed(config), of_series, section.variables, owner)
-        program_paths = {
-            key: shutil.which(name) or name for key, name in asdict(Programs()).items()
-        }
-        return MariaDbRestorer(Programs(**program_paths), owner=server_owner("mysql"))
+        found = {key: shutil.which(name) or name for key, name in asdict(Programs()).items()}
+        return MariaDbRestorer(Programs(**found), owner=server_owner("mysql"))
 
     def versions(self, config: Config) -> list[str]:
         programs, owner = self.installed(config), server_owner(self.section(config).user)
@@ -285,11 +281,7 @@ class MariaDbAdapter:
         """Return the passwords of primacy's accounts, which a diagnostic report must hide."""
         accounts = [ADMIN, MAINTENANCE, *map(replication_account, config.data_nodes)]
         secret = config.secret()
-        return {
-            login(secret, name, version).password
-            for name in accounts
-            for version in PASSWORD_VERSIONS
-        }
+        return {login(secret, name, n).password for name in accounts for n in PASSWORD_VERSIONS}
 
 
 def mariadb_settings(config: Config, node: NodeId) -> MariaDbSettings:
@@ -300,11 +292,11 @@ def _settings(
     adapter: MariaDbAdapter, config: Config, node: NodeId, *, secret: bytes
 ) -> MariaDbSettings:
     """Build a node's settings. Callers that need only paths and programs give an empty `secret`."""
-    own_node = config.node(node)
+    own = config.node(node)
     data_nodes = config.data_nodes
     mariadb = adapter.section(config)
     network = config.network(node)
-    router_host = network.local(own_node.database_address).host
+    router = network.local(own.database_address).host
     return adapter.settings_class(
         cluster=config.cluster.name,
         node=node,
@@ -314,17 +306,17 @@ def _settings(
         state_dir=config.state_dir(node),
         seed=config.seed_path,
         first_user=config.first_user_path,
-        bind_host="*" if own_node.listen == "::" else own_node.listen or own_node.host,
+        bind_host="*" if own.listen == "::" else own.listen or own.host,
         network=network,
         delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
-        port=own_node.database_port,
+        port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,
         programs=adapter.programs(config),
         binlog_format=mariadb.binlog_format.upper(),
         clone_from_primary_mb_s=mariadb.clone_mb_s,
         buffer_pool_bytes=buffer_pool_mb(config, node, mariadb) << 20,
-        proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router_host)))),
+        proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router)))),
         further=mariadb.variables,
         timing=Timing(
             health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s),
@@ -344,10 +336,10 @@ def _networks_of(host: str) -> list[str]:
     either.
     """
     try:
-        resolved_addresses = addresses_of(host)
+        found = addresses_of(host)
     except OSError:
         return []
-    addresses = set(map(ipaddress.ip_address, resolved_addresses))
+    addresses = set(map(ipaddress.ip_address, found))
     return [f"{each}/{each.max_prefixlen}" for each in sorted(addresses, key=str)]
 
 

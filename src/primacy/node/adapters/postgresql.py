@@ -102,11 +102,9 @@ class PostgresAdapter:
         if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
             # A cluster's own data never ran with the postgresql.conf that it contains.
             warnings = [take_over_settings(settings, source, target, shown_setting)]
-        overridden_names = [name for name in overrides(target) if not ARCHIVING.fullmatch(name)]
-        if remaining_names := [name for name in overridden_names if not is_managed(settings, name)]:
-            warnings.append(
-                f"these settings of ALTER SYSTEM stay in effect: {', '.join(remaining_names)}"
-            )
+        others = [name for name in overrides(target) if not ARCHIVING.fullmatch(name)]
+        if kept := [name for name in others if not is_managed(settings, name)]:
+            warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
         return warnings + file_warnings(target) + version_warnings(settings, target)
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
@@ -129,7 +127,7 @@ class PostgresAdapter:
         except Rejected as error:
             yield Problem("postgresql", "", str(error))
             return
-        if owner is not None and owner[0] == 0:  # The owner is a user id and a group id.
+        if owner is not None and owner[0] == 0:
             yield Problem("postgresql.user", repr(settings.unix_user), "must not be root")
 
     def version_problems(self, config: Config) -> Iterator[Problem]:
@@ -153,25 +151,21 @@ class PostgresAdapter:
         with tempfile.TemporaryDirectory() as folder:
             text = render_parameters({**DEFAULTS, **settings.parameters})
             Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
-            loads_libraries = PRELOAD in settings.parameters and _copy_control_files(
-                settings, Path(folder)
-            )
+            loads = PRELOAD in settings.parameters and _copy_control_files(settings, Path(folder))
 
             # `postgres -C NAME` checks the file and prints one setting. To compute
             # `shared_memory_size` it must load the preloaded libraries, which tests them too.
-            setting_name = "shared_memory_size" if loads_libraries else "port"
+            asked = "shared_memory_size" if loads else "port"
             if owner := settings.owner:
                 for path in (*Path(folder).rglob("*"), Path(folder)):
                     os.chown(path, *owner)
             program = str(bin_dir_of(settings) / "postgres")
-            result = run_briefly([program, "-C", setting_name, "-D", folder], owner=owner)
-        if result.returncode != 0:
+            done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
+        if done.returncode != 0:
             # Take REASON from each line such as `FATAL:  REASON in file "..." line 3`.
-            messages = re.findall(
-                r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", result.stderr, re.M
-            )
-            reasons = [each for each in messages if not _SAYS_NOTHING.search(each)]
-            yield Problem("postgresql.settings", "", "; ".join(reasons) or result.stderr.strip())
+            found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+            reasons = [each for each in found if not _SAYS_NOTHING.search(each)]
+            yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         state, reason = _without_credentials(config, node).data_directory().state()
@@ -224,11 +218,9 @@ class PostgresAdapter:
         )
         roles = (AGENT_ROLE, *map(node_role, config.data_nodes))
         # Access rules can have secrets in options such as ldapbindpasswd and radiussecrets.
-        rule_secrets = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
-        passwords = (
-            settings.password(role, version) for role in roles for version in PASSWORD_VERSIONS
-        )
-        return {*passwords, *(each.strip('"') for each in rule_secrets)}
+        in_rules = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
+        own = (settings.password(role, version) for role in roles for version in PASSWORD_VERSIONS)
+        return {*own, *(each.strip('"') for each in in_rules)}
 
 
 def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:

@@ -73,7 +73,7 @@ def findings(
     version = variables["version"]
     source_engine = "mariadb" if "MariaDB" in version else "mysql"
     grants = " ".join(each for each in column(connection, "SHOW GRANTS") if " ON *.* " in each)
-    has_mysql_privileges = engine == "mysql" and all(each in grants for each in _MYSQL_PRIVILEGES)
+    has_privileges = engine == "mysql" and all(each in grants for each in _MYSQL_PRIVILEGES)
     if source_engine != engine:
         yield Finding(f"the source is version {version}", f"Begin its URL with {source_engine}://.")
     elif installed and (parse_version(version) or ())[:2] != installed[:2]:
@@ -81,16 +81,12 @@ def findings(
             f"the source is version {version}, and this host has {installed[0]}.{installed[1]}",
             f"Upgrade the source, or set {engine}.server to a program of the same series.",
         )
-    elif not has_mysql_privileges and "ALL PRIVILEGES" not in grants:
+    elif not has_privileges and "ALL PRIVILEGES" not in grants:
         yield Finding("the account lacks privileges", "Use an account that has ALL ON *.*.")
     else:
         yield from _replication(connection, engine, variables)
-        yield from (
-            _mysql_findings(connection, variables)
-            if engine == "mysql"
-            else _mariadb_findings(connection)
-        )
-        yield from _content_findings(connection)
+        yield from (_mysql(connection, variables) if engine == "mysql" else _mariadb(connection))
+        yield from _contents(connection)
         yield from _settings(connection, engine, variables, configured)
 
 
@@ -114,7 +110,7 @@ def _replication(
         yield Finding("the source is part of a cluster", "Make it a standalone server first.")
 
 
-def _mariadb_findings(connection: Connection) -> Iterator[Finding]:
+def _mariadb(connection: Connection) -> Iterator[Finding]:
     """Report the accounts that `read_only` would not stop, if there are any."""
     read_only_admin = 1 << 33  # The bit of this privilege in an account's `access` mask.
     query = (
@@ -135,7 +131,7 @@ def _mariadb_findings(connection: Connection) -> Iterator[Finding]:
     )
 
 
-def _mysql_findings(connection: Connection, variables: Mapping[str, str]) -> Iterator[Finding]:
+def _mysql(connection: Connection, variables: Mapping[str, str]) -> Iterator[Finding]:
     if variables["gtid_mode"] != "ON":
         yield Finding("GTIDs are off", "Set enforce_gtid_consistency and gtid_mode to ON.")
     if "clone_buffer_size" not in variables:
@@ -147,7 +143,7 @@ def _mysql_findings(connection: Connection, variables: Mapping[str, str]) -> Ite
     )
 
 
-def _content_findings(connection: Connection) -> Iterator[Finding]:
+def _contents(connection: Connection) -> Iterator[Finding]:
     """Check the source's tables and accounts."""
 
     def tables(query: str) -> list[Table]:

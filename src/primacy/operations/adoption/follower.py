@@ -49,8 +49,8 @@ async def follow_source(parts: Components, store: Store) -> None:
         return
     replica = replica_class(copy.url.engine)(copy.url, config, node, clock, parts.launcher)
     parts.events(Event("adoption-following", {"node": node, "source": str(copy.url)}))
-    last_report = NodeReport()
-    last_report_s = -math.inf
+    published = NodeReport()
+    published_s = -math.inf
     while not (layout.data / MARK_NAME).exists():  # Every installed data directory has this file.
         pause_s = IDLE_POLL_S
         try:
@@ -64,19 +64,17 @@ async def follow_source(parts: Components, store: Store) -> None:
             report = await _advance(replica, copy, request)
         except (PrimacyError, OSError) as error:
             reason = error.what if isinstance(error, PrimacyError) else str(error)
-            report = NodeReport(copy=copy.id, position=last_report.position, error=reason)
-        # A fulfilled request is published at once, and other changes at most once per idle poll.
+            report = NodeReport(copy=copy.id, position=published.position, error=reason)
         is_due = (
-            report.fulfilled != last_report.fulfilled
-            or clock.now_s() - last_report_s >= IDLE_POLL_S
+            report.fulfilled != published.fulfilled or clock.now_s() - published_s >= IDLE_POLL_S
         )
-        if report != last_report and is_due:
+        if report != published and is_due:
             with suppress(PrimacyError):
                 await store.txn(Txn((), (Put(REPORTS_PREFIX + node, msgspec.json.encode(report)),)))
                 if report.error:
                     parts.events(Event("adoption-waiting", {"node": node, "reason": report.error}))
-                last_report = report
-                last_report_s = clock.now_s()
+                published = report
+                published_s = clock.now_s()
         await clock.sleep(pause_s)
     state_file(config, node).unlink()
     sync_directory(layout.root)

@@ -62,9 +62,8 @@ class MariaDbSource(BinlogSource):
         else:
             await to_its_end(copy_tree, backup, incoming, report=report)
         # `further` has the server variables that the cluster's configuration adds.
-        problems = await to_its_end(obstacles, incoming, settings.further)
-        # The copy is checked too, since a backup can be older than the server that was checked.
-        refuse(problems, "the copy cannot be used")
+        found = await to_its_end(obstacles, incoming, settings.further)
+        refuse(found, "the copy cannot be used")  # A backup can be older than the checked server.
         report("preparing the copy")
         await prepare_backup(settings, incoming)
         await to_its_end(Directory(settings).hand_over, incoming)
@@ -82,26 +81,21 @@ class MariaDbSource(BinlogSource):
         if url.ca_file:
             login |= {"ssl-ca": url.ca_file, "ssl-verify-server-cert": 1}
         # A backup can lose a tablespace that was imported since InnoDB's last checkpoint. A new
-        # checkpoint avoids that, and `DeletedFiles` detects it from the backup's messages.
+        # checkpoint avoids that, and `deleted` detects it from the backup's messages.
         await to_its_end(self._make_checkpoint)
-        deleted_files = DeletedFiles()
+        deleted = DeletedFiles()
         escapes = str.maketrans(ESCAPES)
         lines = [f'{name}="{str(each).translate(escapes)}"\n' for name, each in login.items()]
         with tempfile.TemporaryDirectory(dir=settings.state_dir) as scratch:
             options = Path(scratch, "source.cnf")
             await to_its_end(options.write_text, "".join(["[mariadb-backup]\n", *lines]))
-            backup_command = [
-                programs.backup,
-                f"--defaults-file={options}",
-                "--backup",
-                "--stream=mbstream",
-            ]
-            unpack_command = [programs.unpack, "-x", "-C", str(settings.layout.incoming)]
+            read = [programs.backup, f"--defaults-file={options}", "--backup", "--stream=mbstream"]
+            write = [programs.unpack, "-x", "-C", str(settings.layout.incoming)]
             async with (
-                running([*backup_command, f"--target-dir={scratch}"], has_output=True) as reader,
-                running(unpack_command, has_input=True) as writer,
+                running([*read, f"--target-dir={scratch}"], has_output=True) as reader,
+                running(write, has_input=True) as writer,
             ):
-                reader.on_lines = deleted_files.feed
+                reader.on_lines = deleted.feed
                 done_bytes = 0
                 while piece := await reader.read(PIECE_BYTES):
                     await writer.write(piece)
@@ -109,7 +103,7 @@ class MariaDbSource(BinlogSource):
                     report(f"copied {done_bytes >> 20} MB")
                 await reader.succeeded()
                 await writer.succeeded()
-        deleted_files.check(Path(str(login["datadir"])))
+        deleted.check(Path(str(login["datadir"])))
 
 
 class MariaDbReplica(BinlogReplica):
@@ -124,21 +118,21 @@ class MariaDbReplica(BinlogReplica):
     def _upstream(self, connection: Connection) -> Upstream | None:
         return read_upstream(connection)
 
-    def _start_position(self, table_position: str) -> str:
+    def _start_position(self, stored: str) -> str:
         """Return the GTID position from which the copy follows the source.
 
-        There are two candidates. The position that the backup reports can be too early, if the
-        backup was taken from a replica with parallel appliers. `table_position`, the
-        `gtid_slave_pos` in the copied data, is exact unless a loaded dump has replaced it. So the
-        backup's position is used if the source's binary log confirms it, and is otherwise advanced
-        to `table_position`.
+        A backup of a replica with parallel appliers can report less than its data contains. The
+        position that is `stored` with the data is exact, unless a loaded dump has replaced it. So
+        the reported position is used if the source's log confirms it, and is otherwise advanced to
+        the stored one.
         """
         incoming = self._server.settings.layout.incoming
-        backup_gtids, file_and_offset = backup_position(incoming), backup_place(incoming)
+        # `place` is the backup's file and offset in the source's binary log.
+        reported, place = backup_position(incoming), backup_place(incoming)
         with connected(self._url) as connection:
-            logged_gtids = value(connection, "SELECT BINLOG_GTID_POS(%s, %s)", *file_and_offset)
-        is_confirmed = set(parse_list(backup_gtids)) <= set(parse_list(str(logged_gtids or "")))
-        return backup_gtids if is_confirmed else advanced(backup_gtids, table_position)
+            logged = value(connection, "SELECT BINLOG_GTID_POS(%s, %s)", *place)
+        is_confirmed = set(parse_list(reported)) <= set(parse_list(str(logged or "")))
+        return reported if is_confirmed else advanced(reported, stored)
 
     async def _attach(self) -> None:
         server = self._server

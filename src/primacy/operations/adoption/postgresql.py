@@ -171,19 +171,17 @@ class PostgresSource(Source):
 
     def _server_findings(self) -> Iterator[Finding]:
         section = self.config.postgresql
-        node_count = len(self.config.data_nodes)
+        count = len(self.config.data_nodes)
         if self._column("SELECT 1 WHERE pg_is_in_recovery()"):
             yield Finding("the source is a standby", "Adopt its primary.")
         if self._column("SELECT 1 WHERE current_setting('primacy.node', true) <> ''"):
             yield Finding("the source belongs to a primacy cluster", "Use `primacy node add`.")
         query = "SELECT count(*) FROM pg_replication_slots WHERE slot_name !~ '^primacy_adopt_'"
         # The existing slots, one for each node, and one for pg_basebackup.
-        needed_slots = int(self._column(query)[0]) + node_count + 1
+        needed = int(self._column(query)[0]) + count + 1
         for name in ("max_wal_senders", "max_replication_slots"):
-            if int(self._column(f"SHOW {name}")[0]) < needed_slots:
-                remedy = (
-                    f"Raise it to {needed_slots}, with wal_level = replica, and restart the source."
-                )
+            if int(self._column(f"SHOW {name}")[0]) < needed:
+                remedy = f"Raise it to {needed}, with wal_level = replica, and restart the source."
                 yield Finding(f"{name} is too low", remedy)
         try:
             psycopg.connect(_login(self.url, replication="true")).close()
@@ -194,16 +192,14 @@ class PostgresSource(Source):
         if section.superuser not in (superusers := self._column(query)):
             remedy = f"Set postgresql.superuser = {json.dumps(superusers[0])}."
             yield Finding(f"the source has no superuser {section.superuser}", remedy)
-        # The source's changed settings as `name=value`, by name. Those of ALTER SYSTEM are in the
-        # copied data directory. The others are lost unless the cluster's configuration has them.
         changed = {each.partition("=")[0].lower(): each for each in self._column(_CHANGED_SETTINGS)}
-        unconfigured_names = changed.keys() - {name.lower() for name in section.settings}
-        unconfigured_names = {name for name in unconfigured_names if not RESERVED.fullmatch(name)}
-        altered_names = unconfigured_names.intersection(self._column(_OVERRIDDEN_SETTINGS))
-        if altered_names:
+        names = changed.keys() - {name.lower() for name in section.settings}
+        names = {name for name in names if not RESERVED.fullmatch(name)}
+        kept = names.intersection(self._column(_OVERRIDDEN_SETTINGS))
+        if kept:
             yield Finding(
                 "these settings of ALTER SYSTEM stay in effect on all nodes: "
-                + "; ".join(changed[name] for name in sorted(altered_names)),
+                + "; ".join(changed[name] for name in sorted(kept)),
                 "Reset those that you do not want, or override them in postgresql.settings.",
                 is_blocking=False,
             )
@@ -213,9 +209,9 @@ class PostgresSource(Source):
                 "Run `primacy certs init` and set tls.mode.",
                 is_blocking=False,
             )
-        if lost_settings := [changed[name] for name in sorted(unconfigured_names - altered_names)]:
+        if lost := [changed[name] for name in sorted(names - kept)]:
             yield Finding(
-                f"pg_hba.conf and these settings are not carried over: {'; '.join(lost_settings)}",
+                f"pg_hba.conf and these settings are not carried over: {'; '.join(lost)}",
                 "Put what you need in postgresql.hba and postgresql.settings.",
                 is_blocking=False,
             )
@@ -226,9 +222,10 @@ class PostgresSource(Source):
             for database in self._column("SELECT datname FROM pg_database WHERE datallowconn")
             for name in self._column(risks.INDISPENSABLE_UNLOGGED, database=database)
         ]
-        # What would not survive a change of primary blocks the adoption, since the cutover is one.
-        tablespaces = self._column(risks.TABLESPACES)
-        for each in risks.of_tablespaces(tablespaces) + risks.of_unlogged(unlogged):
+        # The cutover is itself a change of primary.
+        for each in risks.of_tablespaces(self._column(risks.TABLESPACES)) + risks.of_unlogged(
+            unlogged
+        ):
             yield Finding(each.message, each.remedy)
         for each in risks.of_weak_defaults(self._column(risks.WEAK_DEFAULTS)):
             yield Finding(each.message, each.remedy, is_blocking=False)
@@ -367,7 +364,6 @@ class PostgresReplica(Replica):
 
     async def start(self) -> None:
         server = self._server
-        # A torn tail can be erased only while the server is down. A copy of it is saved first.
         tail = await self._torn_tail()
         if not await server.process.attach() or tail is not None:
             await server.kill()
@@ -405,7 +401,7 @@ class PostgresReplica(Replica):
 
     def _write_files(self, control: dict[str, str]) -> None:
         settings = self._settings
-        parameters = {**DEFAULTS, **self._settings.parameters}
+        wanted = {**DEFAULTS, **self._settings.parameters}
         self._server.make_directories()
         for stale in (self._pgdata / "postmaster.pid", *self._layout.sockets.glob(".s.PGSQL.*")):
             stale.unlink(missing_ok=True)
@@ -413,7 +409,7 @@ class PostgresReplica(Replica):
         write_owned(self._pgdata / "standby.signal", "", settings.owner)
         # A standby refuses to start if these settings are below those of its primary.
         minimums = {
-            name: max(int(control[label]), int(parameters.get(name, default)))
+            name: max(int(control[label]), int(wanted.get(name, default)))
             for name, (label, default) in STANDBY_MINIMUMS.items()
         }
         write_files(settings, Role(minimums=minimums), data_version(self._pgdata))
@@ -465,14 +461,14 @@ class PostgresReplica(Replica):
         os.chown(self._layout.incoming, os.geteuid(), os.getegid())
         self._layout.incoming.chmod(0o711)
         directory = self._settings.data_directory()
-        incarnation = new_incarnation()
+        new = new_incarnation()
         # The mark is the file that says to which node and incarnation the directory belongs.
         directory.adopt(
             Mark(
                 engine=directory.engine,
                 cluster=directory.cluster,
                 node=directory.node,
-                incarnation=incarnation,
+                incarnation=new,
             )
         )
-        return incarnation
+        return new

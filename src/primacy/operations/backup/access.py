@@ -1,9 +1,9 @@
 """Opens the archive that a configuration or a command line names.
 
 An archive's *label* is a small object in it that names its *owner*, the one cluster that may write
-there. The cluster's store has two keys about this: `OWNER_KEY` is the id under which the cluster
-owns archives, and `CREATED_KEY` the URL at which it has created one. If there is no label at that
-URL, the archive has been lost, and it is not silently replaced by an empty one.
+there. The store has the cluster's own id as an owner under `OWNER_KEY`, and under `CREATED_KEY` the
+URL at which it has created an archive. If the label is missing there, the archive has been lost,
+and is not silently replaced by an empty one.
 """
 
 import asyncio
@@ -101,16 +101,14 @@ async def own_archive(config: Config, store: Store, on_retry: Report = _ignore) 
     # Nodes below feature level 4 read only the first format of an archive.
     version = FORMAT if await cluster_level(store) >= Level.V4 else 1
     archive = await in_thread(
-        _open_or_create, config, owner, on_retry, None if must_exist else version
+        _own_archive, config, owner, on_retry, None if must_exist else version
     )
     if not must_exist:
         await store.txn(Txn(then=(Put(CREATED_KEY, url),)))
     return archive
 
 
-def _open_or_create(
-    config: Config, owner: str, on_retry: Report, new_format: int | None
-) -> Archive:
+def _own_archive(config: Config, owner: str, on_retry: Report, new_format: int | None) -> Archive:
     """Open the archive, or create a missing one in `new_format`. With None, it must exist."""
     storage = storage_of(config.backup, config.directory, on_retry)
     passphrase = passphrase_of(config.backup, config.directory)

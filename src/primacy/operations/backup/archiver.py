@@ -76,7 +76,7 @@ class Archiver:
     def __init__(
         self, parts: Components, store: DeclaredStore, election: KeyValue, watch: ClockWatch
     ) -> None:
-        self._clock_watch = watch
+        self._watch = watch
         self._gate = FeatureGate(parts.config.state_dir(parts.node))
         self._parts = parts
         self._store = store
@@ -86,11 +86,10 @@ class Archiver:
         self._publisher = Publisher(parts, store, election)
         self._loop = asyncio.get_running_loop()
         self._progress_s = self._head_saved_s = self._clock.now_s()
-        self._log_needed = asyncio.Event()
+        self._is_awaited = asyncio.Event()
         """Set when a base backup is waiting for the log, which ends the pause between rounds."""
-        self._busy_count_at_save = 0
-        """`log.busy_count`, the number of uploads that may have had a write, when the head was last
-        saved. While the two are equal, the log is idle."""
+        self._busy_count = 0
+        """`log.busy_count` when the head was last saved. While they are equal, the log is idle."""
 
     async def run(self) -> None:
         await self._publisher.load()
@@ -127,16 +126,16 @@ class Archiver:
         archive = await own_archive(config, self._store, self._on_retry)
         try:
             source = backup_adapter(config.cluster.engine).backup_source(config, self._parts.node)
-            claims_by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
-            claims = Claims(claims_by_epoch, self._publisher.state.archived_s)
-            end = await self._archivable_position(source)
+            by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
+            claims = Claims(by_epoch, self._publisher.state.archived_s)
+            end = await self._acknowledged(source)
             first_epoch = await read_first_epoch(self._store)
             log = await in_thread(LogArchiver, archive, source, end, claims, first_epoch)
             self._head_saved_s = self._clock.now_s()
-            self._busy_count_at_save = 0
+            self._busy_count = 0
             self._publisher.update(archived=log.head.end, newest_log="")
-            epochs_kept = policy(config).epochs_kept
-            await forget_claims(self._store, claims, head_epoch=self._epoch, kept=epochs_kept)
+            kept = policy(config).epochs_kept
+            await forget_claims(self._store, claims, head_epoch=self._epoch, kept=kept)
             await self._run_duties(archive, source, log)
         finally:
             archive.storage.close()
@@ -154,13 +153,12 @@ class Archiver:
                 tasks.create_task(self._retrying("schedule", upkeep.schedule))
                 await self._retrying("retention", upkeep.maintain)
         except asyncio.CancelledError:
-            # With a current head, a reader can tell if the last objects of the log go missing.
-            with suppress(PrimacyError, TimeoutError):
+            with suppress(PrimacyError, TimeoutError):  # This makes a loss of the last log visible.
                 async with asyncio.timeout(LAST_HEAD_WITHIN_S):
                     await in_thread(log.save_head)
             raise
 
-    async def _archivable_position(self, source: BackupSource) -> Position:
+    async def _acknowledged(self, source: BackupSource) -> Position:
         """Return the position up to which the log may be archived.
 
         If an upgrade or a restore in place has stopped writes, this is the position at which they
@@ -168,10 +166,8 @@ class Archiver:
         """
         try:
             position = await in_thread(source.acknowledged)
-        except Unavailable:
-            # An upgrade or a restore in place disables writes, and then waits for the archive. An
-            # upgrade records its last write a moment after it has begun to stop the server.
-            while (upgrade := await self._own_upgrade()) is not None and upgrade.last_write is None:
+        except Unavailable:  # A restore in place disables writes, and then waits for the archive.
+            while (upgrade := await self._upgrade()) is not None and upgrade.last_write is None:
                 await self._clock.sleep(UPGRADE_POLL_S)
             end = upgrade.last_write if upgrade else await read_stop(self._store, self._epoch)
             if end is None:
@@ -182,7 +178,7 @@ class Archiver:
             raise Unavailable(what, hint="See `primacy status`.")
         return position
 
-    async def _own_upgrade(self) -> UpgradeRecord | None:
+    async def _upgrade(self) -> UpgradeRecord | None:
         """Return the upgrade for which this primary is stopping or has stopped, if any."""
         record, _ = await read(self._store, UPGRADE_KEY, UpgradeRecord)
         is_own = record is not None and record.epoch == self._epoch and not record.failure
@@ -190,7 +186,7 @@ class Archiver:
 
     async def _report_to_upgrade(self, log: LogArchiver, until: Position) -> None:
         """Tell an upgrade that waits for the archive that its last write has been archived."""
-        upgrade = await self._own_upgrade()
+        upgrade = await self._upgrade()
         if upgrade is None or upgrade.last_write is None or ARCHIVE not in upgrade.awaited:
             return
         if until >= upgrade.last_write:
@@ -207,25 +203,24 @@ class Archiver:
         while True:
             began_s = self._clock.now_s()
             wall_s = self._clock.wall_s()
-            until = await self._archivable_position(source)
+            until = await self._acknowledged(source)
             # From this level on, the head also records the clock's steps and the server's settings.
             if self._gate.allows(Level.V5):
-                log.watch = self._clock_watch
-                await self._record_settings(log, until)
+                log.watch = self._watch
+                await self._note_settings(log, until)
             # Requests to a bucket cost money, so log with only heartbeats may be held back.
             if self._gate.allows(Level.V6) and not archive.storage.is_directory:
                 await in_thread(log.note_idling, self._settings.log_every_s)
             while await self._archive_chunk(log, until, upkeep):
-                await self._publish_progress(log)
+                await self._note_progress(log)
             if log.is_holding and not await idling.may_hold(log.head.end):
                 await in_thread(log.flush)
-            await self._publish_progress(log)
+            await self._note_progress(log)
             # If new log extends the range that can be restored, publish the log's end as the end of
             # that range. A base backup that is slightly newer than the log keeps its own time.
             if upkeep.is_range_open:
                 to_s = publisher.state.recoverable_to_s or 0
-                is_base_ahead = 0 < to_s - log.head.end_s < BASE_AHEAD_MAX_S
-                if not is_base_ahead:
+                if not 0 < to_s - log.head.end_s < BASE_AHEAD_MAX_S:
                     to_s = log.head.end_s or to_s
                 publisher.update(recoverable_to_s=to_s)
             publisher.update(current_at_s=wall_s)
@@ -233,31 +228,30 @@ class Archiver:
                 await self._report_to_upgrade(log, until)
             await self._pause(began_s + self._settings.log_every_s)
 
-    async def _record_settings(self, log: LogArchiver, until: Position) -> None:
+    async def _note_settings(self, log: LogArchiver, until: Position) -> None:
         try:
             await in_thread(log.note_settings, until)
         except Unavailable:
-            # An upgrade stops the server before the last log is archived.
-            if await self._own_upgrade() is None:
+            if await self._upgrade() is None:  # An upgrade stops the server before the last log.
                 raise
 
     async def _pause(self, until_s: float) -> None:
         """Wait for the next round, or until a backup, a restore or an upgrade needs the log."""
         while until_s - self._clock.now_s() > 2 * POLL_S:
-            if await self._is_log_needed_within(POLL_S):
+            if await self._is_awaited_within(POLL_S):
                 return
             with suppress(PrimacyError):
                 orders = await self._store.range(ORDERS_PREFIX, is_prefix=True)
-                is_stopped = await read_stop(self._store, self._epoch) or await self._own_upgrade()
+                is_stopped = await read_stop(self._store, self._epoch) or await self._upgrade()
                 if orders.items or is_stopped:
                     return
-        await self._is_log_needed_within(until_s - self._clock.now_s())
+        await self._is_awaited_within(until_s - self._clock.now_s())
 
-    async def _is_log_needed_within(self, duration_s: float) -> bool:
+    async def _is_awaited_within(self, duration_s: float) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(duration_s):
-                await self._log_needed.wait()
-            self._log_needed.clear()
+                await self._is_awaited.wait()
+            self._is_awaited.clear()
             return True
         return False
 
@@ -272,16 +266,16 @@ class Archiver:
                 async with self._store.watch(AWAITED_KEY, from_revision=following) as batches:
                     async for batch in batches:
                         if batch.changes:
-                            self._log_needed.set()
+                            self._is_awaited.set()
             await self._clock.sleep(RETRY_S)
 
-    async def _publish_progress(self, log: LogArchiver) -> None:
+    async def _note_progress(self, log: LogArchiver) -> None:
         """Publish how far the log is archived, and save the head if that is due."""
         head = log.head
         self._progress_s = self._clock.now_s()
-        every_s = IDLE_HEAD_EVERY_S if log.busy_count == self._busy_count_at_save else HEAD_EVERY_S
+        every_s = IDLE_HEAD_EVERY_S if log.busy_count == self._busy_count else HEAD_EVERY_S
         if log.is_head_lost or self._progress_s - self._head_saved_s >= every_s:
-            self._busy_count_at_save = log.busy_count
+            self._busy_count = log.busy_count
             await in_thread(log.save_both_heads if log.is_head_lost else log.save_head)
             self._head_saved_s = self._clock.now_s()
         self._publisher.update(archived=head.end, archived_s=head.end_s, newest_log=log.newest_log)
@@ -323,15 +317,15 @@ class Archiver:
             await self._clock.sleep(min(pause_s, KEYS_EVERY_MAX_S))
             with suppress(TimeoutError, Compacted):
                 async with asyncio.timeout(KEYS_EVERY_MAX_S):
-                    copied_keys = {USERS_KEY, *(item.key for item in items)}
-                    await self._wait_for_key_change(copied_keys, snapshot.revision)
+                    copied = {USERS_KEY, *(item.key for item in items)}
+                    await self._keys_changed(copied, snapshot.revision)
 
     async def _sql_users(self) -> tuple[str, ...]:
         config = self._parts.config
         records = Records(self._store, config.base_secret(), self._clock)
         return tuple(sorted(await sql_users(config, records)))
 
-    async def _wait_for_key_change(self, copied: set[str], revision: Revision) -> None:
+    async def _keys_changed(self, copied: set[str], revision: Revision) -> None:
         """Wait for a change after `revision` to a key that was copied, or that would be now."""
         watch = self._store.watch("", is_prefix=True, from_revision=Revision(revision + 1))
         async with watch as batches:

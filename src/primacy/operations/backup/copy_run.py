@@ -73,7 +73,6 @@ class Source:
         self.points = list_points(self.archives[holder].storage) if holder else {}
         self.catalogs = {holder: self.archives[holder].catalog()}
         self.point = self._newest_point() if holder else None
-        """The restore point at which a copy of shards ends. `points` has the times of all."""
 
     def _newest_point(self) -> RestorePoint:
         """Return the newest restore point that all shards' archives reach, and open those archives.
@@ -102,23 +101,18 @@ class Source:
         verification or damaged node has put it in doubt.
         """
         catalog = self.catalogs[folder]
-        ends = {base.id: catalog.range_from(base).last.sequence for base in catalog.sound_bases}
-        goal_sequence = point.positions.get(folder) if point else None
-        goal_sequence = max(ends.values(), default=0) if goal_sequence is None else goal_sequence
-        return [
-            base for base in catalog.sound_bases if base.sequence <= goal_sequence <= ends[base.id]
-        ]
+        ends = {it.id: catalog.range_from(it).last.sequence for it in catalog.sound_bases}
+        goal = point.positions.get(folder) if point else None
+        goal = max(ends.values(), default=0) if goal is None else goal
+        return [it for it in catalog.sound_bases if it.sequence <= goal <= ends[it.id]]
 
     @property
     def end_s(self) -> float:
         return self.point.time_s if self.point else self.catalogs[""].end_s
 
     def is_reached_by(self, copies: Mapping[str, Catalog]) -> bool:
-        """Whether a copy, given as the catalog of each folder, has all the log that is due."""
         goals = self.point.positions if self.point else {"": self.catalogs[""].end.sequence}
-        return all(
-            folder in copies and copies[folder].end.sequence >= goals[folder] for folder in goals
-        )
+        return all(it in copies and copies[it].end.sequence >= goals[it] for it in goals)
 
 
 class CopyRun:
@@ -135,13 +129,13 @@ class CopyRun:
     def run(self, policy: Policy, now_s: float) -> Outcome:
         """Extend the newest dated copy, begin another if necessary, and delete the expired ones."""
         outcome = self._outcome
-        listed_copies = self._destination.read(outcome.warnings.append)
-        copies = {name: each for name, each in listed_copies.items() if each is not None}
-        self._check_destination(copies, policy, dated_name(now_s))
+        found = self._destination.read(outcome.warnings.append)
+        copies = {name: each for name, each in found.items() if each is not None}
+        self._check(copies, policy, dated_name(now_s))
         is_stale = abs(now_s - self._source.end_s) > policy.max_age_s
         for catalog in self._source.catalogs.values():
-            base_problems = [] if catalog.sound_bases else ["it has no intact base backup"]
-            damage = (*base_problems, *catalog.problems)
+            lacking = [] if catalog.sound_bases else ["it has no intact base backup"]
+            damage = (*lacking, *catalog.problems)
             outcome.problems += [f"the archive is damaged: {each}" for each in damage]
         if is_stale and (self._source.end_s or not outcome.problems):
             outcome.problems.append(
@@ -149,22 +143,16 @@ class CopyRun:
                 f" {policy.max_age_s:g} s from now. Check the cluster's backups and both clocks"
             )
         newest = "" if policy.name else max(filter(DATED.fullmatch, copies), default="")
-        has_everything = bool(newest) and self._extend(newest, copies[newest], policy)
+        is_enough = bool(newest) and self._extend(newest, copies[newest], policy)
         # Begin a copy unless the newest has everything and is from today. A stale archive has
         # nothing new for a daily one either.
-        if not (has_everything and (is_stale or is_same_day(newest, dated_name(now_s)))):
-            self._begin_copy(
-                policy.name or self._new_name(listed_copies, newest, policy, now_s),
-                policy,
-                now_s,
-            )
+        if not (is_enough and (is_stale or is_same_day(newest, dated_name(now_s)))):
+            self._begin(policy.name or self._new_name(found, newest, policy, now_s), policy, now_s)
         if not outcome.problems and not policy.name:
-            self._expire(listed_copies, policy, now_s)
+            self._expire(found, policy, now_s)
         return outcome
 
-    def _check_destination(
-        self, copies: Mapping[str, Copy], policy: Policy, present_name: str
-    ) -> None:
+    def _check(self, copies: Mapping[str, Copy], policy: Policy, now: str) -> None:
         url = self._destination.url
         if self._destination.is_archive():
             raise Rejected(f"{url} is itself an archive", hint="Give copies a place of their own.")
@@ -175,7 +163,7 @@ class CopyRun:
                     hint="Check that the archive was not overwritten. A new or restored cluster"
                     " needs a destination of its own.",
                 )
-            if DATED.fullmatch(name) and name > present_name:
+            if DATED.fullmatch(name) and name > now:
                 raise Rejected(f"the copy {name} is in the future", hint="Check this clock.")
         if policy.name in copies:
             raise Rejected(f"the copy {policy.name} already exists", hint="Choose another name.")
@@ -199,11 +187,7 @@ class CopyRun:
         damaged, no longer continued by the archive, or unable to catch up.
         """
         source, outcome = self._source, self._outcome
-        copiers = {
-            shard: copier
-            for shard, copier in self._copiers(name).items()
-            if shard in record.backups
-        }
+        copiers = {shard: v for shard, v in self._copiers(name).items() if shard in record.backups}
         if record.is_kept:
             return False
         if not copiers or not all(each.is_continued() for each in copiers.values()):
@@ -216,30 +200,27 @@ class CopyRun:
         if self._is_locked(name, policy):
             outcome.warnings.append(f"the copy {name} is locked, so new log needs a whole new copy")
             return record.to_s >= source.end_s
-        copy_catalogs = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
-        if any(each.problems or not each.ranges for each in copy_catalogs.values()):
+        copied = {folder: each.with_parts(each.extend()) for folder, each in copiers.items()}
+        if any(each.problems or not each.ranges for each in copied.values()):
             url = self._destination.url_of(name)
             outcome.problems.append(f"the copy {name} is damaged; see `primacy backup list {url}`")
             return False
-        is_reached = source.is_reached_by(copy_catalogs)
+        is_reached = source.is_reached_by(copied)
         if is_reached or not source.point:
-            record = self._save_record(name, record, copiers, copy_catalogs)
-        # If the copy still ends before a folder's newest base backup, the archive no longer has
-        # the log in between, so the copy can never catch up.
-        newest_bases = [
-            (shard, last_base)
+            record = self._complete(name, record, copiers, copied)
+        # Each folder's newest base backup. A copy that ends before it could not get the log
+        # between.
+        newest = [
+            (shard, it)
             for shard in source.archives
-            for last_base in source.bases(shard, source.point)[-1:]
+            for it in source.bases(shard, source.point)[-1:]
         ]
         if any(
-            shard in copy_catalogs and copy_catalogs[shard].end.sequence < base.sequence
-            for shard, base in newest_bases
+            shard in copied and copied[shard].end.sequence < base.sequence for shard, base in newest
         ):
             cause = f"The log after {format_time(record.to_s)} was gone before it could be copied"
             self._keep(name, record, policy, cause)
-        return is_reached or all(
-            base.id == record.backups.get(shard) for shard, base in newest_bases
-        )
+        return is_reached or all(base.id == record.backups.get(shard) for shard, base in newest)
 
     def _is_locked(self, name: str, policy: Policy) -> bool:
         return not policy.is_dry_run and self._destination.is_locked(name, self._source.holder)
@@ -260,18 +241,14 @@ class CopyRun:
             self._destination.save(name, replace(record, is_kept=True))
 
     def _new_name(
-        self,
-        listed_copies: Mapping[str, Copy | None],
-        newest: str,
-        policy: Policy,
-        now_s: float,
+        self, found: Mapping[str, Copy | None], newest: str, policy: Policy, now_s: float
     ) -> str:
         """Return the name of today's unfinished copy of the same archive, or else an unused one."""
-        for name in filter(DATED.fullmatch, listed_copies):
+        for name in filter(DATED.fullmatch, found):
             is_later = name > newest and is_same_day(name, dated_name(now_s))
             if is_later and self._is_resumable(name) and not self._is_locked(name, policy):
                 return name
-        while dated_name(now_s) in listed_copies:
+        while dated_name(now_s) in found:
             now_s += 1
         return dated_name(now_s)
 
@@ -282,7 +259,7 @@ class CopyRun:
             for folder, archive in self._source.archives.items()
         )
 
-    def _begin_copy(self, name: str, policy: Policy, now_s: float) -> None:
+    def _begin(self, name: str, policy: Policy, now_s: float) -> None:
         source, label = self._source, self._label
         bases = {folder: source.bases(folder, source.point) for folder in source.archives}
         if not all(bases.values()):
@@ -293,56 +270,42 @@ class CopyRun:
         if policy.is_dry_run:
             return
         copiers = self._copiers(name)
-        copy_catalogs = {folder: each.begin(bases[folder]) for folder, each in copiers.items()}
-        if not all(each.ranges for each in copy_catalogs.values()):
+        copied = {folder: each.begin(bases[folder]) for folder, each in copiers.items()}
+        if not all(each.ranges for each in copied.values()):
             raise Corrupt("the archive's backup is not part of its history", hint="Take another.")
         record = Copy(
             cluster=label.cluster,
             engine=label.engine,
             owner=label.owner,
-            backups={folder: each.ranges[-1].base.id for folder, each in copy_catalogs.items()},
+            backups={folder: each.ranges[-1].base.id for folder, each in copied.items()},
             made_s=now_s,
-            from_s=min(
-                max(catalog.ranges[-1].base.time_s for catalog in copy_catalogs.values()),
-                source.end_s,
-            ),
+            from_s=min(max(it.ranges[-1].base.time_s for it in copied.values()), source.end_s),
             to_s=0.0,
         )
-        self._save_record(name, record, copiers, copy_catalogs)
+        self._complete(name, record, copiers, copied)
 
-    def _save_record(
-        self,
-        name: str,
-        record: Copy,
-        copiers: Mapping[str, Copier],
-        copy_catalogs: Mapping[str, Catalog],
+    def _complete(
+        self, name: str, record: Copy, copiers: Mapping[str, Copier], held: Mapping[str, Catalog]
     ) -> Copy:
-        """Save the record that makes a copy count. `copy_catalogs` lists each folder's contents."""
+        """Save the record that makes a copy count. `held` is what each folder now contains."""
         source = self._source
         if source.point:
-            # Add the restore points that lie in the time by which the copy has grown.
-            points = [
-                point
-                for point, at_s in source.points.items()
-                if record.to_s < at_s <= source.end_s and at_s >= record.from_s
-            ]
+            new = (it for it, at_s in source.points.items() if record.to_s < at_s <= source.end_s)
+            points = [each for each in new if source.points[each] >= record.from_s]
             copiers[source.holder].add_objects(points)
-        to_s = source.end_s if source.point else copy_catalogs[""].ranges[-1].last_s
+        to_s = source.end_s if source.point else held[""].ranges[-1].last_s
         self._outcome.record = record = replace(record, to_s=max(record.to_s, to_s))
         self._outcome.added_bytes += sum(each.added_bytes for each in copiers.values())
         self._destination.save(name, record)
         return record
 
-    def _expire(
-        self, listed_copies: Mapping[str, Copy | None], policy: Policy, now_s: float
-    ) -> None:
-        """Delete expired and abandoned copies. In `listed_copies`, an unfinished one is None."""
+    def _expire(self, found: Mapping[str, Copy | None], policy: Policy, now_s: float) -> None:
+        """Delete expired and abandoned copies. In `found`, an unfinished copy is None."""
         outcome = self._outcome
-        complete_names = {name for name, each in listed_copies.items() if each} | {outcome.name}
-        expired_names = expired(complete_names, policy.days, policy.months) if policy.days else []
-        kept_names = {name for name, each in listed_copies.items() if each and each.is_kept}
-        outcome.deleted = [name for name in expired_names if name not in kept_names]
-        for name in filter(DATED.fullmatch, listed_copies.keys() - complete_names):
+        complete = {name for name, each in found.items() if each} | {outcome.name}
+        old = expired(complete, policy.days, policy.months) if policy.days else []
+        outcome.deleted = [name for name in old if not ((it := found.get(name)) and it.is_kept)]
+        for name in filter(DATED.fullmatch, found.keys() - complete):
             times_s = [each.modified_s for each in self._destination.storage(name).list().values()]
             if not times_s and not self._destination.root.is_directory:
                 continue  # A bucket with a hierarchical namespace keeps emptied folders.

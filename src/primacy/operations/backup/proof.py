@@ -60,7 +60,7 @@ class AccessProof:
         """The outcome of the last check, and whether archiving was stalled at that time."""
         self._checked_s = self._written_s = -math.inf
         self._checked_files: list[tuple[int, int]] = []
-        self._running_check: asyncio.Task[None] | None = None
+        self._check: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
         url = self._parts.config.backup.url
@@ -69,15 +69,13 @@ class AccessProof:
         if state is None or state.url != url or state.archived is None:
             return
         is_stalled = state.is_stalled(self._parts.clock.wall_s())
-        is_archive_ahead = self._published and self._published.newer
-        is_calm = not is_stalled and not is_archive_ahead
-        file_versions = self._file_versions()
+        # `newer` is set while the archive is known to be newer than the nodes.
+        is_calm = not is_stalled and not (self._published and self._published.newer)
+        files = self._file_versions()
         # A bucket is asked rarely, unless something is wrong or the key or credentials have
         # changed.
-        is_quiet_bucket = (
-            is_calm and file_versions == self._checked_files and parse_location(url).bucket
-        )
-        every_s = BUCKET_EVERY_S if is_quiet_bucket else EVERY_S
+        is_rare = is_calm and files == self._checked_files and parse_location(url).bucket
+        every_s = BUCKET_EVERY_S if is_rare else EVERY_S
         is_due = now_s - self._checked_s >= every_s or is_stalled != self._was_stalled
         if not self._has_failed and not is_due:
             return
@@ -87,7 +85,7 @@ class AccessProof:
         newer = await self._newer_end() if is_stalled and not error else None
         is_first_failure = bool(error) and not self._has_failed
         self._has_failed = bool(error)
-        self._checked_s, self._checked_files = now_s, file_versions
+        self._checked_s, self._checked_files = now_s, files
         access = NodeAccess(node=self._parts.node, url=url, error=error, newer=newer)
         if access != self._published and not is_first_failure:
             await self._store.txn(Txn(then=(Put(ACCESS_PREFIX + access.node, encoded(access)),)))
@@ -113,24 +111,20 @@ class AccessProof:
         return versions
 
     async def _error(self, state: BackupState, owner: str) -> str:
-        """Check the archive in a thread, and return the error or an empty string.
-
-        If the previous check still hangs, wait for it again instead of starting another thread.
-        """
-        if self._running_check is None:
-            work = in_thread(self._check_access, state, owner)
-            self._running_check = asyncio.get_running_loop().create_task(work)
-        finished, _ = await asyncio.wait([self._running_check], timeout=ANSWER_WITHIN_S)
-        if not finished:
+        """Return why the check failed, or nothing. A check that hangs is awaited again."""
+        if self._check is None:
+            work = in_thread(self._prove, state, owner)
+            self._check = asyncio.get_running_loop().create_task(work)
+        if not (await asyncio.wait([self._check], timeout=ANSWER_WITHIN_S))[0]:
             return f"the archive has not answered for {ANSWER_WITHIN_S:.0f} s"
-        check, self._running_check = self._running_check, None
+        check, self._check = self._check, None
         try:
             check.result()
         except (PrimacyError, OSError) as error:
             return reason_of(error)
         return ""
 
-    def _check_access(self, state: BackupState, owner: str) -> None:
+    def _prove(self, state: BackupState, owner: str) -> None:
         """Raise unless this node can open and write the cluster's archive, with its newest log.
 
         The key and the credentials are read again each time, as they would be after a failover. The
@@ -144,7 +138,7 @@ class AccessProof:
             raise NotFound(f"there is no {LABEL} at {storage.url}", hint="Check the mount.")
         check_owner(label, owner, storage.url)
         archive = Archive(storage, passphrase_of(config.backup, config.directory))
-        if not _has_newest_log(archive, state):
+        if not _is_current(archive, state):
             what = f"{storage.url} lacks the newest log, so it is only a copy of the archive"
             raise Unavailable(what, hint="Check the mount.")
         if self._has_failed or now_s - self._written_s >= WRITE_EVERY_S:
@@ -153,7 +147,7 @@ class AccessProof:
             self._written_s = now_s
 
 
-def _has_newest_log(archive: Archive, state: BackupState) -> bool:
+def _is_current(archive: Archive, state: BackupState) -> bool:
     """Whether the archive has the newest log that the primary has reported.
 
     The object is asked for by name first, because NFS may answer a listing from its cache.

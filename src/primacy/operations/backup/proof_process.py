@@ -64,15 +64,13 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
     except (PrimacyError, OSError) as error:
         return replace(proof, obstacle=reason_of(error)[:REASON_MAX])
     # The sample can be compared only if the archive has a position that matches it exactly.
-    archived_sample = ArchivedSample(
-        node=node, position=position, sample=sample if is_exact else None
-    )
+    taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
     reader_class = cast(Callable[[Any], Reader], type(node_reader))
     level = FeatureGate(config.state_dir(node)).level
     prover = Prover(archive, engine, reader_class, source.look_up, level, lambda _: None)
     try:
-        summary = prover.prove(base, archived_sample, config.state_dir(node) / SCRATCH)
+        summary = prover.prove(base, taken, config.state_dir(node) / SCRATCH)
     except (PrimacyError, OSError) as error:
         field = "failure" if is_fault_of_backup(error) else "obstacle"
         return replace(proof, **{field: reason_of(error)[:REASON_MAX]})
@@ -92,7 +90,7 @@ def _base_with_room(config: Config, node: NodeId, archive: Archive, backup: str)
         raise Unavailable(f"backup {backup} is no longer listed", hint="It is tried again.")
     make_open_folder(directory := config.state_dir(node) / SCRATCH)
     log_bytes = sum(each.size_bytes for each in catalog.logs_after(base.log_start))
-    needed_mb = ((base.size_bytes + LOG_EXPANSION * log_bytes) >> 20) + config.backup.min_free_mb
+    needed_mb = (base.size_bytes + LOG_EXPANSION * log_bytes >> 20) + config.backup.min_free_mb
     if (free_mb := free_bytes(directory) >> 20) <= needed_mb:
         raise Unavailable(
             f"it needs {needed_mb} MiB in {directory.parent}, including backup.min_free_mb, and"

@@ -55,8 +55,7 @@ FIRST_AFTER_S = 600.0
 """A new archive is not proven at once, since its cluster is often still being loaded."""
 RETRY_S = 600.0
 FIRST_FAILURE_S = 30.0
-"""The pause after a first failure. Without it, a small database would be backed up and proven again
-within seconds, before the notifier has seen the failure."""
+"""A small database is backed up and proven again in seconds, before the notifier has looked."""
 REPEATED_FAILURE_S = 3600.0
 """The pause after the second failure in a row. It doubles, since each one costs a base backup."""
 TURN_S = 10.0
@@ -79,9 +78,9 @@ def wait_s(state: BackupState, proofs: Proofs, every_s: float) -> tuple[float, f
     """
     if not state.newest_backup:
         return None
-    if (attempt := proofs.attempt) is None:
-        return state.enabled_s or 0.0, min(every_s, FIRST_AFTER_S)
-    if attempt.is_success:
+    if (attempt := proofs.attempt) is None or attempt.is_success:
+        if attempt is None:
+            return state.enabled_s or 0.0, min(every_s, FIRST_AFTER_S)
         return attempt.finished_s, min(every_s, RETRY_S) if state.failed_verification else every_s
     if not attempt.failure:
         return attempt.finished_s, min(every_s, RETRY_S)
@@ -95,10 +94,8 @@ def ranked(replicas: list[NodeId], state: BackupState, proofs: Proofs) -> list[N
     """Prefer a replica whose last attempt did not go wrong, and then one that is not the source
     of the backup, so that the backup is compared with an independent copy."""
     attempt = proofs.attempt
-    failed_node = attempt.node if attempt and not attempt.is_success else None
-    return sorted(
-        replicas, key=lambda each: (each == failed_node, each == state.newest_backup_node)
-    )
+    troubled = attempt.node if attempt and not attempt.is_success else None
+    return sorted(replicas, key=lambda each: (each == troubled, each == state.newest_backup_node))
 
 
 class BackupProver:
@@ -109,10 +106,8 @@ class BackupProver:
         self._store = store
         self._config = parts.config
         self._clock = parts.clock
-        self._counted_from_s = math.nan
-        """The Unix time from which the wait for the next proof is counted."""
-        self._first_seen_s = 0.0
-        """When this node first saw that time, on the monotonic clock."""
+        self._counted = (math.nan, 0.0)
+        """The time from which the next proof is counted, and when that was first seen."""
         self._due_s = math.inf
         """When this node first saw that the next proof is due."""
 
@@ -126,8 +121,8 @@ class BackupProver:
         if state is None or state.url != self._config.backup.url:
             return
         proofs = await read_proofs(self._store, state.url, is_serializable=True)
-        since_s, pause_s = wait_s(state, proofs, every_s) or (None, 0.0)
-        if since_s is None or self._elapsed_s(since_s) < pause_s:
+        waiting = wait_s(state, proofs, every_s)
+        if waiting is None or self._elapsed_s(waiting[0]) < waiting[1]:
             self._due_s = math.inf
             return
         self._due_s = min(self._due_s, self._clock.now_s())
@@ -142,10 +137,10 @@ class BackupProver:
 
         A time that a wrong clock has put into the future thus does not delay the next proof.
         """
-        if since_s != self._counted_from_s:
-            self._counted_from_s, self._first_seen_s = since_s, self._clock.now_s()
+        if since_s != self._counted[0]:
+            self._counted = since_s, self._clock.now_s()
             self._due_s = math.inf
-        return max(self._clock.wall_s() - since_s, self._clock.now_s() - self._first_seen_s)
+        return max(self._clock.wall_s() - since_s, self._clock.now_s() - self._counted[1])
 
     async def _replicas(self) -> list[NodeId]:
         """Return the replicas that could prove a backup. None can during a restore in place."""
@@ -190,7 +185,7 @@ class BackupProver:
             order.seek(0)
             argv = (sys.executable, "-P", "-m", PROGRAM)
             process = await asyncio.create_subprocess_exec(*argv, stdin=order, stdout=answer)
-            obstacle = await self._supervise(process, lease)
+            obstacle = await self._watch(process, lease)
             answer.seek(0)
             try:
                 proof = msgspec.json.decode(answer.read(), type=Proof)
@@ -200,7 +195,7 @@ class BackupProver:
         duration_s = self._clock.now_s() - began_s
         return replace(proof, finished_s=self._clock.wall_s(), duration_s=duration_s)
 
-    async def _supervise(self, process: asyncio.subprocess.Process, lease: LeaseId) -> str:
+    async def _watch(self, process: asyncio.subprocess.Process, lease: LeaseId) -> str:
         """Wait for the process, and return the reason if it had to be stopped."""
         reason = ""
         try:

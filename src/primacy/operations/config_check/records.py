@@ -52,15 +52,12 @@ def needs_check(changed: Sequence[Changed]) -> bool:
 
 def verdict(answers: Sequence[Answer]) -> list[Problem]:
     """The problems of the nodes, and the ways in which they disagree."""
-    nodes_by_problem: dict[Problem, list[NodeId]] = {}
+    nodes: dict[Problem, list[NodeId]] = {}
     for answer in answers:
         for problem in answer.problems:
-            nodes_by_problem.setdefault(problem, []).append(answer.node)
-    host_problems = [
-        Problem(each.key, each.value, f"on {', '.join(nodes)}: {each.rule}")
-        for each, nodes in nodes_by_problem.items()
-    ]
-    return [*host_problems, *_different_files(answers), *_separate_archives(answers)]
+            nodes.setdefault(problem, []).append(answer.node)
+    found = [Problem(p.key, p.value, f"on {', '.join(on)}: {p.rule}") for p, on in nodes.items()]
+    return [*found, *_different_files(answers), *_separate_archives(answers)]
 
 
 def _different_files(answers: Sequence[Answer]) -> Iterator[Problem]:
@@ -79,11 +76,9 @@ def _separate_archives(answers: Sequence[Answer]) -> Iterator[Problem]:
 
     Of two nodes that share the storage, the later one must have seen that of the earlier one.
     """
-    markers_seen_by = {each.node: each.markers for each in answers if each.markers is not None}
+    seen = {each.node: each.markers for each in answers if each.markers is not None}
     pairs = [
-        f"{a} and {b}"
-        for a, b in combinations(markers_seen_by, 2)
-        if a not in markers_seen_by[b] and b not in markers_seen_by[a]
+        f"{a} and {b}" for a, b in combinations(seen, 2) if a not in seen[b] and b not in seen[a]
     ]
     if pairs:
         rule = f"is not the same storage on {'; '.join(pairs)}. Use a shared volume or a bucket"

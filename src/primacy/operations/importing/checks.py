@@ -127,8 +127,7 @@ SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replicat
 class Verdict(NamedTuple):
     findings: list[Finding]
     suggested_options: list[str]
-    """Command-line options that would leave out what seem to be the hosting provider's objects, or
-    avoid a database name that is taken."""
+    """They would leave out what seems to be the provider's, or avoid a name that is taken."""
 
 
 def check(record: Record, target: Target, report: Report) -> Verdict:
@@ -157,16 +156,16 @@ def _check(
     source.execute("SET default_transaction_read_only = on")
     roles = Roles(source, admin, record)
     findings = [
-        *_source_findings(source),
-        *_cluster_findings(source, admin, target),
-        *_owner_findings(source, roles),
+        *_of_source(source),
+        *_of_cluster(source, admin, target),
+        *_of_owners(source, roles),
     ]
     if any(each.is_blocking for each in findings):
         remedy = "It runs once the obstacles above are gone, and may find more."
         findings.append(Finding("the rehearsal has not run", remedy, is_blocking=False))
     else:
         findings += rehearsal.rehearse(record, source, admin, target, report)
-    findings += _role_findings(source, admin, roles)
+    findings += _of_roles(source, admin, roles)
     findings += about(
         column(source, gate.ENABLED_SUBSCRIPTIONS),
         gate.SUBSCRIPTIONS_PROBLEM,
@@ -174,7 +173,7 @@ def _check(
         is_blocking=record.is_offline,
     )
     if not record.is_offline:
-        findings += _replication_findings(source, admin, record.source, target)
+        findings += _of_following(source, admin, record.source, target)
     findings.sort(key=lambda each: not each.is_blocking)
     return Verdict(findings, _suggested_options(source, admin, target, roles))
 
@@ -197,13 +196,11 @@ def _suggested_options(
 
 
 def _missing_extensions(source: Connection, admin: Connection) -> list[str]:
-    source_extensions = column(source, f"SELECT extname FROM ({EXTENSIONS}) AS kept")
-    return sorted(
-        {*source_extensions} - {*column(admin, "SELECT name FROM pg_available_extensions")}
-    )
+    used = column(source, f"SELECT extname FROM ({EXTENSIONS}) AS kept")
+    return sorted({*used} - {*column(admin, "SELECT name FROM pg_available_extensions")})
 
 
-def _source_findings(source: Connection) -> Iterator[Finding]:
+def _of_source(source: Connection) -> Iterator[Finding]:
     for query, problem, remedy in _BLOCKING:
         yield from about(column(source, query), problem, remedy)
     for query, problem, remedy in _NOTES:
@@ -218,7 +215,7 @@ def _source_findings(source: Connection) -> Iterator[Finding]:
         yield from about(column(source, query), problem, _AFTERWARDS, is_blocking=False)
 
 
-def _cluster_findings(source: Connection, admin: Connection, target: Target) -> Iterator[Finding]:
+def _of_cluster(source: Connection, admin: Connection, target: Target) -> Iterator[Finding]:
     if target.owner() is not None:
         remedy = "Choose another name with --database."
         yield Finding(f"the cluster already has a database {target.database}", remedy)
@@ -229,44 +226,40 @@ def _cluster_findings(source: Connection, admin: Connection, target: Target) -> 
     )
 
 
-def _owner_findings(source: Connection, roles: Roles) -> Iterator[Finding]:
-    unavailable_owners = {each.owner for each in roles.ownership if not each.is_held_by_login}
-    iam_owners = unavailable_owners & {*column(source, _IAM_USERS)}
+def _of_owners(source: Connection, roles: Roles) -> Iterator[Finding]:
+    lacking = {each.owner for each in roles.ownership if not each.is_held_by_login}
+    with_iam = lacking & {*column(source, _IAM_USERS)}
     yield from about(
-        sorted(unavailable_owners - iam_owners),
+        sorted(lacking - with_iam),
         "the login lacks the rights of these owners",
         "Grant it those that are yours. Leave a provider's objects out with --exclude-schema.",
     )
     yield from about(
-        sorted(iam_owners),
+        sorted(with_iam),
         "the login lacks the rights of these owners, which are members of rds_iam",
         "Move rds_iam to a separate login before you grant them. Otherwise RDS stops accepting"
         " this login's password.",
     )
     yield from about(
-        sorted({each.owner for each in roles.ownership} - unavailable_owners - roles.owners),
+        sorted({each.owner for each in roles.ownership} - lacking - roles.owners),
         "the cluster reserves the names of these owners for itself",
         "Roles of these names can reach the cluster's hosts. Use other roles on the source, or"
         " create the cluster with another postgresql.superuser.",
     )
 
 
-def _role_findings(source: Connection, admin: Connection, roles: Roles) -> Iterator[Finding]:
+def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[Finding]:
     yield from about(
         roles.withheld_memberships(of_existing=True),
         "roles that the cluster already has would gain these memberships",
         "Rename the cluster's roles. Or, if they are the same users, create and grant these roles"
         " with `primacy sql --admin`.",
     )
-    existing_roles = roles.names(exist=True)
-    with_password = {*existing_roles} - {*without_password(admin, existing_roles)}
+    known = roles.names(exist=True)
+    with_password = {*known} - {*without_password(admin, known)}
     with_password |= {source.info.user} if source.info.password else set()
     for names, problem, remedy in (
-        (
-            existing_roles,
-            "the cluster already has these roles",
-            "They keep their attributes and passwords.",
-        ),
+        (known, "the cluster already has these roles", "They keep their attributes and passwords."),
         (
             roles.withheld_memberships(of_existing=False),
             "these memberships will not be copied, because they give other rights in the cluster",
@@ -287,7 +280,7 @@ def _role_findings(source: Connection, admin: Connection, roles: Roles) -> Itera
         yield from about(names, problem, remedy, is_blocking=False)
 
 
-def _replication_findings(
+def _of_following(
     source: Connection, admin: Connection, login: Mapping[str, str], target: Target
 ) -> Iterator[Finding]:
     """Check that the cluster can follow the source by logical replication."""
@@ -322,15 +315,11 @@ def _replication_findings(
         "Run ALTER DOMAIN ... VALIDATE CONSTRAINT, or drop them until after the cutover."
         f" {_OFFLINE}",
     )
-    unfollowed_tables = [each for each in relations(source, "r") if not each.can_be_followed]
-    size_bytes = sum(each.size_bytes for each in unfollowed_tables)
+    late = [each for each in relations(source, "r") if not each.can_be_followed]
+    size_bytes = sum(each.size_bytes for each in late)
     size_bytes += value(source, "SELECT pg_table_size('pg_largeobject')")
     yield from about(
-        [
-            "sequences",
-            "large objects",
-            *map(str, sorted(unfollowed_tables, key=lambda it: -it.size_bytes)),
-        ],
+        ["sequences", "large objects", *map(str, sorted(late, key=lambda it: -it.size_bytes))],
         f"these are copied while the cutover pauses writes ({size_bytes / 1e6:,.1f} MB)",
         "A logged table is followed instead if it has a primary key or a replica identity index.",
         is_blocking=False,

@@ -5,7 +5,7 @@ cluster. `copy` is always a connection of the *loader*, a role without a superus
 reading or writing a row can run a user's code.
 
 A `Relation` of the kind "r" is a table, and one of the kind "S" a sequence. Its `condition` is SQL
-that limits the rows to compare, and is usually empty. `composed`
+that limits the rows to compare, and is usually empty. A row's *place* is its `ctid`. `composed`
 fills each `{}` of a text with a name or with further SQL.
 """
 
@@ -47,11 +47,9 @@ def require_equal(
     source: Connection, copy: Connection, tables: Sequence[Relation], report: Report
 ) -> None:
     """Raise `Corrupt` if a table's rows differ. Both connections must be in transactions."""
-    if differing := [
-        f"{table} ({counts})" for table, counts in _differences(source, copy, tables, report)
-    ]:
+    if found := [f"{it} ({rows})" for it, rows in _differences(source, copy, tables, report)]:
         raise Corrupt(
-            f"the copy differs from the source in {', '.join(differing[:NAMES_SHOWN])}",
+            f"the copy differs from the source in {', '.join(found[:NAMES_SHOWN])}",
             hint="The cluster stays closed. If a table was truncated meanwhile, try again."
             " Otherwise run `primacy import --cancel`, and begin again.",
         )
@@ -65,15 +63,12 @@ def _differences(
         for number, table in enumerate(tables):
             report(f"comparing table {number + 1} of {len(tables)}")
             query = composed(_DIGEST, _hashed_rows(table))
-            copy_future = thread.submit(_digest, copy, query)
-            source_count, source_hash = _digest(source, query)
-            copy_count, copy_hash = copy_future.result()
-            if (source_count, source_hash) != (copy_count, copy_hash):
-                yield table, f"{source_count} rows on the source, {copy_count} in the copy"
+            ours = thread.submit(_digest, copy, query)
+            if (theirs := _digest(source, query)) != ours.result():
+                yield table, f"{theirs[0]} rows on the source, {ours.result()[0]} in the copy"
 
 
 def _digest(server: Connection, query: Composed) -> tuple[object, ...]:
-    """Return the number of rows and the sum of their hashes."""
     cursor = server.execute(query)
     cursor.nextset()  # Skip the result of SAVEPOINT.
     return cursor.fetchall()[0]
@@ -120,29 +115,25 @@ def _row_hashes(server: Connection, table: Relation) -> Iterator[tuple[int, str]
 def unmatched(
     wanted: Iterator[tuple[int, str]], present: Iterator[tuple[int, str]]
 ) -> tuple[list[str], list[str]]:
-    """Compare the source's rows (`wanted`) with the copy's (`present`), as in a merge join.
-
-    Both yield `(hash, ctid)` in the order of the hashes. The result is the `ctid`s of the source's
-    rows that the copy lacks, and the `ctid`s of the copy's rows that the source lacks.
-    """
+    """Pair off two sorted lists of rows by hash, and return the places of each one's other rows."""
     missing, surplus = [], []
     candidate = next(present, None)
-    for row_hash, ctid in wanted:
+    for row_hash, place in wanted:
         while candidate and candidate[0] < row_hash:
             surplus.append(candidate[1])
             candidate = next(present, None)
         if candidate and candidate[0] == row_hash:
             candidate = next(present, None)
         else:
-            missing.append(ctid)
+            missing.append(place)
     if candidate:
-        surplus += [candidate[1], *(ctid for _, ctid in present)]
+        surplus += [candidate[1], *(place for _, place in present)]
     return missing, surplus
 
 
-def _batches(table: Relation, ctids: list[str]) -> Iterator[Composed]:
-    for start in range(0, len(ctids), ROWS_PER_STATEMENT):
-        batch = Literal(ctids[start : start + ROWS_PER_STATEMENT])
+def _batches(table: Relation, places: list[str]) -> Iterator[Composed]:
+    for start in range(0, len(places), ROWS_PER_STATEMENT):
+        batch = Literal(places[start : start + ROWS_PER_STATEMENT])
         yield composed("FROM ONLY {} WHERE ctid = ANY ({}::tid[])", table.sql, batch)
 
 
@@ -166,18 +157,15 @@ def copy_rows(source: Connection, copy: Connection, table: Relation, batch: Comp
 def copy_large_objects(source: Connection, copy: Connection, report: Report) -> None:
     """Copy those that differ, with their owners and grants."""
 
-    def describe_objects(server: Connection) -> dict[int, list[Any]]:
+    def described(server: Connection) -> dict[int, list[Any]]:
         return {int(oid): rest for oid, *rest in server.execute(_LARGE_OBJECTS)}
 
-    source_objects, copy_objects = describe_objects(source), describe_objects(copy)
-    if source_objects == copy_objects:
+    wanted, present = described(source), described(copy)
+    if wanted == present:
         return
-    for oid in (each for each in copy_objects if copy_objects[each] != source_objects.get(each)):
+    for oid in (each for each in present if present[each] != wanted.get(each)):
         copy.execute("SELECT lo_unlink(%s::oid)", [oid])
-    for oid, description in source_objects.items():
-        if description == copy_objects.get(oid):
-            continue
-        _checksum, owner, grants = description
+    for oid, _, owner, grants in ((k, *v) for k, v in wanted.items() if v != present.get(k)):
         report(f"copying large object {oid}")
         copy.execute("SELECT lo_create(%s::oid)", [oid])
         for start in count(0, PIECE_BYTES):
@@ -189,7 +177,7 @@ def copy_large_objects(source: Connection, copy: Connection, report: Report) -> 
         copy.execute(composed("ALTER {} OWNER TO {}", what, str(owner)))
         for grant in grants:
             copy.execute(grant_of(what, *grant))
-    if describe_objects(copy) != source_objects:
+    if described(copy) != wanted:
         raise Corrupt("the copied large objects differ from the source's", hint="Try again.")
 
 
@@ -203,5 +191,4 @@ def _copy_sequences(source: Connection, copy: Connection, sequences: Sequence[Re
             for each in sequences[start : start + SEQUENCES_PER_QUERY]
         )
         rows = source.execute(SQL(" UNION ALL ").join(selects)).fetchall()
-        # The statement takes one array for each column, so transpose the rows.
         copy.execute(_SET_SEQUENCES, [*map(list, zip(*rows, strict=True))])

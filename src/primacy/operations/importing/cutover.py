@@ -62,24 +62,21 @@ class Switch:
     report: Report
 
     def offline(self, closed_at_s: float) -> Cutover:
-        all_relations = self._relations()
+        found = self._relations()
         self._take_snapshots()
-        self._copy_and_commit(all_relations)
+        self._copy_and_commit(found)
         self._require_unchanged(self.copy_watch)
         self._settle_source()
-        return self._open(all_relations, closed_at_s, [])
+        return self._open(found, closed_at_s, [])
 
     def online(self, holder: Connection, pause_max_s: float) -> Cutover:
-        """Carry out the five steps that the module's introduction lists.
-
-        `holder` is a second connection to the source, which holds the lock that pauses its writers.
-        """
+        """`holder` is another connection to the source, which holds the pauses."""
         source, copy, report = self.source, self.copy, self.report
-        stream_version = following.stream_version(source, self.admin)
-        all_relations = self._relations()
-        followed_names = following.followed_tables(source, self.admin)
-        followed = [each for each in all_relations if (each.schema, each.name) in followed_names]
-        late = [each for each in all_relations if (each.schema, each.name) not in followed_names]
+        stream = following.stream_version(source, self.admin)
+        found = self._relations()
+        names = following.followed_tables(source, self.admin)
+        followed = [each for each in found if (each.schema, each.name) in names]
+        late = [each for each in found if (each.schema, each.name) not in names]
 
         following.catch_up_closely(source, copy, report)
         with gate.paused(holder, pause_max_s):
@@ -87,9 +84,7 @@ class Switch:
             self._take_snapshots()
         comparing.require_equal(source, copy, followed, report)
         warnings = []
-        refresh_s = self._copy_and_commit(late)
-        if refresh_s > min(QUICK_REFRESH_S, pause_max_s / 4):
-            # Leave the materialized views, whose kind is "m", out of the second pause.
+        if self._copy_and_commit(late) > min(QUICK_REFRESH_S, pause_max_s / 4):
             late = [each for each in late if each.kind != "m"]
             warnings.append(
                 "the materialized views take too long to refresh in the pause, so they lack what"
@@ -106,10 +101,10 @@ class Switch:
             self._take_snapshots()
             self._copy_and_commit(late)
             self._settle_source()
-            if following.stream_version(source, self.admin) != stream_version:
+            if following.stream_version(source, self.admin) != stream:
                 raise _changed_meanwhile()
             gate.set_source(holder, is_closed=True)
-        return self._open(all_relations, paused_at_s, warnings)
+        return self._open(found, paused_at_s, warnings)
 
     def _relations(self) -> list[Relation]:
         """Return the source's tables, sequences and materialized views.
@@ -148,11 +143,9 @@ class Switch:
         self._require_unchanged(self.source_watch)
         gate.require_no_subscription(self.source)
 
-    def _open(
-        self, all_relations: Sequence[Relation], since_s: float, warnings: list[str]
-    ) -> Cutover:
+    def _open(self, found: Sequence[Relation], since_s: float, warnings: list[str]) -> Cutover:
         gate.set_copy(self.admin, is_closed=False)
-        tables = [each for each in all_relations if each.kind == "r"]
+        tables = [each for each in found if each.kind == "r"]
         pause_s = round(_CLOCK.now_s() - since_s, 3)
         return Cutover(table_count=len(tables), pause_s=pause_s, warnings=warnings)
 

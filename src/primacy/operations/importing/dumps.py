@@ -90,9 +90,9 @@ class Dumps:
             login = {**of.login, "dbname": of.database, "options": f"{PINNED_NAMES} {_PRINTING}"}
         with tempfile.TemporaryDirectory(prefix="primacy-import-") as folder:
             archive = Path(folder, "archive")
-            command = self._dump_command(login, *_DEFINITIONS, *options, f"--file={archive}")
+            command = self._dump(login, *_DEFINITIONS, *options, f"--file={archive}")
             self._run("reading the schema", command)
-            self._write_part_lists(archive)
+            self._divide(archive)
             yield archive
 
     def script(self, archive: Path) -> str:
@@ -109,24 +109,23 @@ class Dumps:
     def copy_rows(self, snapshot: str, target: Target) -> None:
         """Load the source's rows as of its exported `snapshot`, except extensions' own tables."""
         skipped = column(self._source, _CONFIGURATION_TABLES)
-        dump = self._dump_command(self._source_login, "--section=data", f"--snapshot={snapshot}")
+        dump = self._dump(self._source_login, "--section=data", f"--snapshot={snapshot}")
         dump += [f"--exclude-table-data={each}" for each in skipped]
         self._run("loading rows", dump, self._restore(target, NAME, "--exit-on-error"))
 
-    def _dump_command(self, login: Mapping[str, str], *options: str) -> list[str]:
+    def _dump(self, login: Mapping[str, str], *options: str) -> list[str]:
         """Return the `pg_dump` command for this login, without the excluded schemas.
 
-        An excluded schema remains if an extension needs it. `_write_part_lists` then leaves out
-        the other objects in it.
+        An excluded schema remains if an extension needs it. `_divide` drops its own objects.
         """
         command = [str(self._programs / "pg_dump"), f"--dbname={conninfo(login)}", "--no-password"]
         # -B leaves out large objects. Below, -T leaves out tables and -N a whole schema.
         command += ["--format=custom", "--compress=0", "--no-sync", "-B", *options]
         command += ["--no-publications", "--no-subscriptions"]
-        extension_schemas = column(self._source, _EXTENSION_SCHEMAS)
+        needed = column(self._source, _EXTENSION_SCHEMAS)
         for schema in (NAME, *self._record.excluded_schemas):
             quoted = '"' + schema.replace('"', '""') + '"'
-            command += ["-T", f"{quoted}.*"] if schema in extension_schemas else ["-N", quoted]
+            command += ["-T", f"{quoted}.*"] if schema in needed else ["-N", quoted]
         return command
 
     def _restore(self, target: Target, user: str, *options: str) -> list[str]:
@@ -135,25 +134,23 @@ class Dumps:
         command = [str(self._programs / "pg_restore"), f"--dbname={conninfo(login)}"]
         return [*command, "--no-password", "--no-tablespaces", *options]
 
-    def _write_part_lists(self, archive: Path) -> None:
+    def _divide(self, archive: Path) -> None:
         """Write the numbers of each part's entries into a file beside the archive."""
-        never_pattern = _NEVER
+        never = _NEVER
         for extension in self._record.excluded_extensions:
-            never_pattern += f'|(EXTENSION -|COMMENT - EXTENSION) "?{re.escape(extension)}"? '
-        included_entries = self._entries(
-            archive, *(f"-N{schema}" for schema in self._record.excluded_schemas)
-        )
+            never += f'|(EXTENSION -|COMMENT - EXTENSION) "?{re.escape(extension)}"? '
+        included = self._entries(archive, *(f"-N{it}" for it in self._record.excluded_schemas))
         parts: dict[Part, list[str]] = {"foundation": [], "objects": [], "grants": [], "all": []}
         for number, description in self._entries(archive).items():
-            if re.match(never_pattern, description):
+            if re.match(never, description):
                 continue
             if re.match("(DEFAULT )?ACL ", description):
                 parts["grants"].append(number)
             elif re.match("(COMMENT - )?(SCHEMA|EXTENSION) ", description):
                 parts["foundation"].append(number)
-            elif number in included_entries:
+            elif number in included:
                 parts["objects"].append(number)
-            if number in included_entries:
+            if number in included:
                 parts["all"].append(number)
         for part, numbers in parts.items():
             archive.with_name(part).write_text("\n".join(numbers))
@@ -200,10 +197,8 @@ class Dumps:
             errors.seek(0)
             text = errors.read().decode(errors="replace")
         # pg_restore also exits with an error after it has merely skipped failed statements.
-        has_only_skipped = re.search(r"errors ignored on restore: \d+$", text) and _FAILURE.search(
-            text
-        )
-        if has_failed and ("--exit-on-error" in commands[-1] or not has_only_skipped):
+        has_gone_on = re.search(r"errors ignored on restore: \d+$", text) and _FAILURE.search(text)
+        if has_failed and ("--exit-on-error" in commands[-1] or not has_gone_on):
             summary = " ".join(text[:ERROR_CHARS_MAX].split())
             raise Unavailable(f"{what} has failed: {summary}", hint=AGAIN)
         return text
@@ -214,18 +209,13 @@ def _find_programs(target: Target) -> Path:
 
     An older one cannot read the copy, and the dump of a newer one may not load.
     """
-    version = target.version
+    wanted = target.version
     # None stands for PATH.
-    places = (
-        target.bin_dir,
-        f"/usr/lib/postgresql/{version}/bin",
-        f"/usr/pgsql-{version}/bin",
-        None,
-    )
+    places = (target.bin_dir, f"/usr/lib/postgresql/{wanted}/bin", f"/usr/pgsql-{wanted}/bin", None)
     for program in filter(None, (shutil.which("pg_dump", path=it) for it in places if it != "")):
-        if program_version(Path(program), None).partition(".")[0] == str(version):
+        if program_version(Path(program), None).partition(".")[0] == str(wanted):
             return Path(program).parent
     raise Rejected(
-        f"this machine has no pg_dump of version {version}",
-        hint=f"Install it. On Debian: apt-get install postgresql-client-{version}",
+        f"this machine has no pg_dump of version {wanted}",
+        hint=f"Install it. On Debian: apt-get install postgresql-client-{wanted}",
     )

@@ -52,7 +52,7 @@ _IS_SUBSCRIBED = f"""
 SELECT true FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
 WHERE subname = '{NAME}' AND datname = current_database()"""
 # The settings under which the subscription's worker parses the values that it receives.
-_WORKER_SETTINGS = {"lc_monetary": "C", "array_nulls": "on", "xmloption": "content"}
+_READING = {"lc_monetary": "C", "array_nulls": "on", "xmloption": "content"}
 _TRUNCATIONS = f"{NAME}_truncations"
 _PUBLICATIONS = f"SELECT pubname FROM pg_publication WHERE pubname IN ('{NAME}', '{_TRUNCATIONS}')"
 _TABLES = "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace"
@@ -66,7 +66,6 @@ WHERE pubname = '{NAME}' AND pubinsert AND pubupdate AND pubdelete AND pubtrunca
 _SUBSCRIBED = f"""
 {_TABLES} JOIN pg_subscription_rel ON srrelid = c.oid JOIN pg_subscription s ON s.oid = srsubid
 WHERE subname = '{NAME}'"""
-# A catalog row gets a new `xmin` whenever it changes, so this sums up the state of these catalogs.
 _STREAM_VERSION = f"""
 SELECT count(*), sum(version::text::int8) FROM (
   SELECT xmin FROM pg_attribute WHERE attnum > 0
@@ -154,33 +153,26 @@ def unpublish(source: Connection) -> None:
         gate.briefly(source, composed("DROP PUBLICATION {}", name))
 
 
-def _connection_string(source: Connection, login: Mapping[str, str]) -> Literal:
+def _address(source: Connection, login: Mapping[str, str]) -> Literal:
     """Return the subscription's connection string, with the password that libpq has used."""
     password = {"password": source.info.password} if source.info.password else {}
     options = {"connect_timeout": "15", "options": "-c lc_monetary=C"}
     return Literal(conninfo({**options, **login, **password}))
 
 
-def _create_subscription_sql(
-    source: Connection, login: Mapping[str, str], options: str
-) -> Composed:
+def _creation(source: Connection, login: Mapping[str, str], options: str) -> Composed:
     publications = SQL(", ").join(map(Identifier, column(source, _PUBLICATIONS) or [NAME]))
     return composed(
         "CREATE SUBSCRIPTION {} CONNECTION {} PUBLICATION {} WITH (slot_name = {},"
         f" create_slot = false, copy_data = false, synchronous_commit = on{options})",
-        *(
-            NAME,
-            _connection_string(source, login),
-            publications,
-            Literal(value(source, _SLOT_NAME)),
-        ),
+        *(NAME, _address(source, login), publications, Literal(value(source, _SLOT_NAME))),
     )
 
 
 def try_subscribing(admin: Connection, source: Connection, login: Mapping[str, str]) -> None:
     """Raise the server's error unless the primary can connect to the source. Changes nothing."""
     with admin.transaction(force_rollback=True):
-        admin.execute(_create_subscription_sql(source, login, ", enabled = false"))
+        admin.execute(_creation(source, login, ", enabled = false"))
 
 
 def is_subscribed(admin: Connection) -> bool:
@@ -193,17 +185,17 @@ def subscribe(admin: Connection, source: Connection, login: Mapping[str, str]) -
     From version 16 on, each change is applied with the rights of its table's owner. The worker
     logs in as the superuser, whose settings take precedence over the database's.
     """
-    for name, text in _WORKER_SETTINGS.items():
-        admin.execute(composed("{} SET {} = {}", _alter_worker_sql(admin), name, Literal(text)))
+    for name, text in _READING.items():
+        admin.execute(composed("{} SET {} = {}", _alter_worker(admin), name, Literal(text)))
     if is_subscribed(admin):
         admin.execute(
-            composed("ALTER SUBSCRIPTION {} CONNECTION {}", NAME, _connection_string(source, login))
+            composed("ALTER SUBSCRIPTION {} CONNECTION {}", NAME, _address(source, login))
         )
     else:
-        admin.execute(_create_subscription_sql(source, login, ""))
+        admin.execute(_creation(source, login, ""))
 
 
-def _alter_worker_sql(admin: Connection) -> Composed:
+def _alter_worker(admin: Connection) -> Composed:
     return composed("ALTER ROLE SESSION_USER IN DATABASE {}", admin.info.dbname)
 
 
@@ -212,8 +204,8 @@ def unsubscribe(admin: Connection) -> None:
         admin.execute(f"ALTER SUBSCRIPTION {NAME} DISABLE")
         admin.execute(f"ALTER SUBSCRIPTION {NAME} SET (slot_name = NONE)")
         admin.execute(f"DROP SUBSCRIPTION {NAME}")
-    for name in _WORKER_SETTINGS:
-        admin.execute(composed("{} RESET {}", _alter_worker_sql(admin), name))
+    for name in _READING:
+        admin.execute(composed("{} RESET {}", _alter_worker(admin), name))
 
 
 def followed_tables(source: Connection, admin: Connection) -> set[tuple[str, str]]:

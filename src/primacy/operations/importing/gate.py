@@ -3,10 +3,10 @@
 Together they are the *gate*. `primacy import` has one on the database that it moves, the *source*,
 and one on its *copy* in the cluster. `NAME` is the name of the triggers and of their schema.
 
-On the source, each trigger takes a shared advisory lock and then reads whether the gate is closed.
-Taking that lock exclusively lets running writers finish, and makes new ones wait. Whether the gate
-is closed is stored in a sequence, because a transaction with an old snapshot must see it too. The
-copy has the same triggers, with a function that admits only the import's own writes.
+On the source, each takes a shared advisory lock and then reads whether the gate is closed. Taking
+that lock exclusively lets running writers finish, and makes new ones wait. The state is a sequence,
+because a transaction with an old snapshot must see it too. The copy has the same triggers, with a
+function that admits only the import's own writes.
 
 A subscription fires no statement triggers, so the source cannot be closed while one is enabled.
 """
@@ -37,7 +37,7 @@ LOCK_WAIT_MS = 1200
 LOCK_ATTEMPTS = 10
 BETWEEN_ATTEMPTS_S = 1.5
 
-_PAUSE_LOCK_KEYS = f"{LOCK_CLASS}, 1"
+_PAUSE = f"{LOCK_CLASS}, 1"
 """The two keys of the advisory lock."""
 _REFUSE = "RAISE read_only_sql_transaction USING MESSAGE = 'primacy import: {}'"
 _FUNCTION = f"CREATE OR REPLACE FUNCTION {NAME}.gate() RETURNS trigger LANGUAGE plpgsql"
@@ -46,7 +46,7 @@ CREATE SCHEMA {NAME};
 CREATE SEQUENCE {NAME}.is_closed MINVALUE 0 MAXVALUE 1;
 SELECT pg_catalog.setval('{NAME}.is_closed', 0);
 {_FUNCTION} SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-  PERFORM pg_advisory_xact_lock_shared({_PAUSE_LOCK_KEYS});
+  PERFORM pg_advisory_xact_lock_shared({_PAUSE});
   IF pg_sequence_last_value('{NAME}.is_closed') <> 0 THEN
     {_REFUSE.format("this database has been closed to writes")};
   END IF;
@@ -89,9 +89,9 @@ def install(server: Connection, report: Report) -> None:
     """Add what is missing. The copy must have its own function already."""
     if not is_installed(server):
         briefly(server, _INSTALL)
-    ungated_tables = [each for each in relations(server, "rp") if not each.has_gate]
-    for number, table in enumerate(ungated_tables):
-        report(f"adding the trigger to table {number + 1} of {len(ungated_tables)}")
+    lacking = [each for each in relations(server, "rp") if not each.has_gate]
+    for number, table in enumerate(lacking):
+        report(f"adding the trigger to table {number + 1} of {len(lacking)}")
         briefly(server, composed(_TRIGGER, table.sql))
 
 
@@ -139,9 +139,7 @@ def paused(source: Connection, at_most_s: float) -> Iterator[None]:
     The server ends the pause by itself, even if this process freezes or its machine disappears.
     """
     limit = f"SET LOCAL idle_in_transaction_session_timeout = {int(1000 * at_most_s)}"
-    _begin_with(
-        source, lambda: source.execute(f"{limit}; SELECT pg_advisory_xact_lock({_PAUSE_LOCK_KEYS})")
-    )
+    _begin_with(source, lambda: source.execute(f"{limit}; SELECT pg_advisory_xact_lock({_PAUSE})"))
     try:
         yield
         source.execute("COMMIT")

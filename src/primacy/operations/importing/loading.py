@@ -25,15 +25,14 @@ _SCHEMAS = (
     f"SELECT nspname, pg_get_userbyid(nspowner) FROM pg_namespace WHERE oid IN ({USER_SCHEMAS})"
 )
 _MISSING_OBJECT = re.compile(r"(?!role ).* does not exist")
-"""Matches the error of a grant on a missing object other than a role. That is harmless, because an
-extension has other objects in another version, and none if it is excluded."""
+"""An extension has other objects in another version, and none if it is excluded."""
 _LOADERS_DATABASES = f"SELECT datname FROM pg_database WHERE datdba = to_regrole('{NAME}')"
 
 
 class Restored(NamedTuple):
     failures: list[Failure]
     skipped_grants: list[Failure]
-    """The grants that failed because the cluster does not have their objects."""
+    """They concern objects that the cluster does not have."""
 
 
 def restore(
@@ -52,30 +51,28 @@ def restore(
     with target.admin(target.database) as admin:
         failures = dumps.restore(archive, "foundation", target, *options)
         # Each schema, with the roles that get all rights on it until the objects exist.
-        loans = [
+        lent = [
             (Identifier(name), SQL(", ").join(map(Identifier, {NAME, *roles.owners} - {owner})))
             for name, owner in admin.execute(_SCHEMAS)
         ]
-        for each in loans:  # A role cannot be given an object in a schema without this right.
+        for each in lent:  # A role cannot be given an object in a schema without this right.
             admin.execute(composed("GRANT ALL ON SCHEMA {} TO {}", *each))
         failures += dumps.restore(archive, "objects", target, "--section=pre-data", *options)
         admit_loader(admin)
         if load_rows:
             load_rows()
         failures += dumps.restore(archive, "objects", target, "--section=post-data", *options)
-        for each in loans:
+        for each in lent:
             admin.execute(composed("REVOKE ALL ON SCHEMA {} FROM {}", *each))
-    failed_grants = dumps.restore(archive, "grants", target)
-    skipped_grants = [each for each in failed_grants if _MISSING_OBJECT.fullmatch(each.reason)]
-    return Restored(
-        failures + [each for each in failed_grants if each not in skipped_grants], skipped_grants
-    )
+    refused = dumps.restore(archive, "grants", target)
+    skipped = [each for each in refused if _MISSING_OBJECT.fullmatch(each.reason)]
+    return Restored(failures + [each for each in refused if each not in skipped], skipped)
 
 
 def admit_loader(admin: Connection) -> None:
     """Grant the loader what it needs in the copy, and does not get from the owners."""
-    restricted_relations = [each for each in relations(admin, "rS") if not each.has_full_owner]
-    for each in (*restricted_relations, *configuration_relations(admin)):
+    lacking = [each for each in relations(admin, "rS") if not each.has_full_owner]
+    for each in (*lacking, *configuration_relations(admin)):
         rights = "SELECT, UPDATE" if each.kind == "S" else "SELECT, INSERT, DELETE, REFERENCES"
         admin.execute(composed(f"GRANT {rights} ON {{}} TO {NAME}", each.sql))
     for schema in column(admin, _SCHEMAS):

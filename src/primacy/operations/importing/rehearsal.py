@@ -38,8 +38,7 @@ from primacy.operations.importing.servers import (
 FAILURES_SHOWN = 20
 SAMPLE_ROWS = 20
 _FAULTS_OF_DEFINITIONS = ("0A", "3F", "42")
-"""The SQLSTATE classes for an unsupported feature, an invalid schema name, and a syntax or access
-error. Other errors, such as a division by zero, may be due to the empty tables."""
+"""Classes of SQLSTATE. Other errors, such as a division by zero, may be due to the empty tables."""
 _HAS_ADMITTED_LOADER = f"""
 SELECT true FROM pg_database, aclexplode(datacl)
 WHERE datname = %s AND grantee = to_regrole('{NAME}')"""
@@ -109,10 +108,8 @@ def _load(
     with dumps.archive() as archive:
         failures, skipped_grants = loading.restore(dumps, archive, source_roles, target)
     yield from map(_finding_of, failures[:FAILURES_SHOWN])
-    further_statements = [each.statement for each in failures[FAILURES_SHOWN:]]
-    yield from about(
-        further_statements, "further statements fail", "They may follow from those above."
-    )
+    further = [each.statement for each in failures[FAILURES_SHOWN:]]
+    yield from about(further, "further statements fail", "They may follow from those above.")
     if not failures:
         yield from about(
             [each.reason.removesuffix(" does not exist") for each in skipped_grants],
@@ -176,20 +173,16 @@ def _cut_over(
 ) -> Iterator[Finding]:
     """Run the cutover's statements on tables without rows, and roll them back."""
     # These are the tables, the sequences and the materialized views.
-    empty_relations = [each._replace(condition="LIMIT 0") for each in relations(source, "rSm")]
+    found = [each._replace(condition="LIMIT 0") for each in relations(source, "rSm")]
     with target.loader() as copy, source.transaction(), copy.transaction(force_rollback=True):
         followable = {str(each) for each in relations(copy, "r") if each.can_be_followed}
         if not record.is_offline:
             yield from about(
-                [
-                    str(table)
-                    for table in empty_relations
-                    if table.can_be_followed and str(table) not in followable
-                ],
+                [str(it) for it in found if it.can_be_followed and str(it) not in followable],
                 "in the cluster, the owners of these tables could not apply the source's changes",
                 "Give them BYPASSRLS there too. Or use --offline.",
             )
-        comparing.make_equal(source, copy, empty_relations, report)
+        comparing.make_equal(source, copy, found, report)
         for relation in configuration_relations(source):
             try:
                 with copy.transaction():
@@ -199,6 +192,6 @@ def _cut_over(
                     f"the extension's rows in {relation} cannot be copied: {reason_of(error)}",
                     "Give both sides the same version of it. Or use --exclude-extension.",
                 )
-        for view, failure in views.refresh(source, copy, empty_relations, report):
+        for view, failure in views.refresh(source, copy, found, report):
             if (failure.sqlstate or "").startswith(_FAULTS_OF_DEFINITIONS):
                 yield Finding(*views.describe(view, failure))

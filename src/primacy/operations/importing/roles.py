@@ -44,7 +44,7 @@ from primacy.operations.importing.servers import (
 
 SAFE_CREATEROLE_VERSION = 16
 
-_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
+_THIS = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 _ATTRIBUTES = ("INHERIT", "CREATEROLE", "CREATEDB", "LOGIN", "REPLICATION", "BYPASSRLS")
 _ROLES = """
 SELECT rolname, rolconnlimit, rolvaliduntil::text,
@@ -58,17 +58,16 @@ _SETTINGS = f"""
 SELECT CASE WHEN setrole = 0 THEN '' ELSE pg_get_userbyid(setrole) END, setdatabase <> 0,
   option_name, option_value
 FROM pg_db_role_setting, pg_options_to_table(setconfig)
-WHERE setdatabase IN (0, {_THIS_DATABASE}) ORDER BY 1, 2, 3"""
+WHERE setdatabase IN (0, {_THIS}) ORDER BY 1, 2, 3"""
 _DATABASE = f"""
 SELECT pg_get_userbyid(datdba), pg_encoding_to_char(encoding), datcollate::text, datctype::text,
   j ->> 'datlocprovider', coalesce(j ->> 'datlocale', j ->> 'daticulocale'), j ->> 'daticurules',
   datconnlimit
-FROM pg_database d, to_jsonb(d) AS j WHERE oid = {_THIS_DATABASE}"""
+FROM pg_database d, to_jsonb(d) AS j WHERE oid = {_THIS}"""
 _GRANTS = f"""
 SELECT CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END, privilege_type, is_grantable
 FROM pg_database, aclexplode(coalesce(datacl, acldefault('d', datdba)))
-WHERE oid = {_THIS_DATABASE} AND grantee <> datdba ORDER BY 1, 2"""
-# The owners and schemas of the objects to import, and whether the login has each owner's rights.
+WHERE oid = {_THIS} AND grantee <> datdba ORDER BY 1, 2"""
 _OWNERSHIP = f"""
 SELECT DISTINCT pg_get_userbyid(owner), coalesce(nspname, ''), pg_has_role(owner, 'USAGE') FROM (
   SELECT 'pg_class'::regclass, oid, relowner, relnamespace FROM pg_class
@@ -77,7 +76,7 @@ SELECT DISTINCT pg_get_userbyid(owner), coalesce(nspname, ''), pg_has_role(owner
     WHERE typrelid = 0 AND typcategory <> 'A'
   UNION ALL SELECT classid, objid, refobjid,
     to_regnamespace((pg_identify_object(classid, objid, 0)).schema)::oid FROM pg_shdepend
-    WHERE dbid = {_THIS_DATABASE} AND deptype = 'o' AND classid::regclass::text
+    WHERE dbid = {_THIS} AND deptype = 'o' AND classid::regclass::text
       !~ '^pg_(class|proc|type|namespace|extension|event_trigger|publication|subscr|default_acl)'
   ) AS owned (catalog, id, owner, schema) LEFT JOIN pg_namespace n ON n.oid = schema
 WHERE (schema IS NULL OR schema IN ({USER_SCHEMAS})) AND NOT EXISTS (
@@ -117,19 +116,16 @@ class Roles:
         self._roles = source.execute(_ROLES).fetchall()
         """Each row has the name, the connection limit, the expiry, and then the `_ATTRIBUTES`."""
         self._members = source.execute(_MEMBERS).fetchall()
-        """Each row has the role, its member, and the options ADMIN, INHERIT and SET."""
         self._settings = source.execute(_SETTINGS).fetchall()
-        """Each row has the role, whether the setting is local, its name and its value."""
         self._grants = source.execute(_GRANTS).fetchall()
-        """Each row has a grantee on the database, its privilege, and whether it may grant that."""
         [(self._owner, *self._database)] = source.execute(_DATABASE).fetchall()
         self._ledger = read_ledger(admin, record)
         self._withholds_createrole = major_version(admin) < SAFE_CREATEROLE_VERSION
-        self._reaches_host: dict[str, bool] = dict(
+        self._in_cluster: dict[str, bool] = dict(
             admin.execute(_REACHES_HOST, [self._withholds_createrole]).fetchall()
         )
         """For each role that the cluster has, whether it can reach the host."""
-        self._existing_names = self._reaches_host.keys() - self._ledger.new_roles
+        self._existing = self._in_cluster.keys() - self._ledger.new_roles
         self._cluster_members = {(role, member) for role, member, *_ in admin.execute(_MEMBERS)}
         self._contexts: dict[str, str] = dict(admin.execute(_CONTEXTS).fetchall())
 
@@ -147,22 +143,22 @@ class Roles:
     @property
     def owners(self) -> set[str]:
         """The roles that the loader joins."""
-        login_roles = (each.owner for each in self.ownership if each.is_held_by_login)
-        return {name for name in login_roles if not self.is_reserved(name)}
+        held = (each.owner for each in self.ownership if each.is_held_by_login)
+        return {name for name in held if not self.is_reserved(name)}
 
     def is_reserved(self, name: str) -> bool:
         """Whether being this role, or a member of it, would give more than an owner's rights."""
-        reaches_host = name in self._existing_names and self._reaches_host[name]
+        reaches_host = name in self._existing and self._in_cluster[name]
         return bool(reaches_host or _RESERVED.fullmatch(name))
 
     def names(self, *, exist: bool) -> list[str]:
         """Return the source's unreserved roles that are existing, or else those that are new."""
-        usable = (name for name, *_ in self._roles if not self.is_reserved(name))
-        return [name for name in usable if (name in self._existing_names) == exist]
+        usable = (row[0] for row in self._roles if not self.is_reserved(row[0]))
+        return [name for name in usable if (name in self._existing) == exist]
 
     def having(self, attribute: str) -> list[str]:
         """Return the source's unreserved roles that have one of the `_ATTRIBUTES`."""
-        names = (name for name, _, _, *flags in self._roles if flags[_ATTRIBUTES.index(attribute)])
+        names = (row[0] for row in self._roles if row[3 + _ATTRIBUTES.index(attribute)])
         return [name for name in names if not self.is_reserved(name)]
 
     def withheld_memberships(self, *, of_existing: bool) -> list[str]:
@@ -174,7 +170,7 @@ class Roles:
         return [
             f"{member} in {role}"
             for role, member, *_ in self._members
-            if (member in self._existing_names and not self.is_reserved(role)) == of_existing
+            if (member in self._existing and not self.is_reserved(role)) == of_existing
             if not (self._can_grant(role, member) or self.is_reserved(member))
             if (role, member) not in self._cluster_members
         ]
@@ -189,7 +185,7 @@ class Roles:
     def left_out(self) -> Iterator[str]:
         """Describe the attributes and settings that are not copied."""
         if self._withholds_createrole:
-            for name in sorted({*self.having("CREATEROLE")} - self._existing_names):
+            for name in sorted({*self.having("CREATEROLE")} - self._existing):
                 yield f"the attribute CREATEROLE of {name}"
         for role, _, name, _ in self._settings:
             if not self._can_set(name):
@@ -197,13 +193,9 @@ class Roles:
 
     def _can_grant(self, role: str, member: str) -> bool:
         """Whether `member` is new and `role` is new or predefined, and neither is reserved."""
-        if member in self._existing_names or self.is_reserved(member) or self.is_reserved(role):
+        if member in self._existing or self.is_reserved(member) or self.is_reserved(role):
             return False
-        return (
-            role in self._existing_names
-            if role.startswith("pg_")
-            else role not in self._existing_names
-        )
+        return role in self._existing if role.startswith("pg_") else role not in self._existing
 
     def _can_set(self, name: str) -> bool:
         """Whether a setting is safe to copy. A name with a dot is an application's own setting."""
@@ -215,32 +207,26 @@ class Roles:
 
     def copy(self) -> None:
         """Make the new roles what they are on the source now, in one transaction."""
-        admin, new_names = self._admin, set(self.names(exist=False))
-        created_before = self._reaches_host.keys() - self._existing_names
-        withheld = {
-            (role, member)
-            for role, member, *_ in self._members
-            if not self._can_grant(role, member)
-        }
+        admin, new = self._admin, set(self.names(exist=False))
+        created_before = self._in_cluster.keys() - self._existing
+        withheld = {row[:2] for row in self._members if not self._can_grant(*row[:2])}
         with admin.transaction():
             for role, member in self._cluster_members - withheld:
                 if member in created_before:
                     admin.execute(composed("REVOKE {} FROM {} CASCADE", role, member))
-            for role, *properties in self._roles:
-                if role in new_names:
-                    self._define(role, *properties)
+            for row in self._roles:
+                if row[0] in new:
+                    self._define(*row)
             for role, member, *options in self._members:
                 if self._can_grant(role, member):
                     admin.execute(composed(f"GRANT {{}} TO {{}} {_with(*options)}", role, member))
             for role, is_local, name, text in self._settings:
-                if role in new_names and not is_local:
+                if role in new and not is_local:
                     self._set(composed("ALTER ROLE {}", role), name, text)
-            undroppable_names = _drop_unless_used(admin, created_before - new_names)
-            for name in undroppable_names:
+            remaining = _drop_unless_used(admin, created_before - new)
+            for name in remaining:
                 admin.execute(composed("ALTER ROLE {} NOLOGIN", name))
-            write_ledger(
-                admin, replace(self._ledger, new_roles=(*sorted(new_names), *undroppable_names))
-            )
+            write_ledger(admin, replace(self._ledger, new_roles=(*sorted(new), *remaining)))
             self.equip_loader()
 
     def _define(self, name: str, limit: int, until: str | None, *flags: bool) -> None:
@@ -248,7 +234,7 @@ class Roles:
         if self._withholds_createrole:
             attributes["CREATEROLE"] = False
         words = " ".join(word if is_on else f"NO{word}" for word, is_on in attributes.items())
-        verb = "ALTER" if name in self._reaches_host else "CREATE"
+        verb = "ALTER" if name in self._in_cluster else "CREATE"
         statement = composed(f"{verb} ROLE {{}} {words} CONNECTION LIMIT {int(limit)}", name)
         if until:
             statement += composed(" VALID UNTIL {}", Literal(until))

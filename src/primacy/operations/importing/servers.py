@@ -78,15 +78,15 @@ def parse_source(url: str) -> dict[str, str]:
     if len(url) > URL_CHARS_MAX or not url.startswith(("postgresql://", "postgres://")):
         raise Rejected("only a PostgreSQL database can be imported, by its URL", hint=_EXAMPLE)
     try:
-        parameters = {name: str(text) for name, text in conninfo_to_dict(url).items()}
+        found = {name: str(text) for name, text in conninfo_to_dict(url).items()}
     except (psycopg.Error, UnicodeError):
         raise Rejected("the URL is invalid", hint=_EXAMPLE) from None
-    if unknown := sorted(parameters.keys() - _URL_OPTIONS):
+    if unknown := sorted(found.keys() - _URL_OPTIONS):
         hint = "It can have sslmode, sslrootcert, sslcert, sslkey and channel_binding."
         raise Rejected(f"the URL has the option {unknown[0]}", hint=hint)
-    if not {"host", "user", "dbname"} <= parameters.keys() or "," in parameters["host"]:
+    if not {"host", "user", "dbname"} <= found.keys() or "," in found["host"]:
         raise Rejected("the URL must name a user, one host and a database", hint=_EXAMPLE)
-    return parameters
+    return found
 
 
 def with_local_authorities(login: Mapping[str, str]) -> dict[str, str]:
@@ -112,35 +112,30 @@ def connect_source(login: Mapping[str, str], **more: str) -> Connection:
             hint="Give the direct URL. At Neon, its host has no -pooler. At Supabase, it is called"
             " the direct connection.",
         )
-    return _with_settings(source)
+    return _pinned(source)
 
 
 def _open_source(login: Mapping[str, str]) -> Connection:
-    defaults = {
-        "application_name": "primacy import",
-        "client_encoding": "UTF8",
-        "connect_timeout": "15",
-    }
-    parameters = {**defaults, **libpq_keepalive(is_bulk=True), **with_local_authorities(login)}
+    own = {"application_name": "primacy import", "client_encoding": "UTF8", "connect_timeout": "15"}
+    parameters = {**own, **libpq_keepalive(is_bulk=True), **with_local_authorities(login)}
     source = driver.connect_blocking(parameters, is_for_shared=False)
     source.prepare_threshold = None
     return source
 
 
 def _is_pooled(first: Connection, login: Mapping[str, str]) -> bool:
-    """Whether the source is behind a pooler that shares server processes between its clients.
+    """Whether two clients fail to keep a server process each.
 
-    A server announces its true process ID at login, so a matching ID rules a pooler out. Any proxy
-    may announce another ID, so a mismatch only leads to a test: with a second connection open, each
-    of the two must keep a server process of its own.
+    A server announces its true process ID at login. Any proxy may announce another, so that alone
+    is only a reason to try.
     """
     query = "SELECT pg_catalog.pg_backend_pid()"
-    backend_pid = value(first, query)
-    if backend_pid == first.info.backend_pid:
+    process = value(first, query)
+    if process == first.info.backend_pid:
         return False
     with _open_source(login) as second:
         for _ in range(POOLER_PROBES):
-            if value(first, query) != backend_pid or value(second, query) == backend_pid:
+            if value(first, query) != process or value(second, query) == process:
                 return True
     return False
 
@@ -184,7 +179,7 @@ class Target:
             " -c log_min_duration_statement=-1 -c pg_stat_statements.track=none"
         )
         options = {"database": database, "options": quiet}
-        return _with_settings(connection.connect_blocking(self.login, self.version, **options))
+        return _pinned(connection.connect_blocking(self.login, self.version, **options))
 
     def owner(self) -> str | None:
         """Return the owner of the database, or None if the cluster does not have it."""
@@ -196,10 +191,10 @@ class Target:
     def loader(self) -> Connection:
         """Connect to the imported database as the loader."""
         options = {"database": self.database, "role": NAME}
-        return _with_settings(connection.connect_blocking(self.login, self.version, **options))
+        return _pinned(connection.connect_blocking(self.login, self.version, **options))
 
 
-def _with_settings(opened: Connection) -> Connection:
+def _pinned(opened: Connection) -> Connection:
     """Apply `_SETTINGS` to a new connection, and return it."""
     opened.execute(_SET, (list(_SETTINGS), list(_SETTINGS.values())))
     # The queries of `catalog.py` read the excluded schemas and extensions from these settings.

@@ -208,7 +208,7 @@ class Import:
 
         with dumps.archive(f"--snapshot={snapshot}") as archive:
             failures = loading.restore(dumps, archive, source_roles, target, load_rows).failures
-            source_definitions = definitions.parse(dumps.script(archive))
+            loaded = definitions.parse(dumps.script(archive))
         if failures:
             raise Conflict(f"restoring grants has failed: {failures[0].reason}", hint=AGAIN)
         loading.close_copy(target, self._report)
@@ -217,7 +217,7 @@ class Import:
             self._report("collecting statistics")
             copy.execute("SET client_min_messages = error; SET synchronous_commit = local")
             copy.execute("ANALYZE")
-        digest = definitions.digest(source_definitions, definitions.read(dumps, target))
+        digest = definitions.digest(loaded, definitions.read(dumps, target))
         self._save(digest=digest, differences=(), roles_digest=source_roles.digest)
         source_roles.hand_over(target.database)
 
@@ -277,7 +277,7 @@ class Import:
         return [f"{each.problem}. {each.remedy}" for each in findings]
 
     def _slot_problems(
-        self, slot: following.Slot | None, state: State, error_count: int
+        self, slot: following.Slot | None, state: State, errors: int
     ) -> Iterator[str]:
         if state == "copied" and not self._record.is_offline and (slot is None or slot.is_lost):
             yield f"{_SLOT_LOST}. {_BEGIN_AGAIN}"
@@ -287,7 +287,7 @@ class Import:
                     f"the source keeps {slot.retained_bytes / 1e6:,.0f} MB of WAL for the import,"
                     " which can fill its disk. Cut over or cancel soon."
                 )
-            if error_count and not slot.is_active:
+            if errors and not slot.is_active:
                 yield f"{following.CANNOT_APPLY}. {following.SEE_LOG}"
 
     # ---- ending
@@ -303,15 +303,13 @@ class Import:
                 self._save()
                 source_roles = self._copy_roles(source, admin)
                 self._check_ready(source, admin)
-                passwordless_roles = roles.without_password(admin, source_roles.having("LOGIN"))
+                lacking = roles.without_password(admin, source_roles.having("LOGIN"))
                 result = self._switch(source, admin, source_roles)
-        withheld_memberships = source_roles.withheld_memberships(of_existing=True)
-        withheld_memberships += source_roles.withheld_memberships(of_existing=False)
-        warnings = [f"the membership of {each} was not copied." for each in withheld_memberships]
+        withheld = source_roles.withheld_memberships(of_existing=True)
+        withheld += source_roles.withheld_memberships(of_existing=False)
+        warnings = [f"the membership of {each} was not copied." for each in withheld]
         return replace(
-            result,
-            roles_without_password=passwordless_roles,
-            warnings=[*result.warnings, *warnings],
+            result, roles_without_password=lacking, warnings=[*result.warnings, *warnings]
         )
 
     def _check_ready(self, source: Connection, admin: Connection) -> None:
@@ -385,8 +383,7 @@ class Import:
     def _clean_source(self) -> None:
         with self._source() as source:
             following.drop_slot(source)
-            # If a user's event trigger logs DDL in a table, the closed gate refuses that write. The
-            # publications then stay, which is harmless without a slot.
+            # A trigger that logs DDL meets the gate. The publications are harmless without a slot.
             with suppress(psycopg.errors.ReadOnlySqlTransaction):
                 following.unpublish(source)
 

@@ -31,22 +31,22 @@ def check_request(config: Config, change: NodeChange) -> Config:
                 f"there is no node {name!r}", hint=f"The nodes are {', '.join(config.members)}."
             )
     if change.action == "remove":
-        survivors = [name for name in config.active_nodes if name not in change.nodes]
-        if not survivors:
+        staying = [name for name in config.active_nodes if name not in change.nodes]
+        if not staying:
             raise Rejected("no node would be left to act as primary", hint="Add a node first.")
         acks = config.durability.acks if change.acks is None else change.acks
         if isinstance(acks, int):
             _require_replicas(
                 acks,
-                survivors,
-                f"Add a node first, or pass --acks {len(survivors) - 1}. Writes then have fewer"
+                staying,
+                f"Add a node first, or pass --acks {len(staying) - 1}. Writes then have fewer"
                 " copies, and are lost if those are, until you add nodes and raise it again.",
             )
         # The file must be valid without these nodes. None as a node's table removes it.
         checked(edited(change.text, dict.fromkeys(change.nodes), acks=acks), config.directory)
-    first_text = change.first_text(change.text)
-    checked(first_text, config.directory)
-    return checked(change.final_text(first_text), config.directory)
+    first = change.first_text(change.text)
+    checked(first, config.directory)
+    return checked(change.final_text(first), config.directory)
 
 
 def require_raft(config: Config) -> None:
@@ -99,15 +99,13 @@ def check_durability(
     if override is not None:
         _require_replicas(override, after.active_nodes, "Lower it with `primacy durability set`.")
     acks = after.acks if override is None else override
-    survivors = [
-        name for name in after.active_nodes if name in healthy and name not in change.nodes
-    ]
+    staying = [name for name in after.active_nodes if name in healthy and name not in change.nodes]
     # Moving only nodes that are unhealthy already takes no copy away.
     is_harmless = change.action == "address" and not change.nodes.keys() & set(healthy)
-    if len(survivors) <= acks and not is_harmless:
+    if len(staying) <= acks and not is_harmless:
         raise Conflict(
             f"this change would break the durability policy: acks = {acks} needs {acks + 1}"
-            f" healthy data nodes, and {len(survivors)} would be left",
+            f" healthy data nodes, and {len(staying)} would be left",
             hint="Repair the other nodes, add one, or lower durability.acks first.",
         )
 

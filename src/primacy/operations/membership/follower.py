@@ -74,7 +74,7 @@ class NodeFollower:
         """Act on a stored file. Return whether the agent now runs with exactly its settings."""
         config = self._parts.config
         node = self._parts.node
-        newer, _ = parsed(record.text, config.directory)
+        newer = parsed(record.text, config.directory)[0]
         if newer is None:
             return False
         if is_node_change(config, record):
@@ -82,11 +82,9 @@ class NodeFollower:
                 await self._retire(f"the cluster was recovered without node {node}")
             elif node not in newer.nodes:
                 await self._retire(f"node {node} was removed from the cluster")
-            else:
-                # `take_over` writes the stored file to this host's disk.
-                _, refusal = await asyncio.to_thread(take_over, self._parts.path, record)
-                if not refusal:
-                    await self._adopt(newer)
+            # `take_over` writes the file. Its second result is the reason for a refusal.
+            elif not (await asyncio.to_thread(take_over, self._parts.path, record))[1]:
+                await self._adopt(newer)
         # `adopt_nodes` has updated `config` in place. Version 0 means that no change was ever made.
         return config.cluster.nodes_version > 0 and not changes(config, newer)
 
@@ -152,19 +150,17 @@ class NodeFollower:
         """
         config = self._parts.config
         # The target names the voters and learners that the Raft leader should establish.
-        target, mod = await read(self._store, TARGET_KEY, Target)
-        file_target = records.target_of(config)
-        if target is None or target == file_target:
+        stored, mod = await read(self._store, TARGET_KEY, Target)
+        wanted = records.target_of(config)
+        if stored is None or stored == wanted:
             return True
-        own_digest = digest(await asyncio.to_thread(read_text, self._parts.path))
-        node_files = await records.files_seen(self._store)
-        is_agreed = all(
-            name in node_files and node_files[name].running == own_digest for name in config.members
-        )
+        own = digest(await asyncio.to_thread(read_text, self._parts.path))
+        seen = await records.files_seen(self._store)
+        is_agreed = all(name in seen and seen[name].running == own for name in config.members)
         # A majority of the present voters must remain, or they could not commit the change.
-        if is_agreed and 2 * len(set(target.voters) & set(config.members)) > len(target.voters):
+        if is_agreed and 2 * len(set(stored.voters) & set(config.members)) > len(stored.voters):
             compares = (unchanged(TARGET_KEY, mod), absent(ACTIVE_PREFIX + JOB_GROUP))
-            await self._store.txn(Txn(compares, (Put(TARGET_KEY, encoded(file_target)),)))
+            await self._store.txn(Txn(compares, (Put(TARGET_KEY, encoded(wanted)),)))
         return False
 
 
@@ -173,7 +169,7 @@ async def stop_services(config: Config, node: str) -> None:
     state_dir = config.state_dir(node)
 
     def is_service(arguments: list[str]) -> bool:
-        """Recognise a process by its arguments, since one that is starting has no pid file."""
+        """By its arguments, because a process that is still starting has no pid file."""
         folders = {Path(each).parent for each in arguments}
         programs = ({"primacy.cli.main", "router"}, {"primacy.daemon.services"})
         if node in arguments and any(each.issubset(arguments) for each in programs):
@@ -190,12 +186,12 @@ async def stop_services(config: Config, node: str) -> None:
         database,
         *find_processes(is_service),
     ]
-    for service in services:
-        process = None if service is None else watch(service.pid, started=service.started)
+    for found in services:
+        process = None if found is None else watch(found.pid, started=found.started)
         if process is not None:
             exited = process.exit_future(asyncio.get_running_loop())
             # SIGKILL matters only if the process has not ended in time after SIGTERM.
-            for signal_number in (signal.SIGTERM, signal.SIGKILL):
-                process.kill(signal_number)
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                process.kill(number)
                 await asyncio.wait([exited], timeout=STOP_WITHIN_S)
             process.close()

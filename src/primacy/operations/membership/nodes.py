@@ -16,15 +16,13 @@ async def describe_nodes(config: Config, path: Path) -> dict[str, Any]:
     """Return the result of `primacy node list`. The configuration at `path` is kept current."""
     async with store_of(config) as store:
         await refresh_file(store, config, path)
-        store_membership = (await store.status()).membership
-        voters = (store_membership or config).voters
-        members = (store_membership or config).members
+        stored = (await store.status()).membership
+        voters = (stored or config).voters
+        members = (stored or config).members
         levels = await features.node_levels(store, config.members)
         reachable = await reachable_members(config)
         # A learner is meant to vote, but the store has not made it a voter yet.
-        roles = {
-            member: "learner" if member in config.voters else "non-voter" for member in members
-        }
+        roles = {n: "learner" if n in config.voters else "non-voter" for n in members}
         roles |= dict.fromkeys(voters, "voter")
         nodes = [
             {
@@ -45,17 +43,15 @@ def assign_ports(config: Config, tables: dict[str, Table], base_port: int | None
     `tables` has the new nodes' sections of the configuration, and is changed in place. A given
     `base_port` is used instead for the first new node on each host.
     """
-    highest_ports: dict[str, int] = {}
+    highest: dict[str, int] = {}
     for name in config.nodes.keys() - tables.keys():
         node = config.nodes[name]
         ports = [*config.ports(name).values(), (node.base_port or 0) + PORTS_PER_NODE - 1]
         ports += [node.http_port, node.etcd_port]  # They can be turned on later.
         if base_port is None:
-            highest_ports[node.host] = max(highest_ports.get(node.host, 0), *ports)
-    for table in tables.values():
-        first_port = (
-            highest_ports[table["host"]] + 1 if table["host"] in highest_ports else base_port
-        )
-        if first_port is not None:
-            table["base_port"] = first_port
-            highest_ports[table["host"]] = first_port + PORTS_PER_NODE - 1
+            highest[node.host] = max(highest.get(node.host, 0), *ports)
+    for each in tables.values():
+        first = highest[each["host"]] + 1 if each["host"] in highest else base_port
+        if first is not None:
+            each["base_port"] = first
+            highest[each["host"]] = first + PORTS_PER_NODE - 1

@@ -146,12 +146,10 @@ def _with_loss(plan: Promotion, config: Config, snapshot: ClusterStatus) -> Prom
     """Turn the plan into a failover or a recovery, and estimate what that loses."""
     chosen = snapshot.nodes[plan.node]
     others = [each for each in snapshot.nodes.values() if each is not chosen]
-    # The node that has received the most log. In a tie, a primary is preferred.
     newest = max(others, key=lambda each: (each.received, not each.is_read_only), default=chosen)
     behind = max(0, newest.received.sequence - chosen.received.sequence)
-    durability = snapshot.durability
-    last_primary = snapshot.nodes.get(durability.primary.node, newest) if durability else newest
-    until_s = last_primary.wall_s
+    record = snapshot.durability
+    until_s = (snapshot.nodes.get(record.primary.node, newest) if record else newest).wall_s
     loss = [
         f"{behind} {plan.unit} by the last reports: {newest.node} was at {newest.received},"
         f" {chosen.node} at {chosen.received}.",
@@ -248,7 +246,7 @@ async def move_primary(
     context = ControlContext(store, roster(after), clock)
     obstacle = "no primary accepts writes"
     deadline_s = clock.now_s() + timeout_s
-    while (remaining_s := deadline_s - clock.now_s()) > 0:
+    while (left_s := deadline_s - clock.now_s()) > 0:
         await clock.sleep(POLL_S)
         try:
             primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
@@ -258,13 +256,11 @@ async def move_primary(
                         context,
                         nodes=plan.lost_nodes,
                         is_loss_accepted=True,
-                        timeout_s=remaining_s,
+                        timeout_s=left_s,
                         report=report,
                     )
             elif primary.node not in after.preferred_nodes:
-                await requests.switchover(
-                    context, to=plan.node, timeout_s=remaining_s, report=report
-                )
+                await requests.switchover(context, to=plan.node, timeout_s=left_s, report=report)
             elif await records.healthy_nodes(store, [primary.node], clock):
                 return primary.node
         except (Conflict, Unavailable, OutcomeUnknown) as error:  # The node is still joining.

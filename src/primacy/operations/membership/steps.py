@@ -91,48 +91,37 @@ class NodeJob:
         change = self._change
         names = ", ".join(self._names)
         record = Step("Record the current members", self._record_members)
-        publish_first = partial(self._publish, change.first_text)
-        publish_final = partial(self._publish, change.final_text)
+        first = partial(self._publish, change.first_text)
+        final = partial(self._publish, change.final_text)
         join = Step(f"{WAIT_FOR} {names} to join", partial(self._set_role, "learner"))
         copy = Step("Copy the data and catch up", self._catch_up)
         vote = Step("Update the voters", partial(self._set_role, "configured"))
         match change.action:
             case "add":
-                announce = Step(f"Announce {names}", publish_first, undo=self._undo_add)
-                activate = Step("Update the configuration", publish_final, is_irreversible=True)
+                announce = Step(f"Announce {names}", first, undo=self._undo_add)
+                activate = Step("Update the configuration", final, is_irreversible=True)
                 return [record, announce, join, copy, vote, activate]
             case "remove":
-                restored_text = partial(change.active_text, acks=self._before.durability.acks)
+                restore = partial(change.active_text, acks=self._before.durability.acks)
                 return [
                     record,
-                    Step(
-                        "Announce the removal",
-                        publish_first,
-                        undo=partial(self._publish, restored_text),
-                    ),
+                    Step("Announce the removal", first, undo=partial(self._publish, restore)),
                     Step(f"Move the primary role and the sync set off {names}", self._drain),
-                    Step("Update the voters", self._leave, undo=self._undo_leave),
-                    Step("Update the configuration", publish_final, is_irreversible=True),
-                    Step(f"Delete the records of {names}", self._delete_records),
+                    Step("Update the voters", self._leave, undo=self._stay),
+                    Step("Update the configuration", final, is_irreversible=True),
+                    Step(f"Delete the records of {names}", self._forget),
                 ]
             case "replace":
                 drop = Step("Remove the old disk from the members", self._drop_disk)
-                return [
-                    record,
-                    drop,
-                    Step("Update the configuration", publish_first),
-                    join,
-                    copy,
-                    vote,
-                ]
+                return [record, drop, Step("Update the configuration", first), join, copy, vote]
             case "address":
                 return [
                     Step(f"Move the primary role off {names}", self._step_down),
-                    Step("Update the configuration", publish_first),
+                    Step("Update the configuration", first),
                     Step(f"Wait for {names} at the new address", self._catch_up),
                 ]
 
-    async def _await_clear(self, run: JobRun, obstacle: Callable[[], Awaitable[str]]) -> None:
+    async def _until(self, run: JobRun, obstacle: Callable[[], Awaitable[str]]) -> None:
         """Call `obstacle` until it returns nothing, riding out elections and failovers."""
         while True:
             try:
@@ -185,19 +174,19 @@ class NodeJob:
             await self._write(run, [unchanged(keys.CONFIG_KEY, mod)], put)
             return "distributing the configuration file"
 
-        await self._await_clear(run, obstacle)
+        await self._until(run, obstacle)
 
-    async def _missing_files(self, file_digest: str, version: int) -> str:
-        """Name a reachable node that lacks the file with `file_digest`, or return "".
+    async def _missing_files(self, wanted: str, version: int) -> str:
+        """Name a reachable node that lacks the file with the digest `wanted`, or return "".
 
         Raises `Rejected` if a node has refused this `version` of it.
         """
-        node_files = await records.files_seen(self._store)
+        seen = await records.files_seen(self._store)
         for name in await records.reachable_members(self._config):
-            if name in node_files and node_files[name].file != file_digest:
-                if node_files[name].problem and node_files[name].version == version:
+            if name in seen and seen[name].file != wanted:
+                if seen[name].problem and seen[name].version == version:
                     raise Rejected(
-                        f"{name} cannot update its configuration file: {node_files[name].problem}",
+                        f"{name} cannot update its configuration file: {seen[name].problem}",
                         hint="Correct that and run the command again.",
                     )
                 return f"waiting for {name} to update its configuration file"
@@ -222,7 +211,7 @@ class NodeJob:
             await run.save(old_disks={name: disks[name] for name in self._names if name in disks})
             return ""
 
-        await self._await_clear(run, obstacle)
+        await self._until(run, obstacle)
 
     async def _set_role(self, role: Role, run: JobRun) -> None:
         """Give the job's nodes a role in the store, and wait until they have it.
@@ -251,13 +240,13 @@ class NodeJob:
                 return "waiting for the store's leader"
             if absent := sorted((voters | learners).difference(membership.members)):
                 return f"waiting for {', '.join(absent)} to start with an empty state directory"
-            is_done = (
-                names & set(membership.voters) == voters
-                and names & set(membership.learners) == learners
+            is_done = (names & set(membership.voters), names & set(membership.learners)) == (
+                voters,
+                learners,
             )
             return "" if is_done else "waiting for a majority of the new voters to catch up"
 
-        await self._await_clear(run, obstacle)
+        await self._until(run, obstacle)
 
     async def _leave(self, run: JobRun) -> None:
         """Remove the nodes from the store's members, once the others can do without them."""
@@ -279,10 +268,10 @@ class NodeJob:
             )
             return ""
 
-        await self._await_clear(run, obstacle)
+        await self._until(run, obstacle)
         await self._set_role("none", run)
 
-    async def _undo_leave(self, run: JobRun) -> None:
+    async def _stay(self, run: JobRun) -> None:
         """Withdraw the removal from the members. The leader may not have carried it out yet."""
         if self._config.store.url:
             return
@@ -312,7 +301,7 @@ class NodeJob:
         for name, disk in run.job.data.get("old_disks", {}).items():
             await self._write(run, [], Put(REMOVED_PREFIX + disk, f"node {name} {what}".encode()))
 
-    async def _delete_records(self, run: JobRun) -> None:
+    async def _forget(self, run: JobRun) -> None:
         """Ban the nodes' disks, give them time to stop, and delete their records."""
         await self._ban_old_disks(run, "was removed from the cluster")
         with contextlib.suppress(TimeoutError):  # A running node would publish its status again.
@@ -328,7 +317,7 @@ class NodeJob:
         await self._drain(run)
         await self._set_role("none", run)
         await self._publish(lambda text: edited(text, dict.fromkeys(self._names)), run)
-        await self._delete_records(run)
+        await self._forget(run)
 
     # ---- the databases
 
@@ -336,16 +325,10 @@ class NodeJob:
         """Wait until the nodes are reachable, and those with data report being healthy."""
 
         async def unreachable() -> str:
-            unreachable_nodes = set(self._names).difference(
-                await records.reachable_members(self._config)
-            )
-            return (
-                f"waiting for {', '.join(sorted(unreachable_nodes))} to start"
-                if unreachable_nodes
-                else ""
-            )
+            away = set(self._names).difference(await records.reachable_members(self._config))
+            return f"waiting for {', '.join(sorted(away))} to start" if away else ""
 
-        await self._await_clear(run, unreachable)
+        await self._until(run, unreachable)
         since = (await self._store.range(keys.PRIMARY_KEY)).revision
 
         async def behind() -> str:
@@ -358,10 +341,10 @@ class NodeJob:
                     return f"{name}: {fresh[name].error or fresh[name].doing or 'starting'}"
             return ""
 
-        await self._await_clear(run, behind)
+        await self._until(run, behind)
 
     async def _step_down(self, run: JobRun) -> None:
-        await self._await_clear(run, self._move_primary)
+        await self._until(run, self._move_primary)
 
     async def _move_primary(self) -> str:
         """The obstacle that switches over if one of the job's nodes is the primary."""
@@ -370,8 +353,8 @@ class NodeJob:
             return ""
         nodes = self._config.nodes
         others = [name for name in self._config.active_nodes if name not in self._names]
-        promotable = [name for name in others if not nodes[name].never_promote]
-        healthy = await records.healthy_nodes(self._store, promotable, self._clock)
+        able = [name for name in others if not nodes[name].never_promote]
+        healthy = await records.healthy_nodes(self._store, able, self._clock)
         if not healthy:
             return f"waiting for a healthy replica to take over from {primary.node}"
         best = max(healthy, key=lambda name: (not nodes[name].upstream, nodes[name].priority))
@@ -383,17 +366,12 @@ class NodeJob:
         """Wait until every acknowledged write is safe without the leaving nodes."""
 
         async def obstacle() -> str:
-            if switchover_progress := await self._move_primary():
-                return switchover_progress
+            if moving := await self._move_primary():
+                return moving
             record, _ = await read(self._store, keys.DURABILITY_KEY, DurabilityRecord)
-            # The record's heirs are the nodes that were elected under it. They had every
-            # acknowledged write at that time.
+            # Heirs were elected under this record, and had every acknowledged write then.
             holders = (record.primary, *record.members, *record.heirs) if record else ()
-            needed_nodes = sorted({each.node for each in holders}.intersection(self._names))
-            return (
-                f"waiting for {', '.join(needed_nodes)} to leave the sync set"
-                if needed_nodes
-                else ""
-            )
+            needed = sorted({each.node for each in holders}.intersection(self._names))
+            return f"waiting for {', '.join(needed)} to leave the sync set" if needed else ""
 
-        await self._await_clear(run, obstacle)
+        await self._until(run, obstacle)

@@ -88,31 +88,29 @@ class _Steps:
         self._store = store
         self._goal = goal
         self._clock = SystemClock()
-        self._revisions: dict[str, Revision] = {}
-        """The last revision of each watched key."""
-        self._first_seen_s: dict[str, float] = {}
-        """When each of those revisions was first seen."""
+        self._revisions: dict[str, tuple[Revision, float]] = {}
+        """The last revision of each watched key, and when it was first seen."""
         self._changed_keys: set[str] = set()
         """The watched keys that have been seen to change."""
-        self._status_changed_s: dict[NodeId, float] = {}
+        self._alive_s: dict[NodeId, float] = {}
         self._archiver_reports: set[tuple[object, float]] = set()
         """The archiver's reports since the stop, as the stop's position and the report's time."""
-        self._restart_count = 0
+        self._starts = 0
 
     async def stop(self, run: JobRun) -> Outcome:
         """Create the restore's record, and wait until the primary has stopped writes."""
         view = await protocol.read_view(self._store)
         if view.restore is None and view.primary is not None:
-            await self._begin_attempt(run, view, view.primary.node)
+            await self._begin(run, view, view.primary.node)
         elif view.restore is not None and view.restore.stopped_at is not None:
             return DONE
-        elif view.primary is None and (candidates := await self._stranded_candidates(view)):
+        elif view.primary is None and (left := await self._stranded_candidates(view)):
             await run.save(is_stranded=True)  # There are no writes to stop, and no log to archive.
             if view.restore is not None:
                 return DONE
-            await self._begin_attempt(run, view, candidates[0])
+            await self._begin(run, view, left[0])
         return (
-            await self._activity_of(view.primary.node)
+            await self._doing(view.primary.node)
             if view.primary
             else Waiting("waiting for a primary")
         )
@@ -147,10 +145,7 @@ class _Steps:
             return Waiting("waiting for the archiver to start")
         if state.archived.epoch == end.epoch:
             # PostgreSQL's end can lie within a record of its own, which is never archived in part.
-            # So a few rounds of the archiver after this stop count as enough.
-            self._archiver_reports = {
-                (stop, at_s) for stop, at_s in self._archiver_reports if stop == end
-            }
+            self._archiver_reports = {each for each in self._archiver_reports if each[0] == end}
             self._archiver_reports.add((end, state.current_at_s))
         if state.has_archived(end) or len(self._archiver_reports) >= ARCHIVER_ROUNDS:
             return DONE
@@ -172,7 +167,7 @@ class _Steps:
         """
         policy = configured_policy(self._config).under(view.policy).led_by(node)
         needed = policy.acks if policy.on_timeout == "block" else 0
-        running = (set(self._alive_nodes()) & set(policy.ack_nodes)) - {node}
+        running = (set(self._alive()) & set(policy.ack_nodes)) - {node}
         if len(running) >= needed:
             return None
         absent = ", ".join(sorted(set(policy.ack_nodes) - running - {node}))
@@ -186,7 +181,7 @@ class _Steps:
         view = await protocol.read_view(self._store)
         record = view.restore
         if record is None:
-            return await self._await_writes(view)
+            return await self._opening(view)
         if protocol.is_complete(view):
             await run.save(node=record.node, epoch=record.first_epoch)
             await self._end(run, view, record)
@@ -195,7 +190,7 @@ class _Steps:
             return waiting
         if not record.first_epoch:
             await self._commit(run, self._switch_txn(run, view, record))
-        return await self._activity_of(record.node)
+        return await self._doing(record.node)
 
     def _switch_txn(self, run: JobRun, view: StoreView, record: RestoreRecord) -> Txn:
         if not self._goal.is_forward:
@@ -225,48 +220,47 @@ class _Steps:
             return Waiting(f"{record.node} is starting the restore")
         if record.failure or order.failure or order.goal != self._goal:
             return await self._after_failure(run, view, record, order)
-        others = await self._next_live_candidates(record.node)
+        others = await self._alive_after(record.node)
         is_staged = order.staged is not None
         # From feature level 5, the node keeps confirming that it has the data until the switch.
-        must_confirm = not record.first_epoch and await cluster_level(self._store) >= Level.V5
-        silent_s = self._unchanged_for_s(order.key, mod) if must_confirm or not is_staged else 0.0
+        confirms = not record.first_epoch and await cluster_level(self._store) >= Level.V5
+        silent_s = self._silent_s(order.key, mod) if confirms or not is_staged else 0.0
         silent_s = max(silent_s, self._status_age_s(record.node))
         if silent_s > SILENT_S and others:
-            await self._begin_attempt(run, view, others[0])
+            await self._begin(run, view, others[0])
             return Waiting(f"{record.node} is not responding: {others[0]} starts over")
         if order.staged is None:
             return Waiting(f"{record.node}: {order.progress or 'starting the restore'}")
         if run.job.data.get("attempt") != order.id:
             await self._save_result(run, order.id, order.staged)
         # Do not discard anything for the sake of a node that may have just failed.
-        is_alive = silent_s < ALIVE_S and record.node in self._alive_nodes()
-        is_confirmed = record.first_epoch or (
-            is_alive and (order.key in self._changed_keys or not must_confirm)
+        is_alive = silent_s < ALIVE_S and record.node in self._alive()
+        is_sure = record.first_epoch or (
+            is_alive and (order.key in self._changed_keys or not confirms)
         )
-        return None if is_confirmed else Waiting(f"waiting for {record.node}")
+        return None if is_sure else Waiting(f"waiting for {record.node}")
 
     async def _after_failure(
         self, run: JobRun, view: StoreView, record: RestoreRecord, order: Order
     ) -> Waiting:
         """Fail the job, unless it was resumed after this failure or may try another start."""
         failure = order.failure
-        is_same_goal = order.goal == self._goal
+        is_same = order.goal == self._goal
         # The job has already failed for this attempt, so an operator has resumed it since.
         is_resumed = run.job.data.get("failed") == record.attempt
         # A failed order ends the job at once. A server that fails to start gets several attempts.
-        is_final = failure or self._restart_count + 1 >= STARTS_MAX
-        if is_same_goal and not is_resumed and is_final:
+        if is_same and not is_resumed and (failure or self._starts + 1 >= STARTS_MAX):
             await run.save(failed=record.attempt)
             what = record.failure or (failure.what if failure else "")
             if failure and not failure.is_temporary:  # Other hints are about `restore --output`.
                 what += f". {failure.hint}"
             raise Rejected(f"{record.node}: {what.rstrip('.')}", hint=_remedy(run.job))
-        if is_same_goal and failure and failure.is_temporary:  # It keeps what it has downloaded.
+        if is_same and failure and failure.is_temporary:  # It keeps what it has downloaded.
             await self._commit(run, Txn(then=(replace(order, failure=None).put(),)))
         else:
-            others = await self._next_live_candidates(record.node)
-            await self._begin_attempt(run, view, others[0] if others else record.node)
-            self._restart_count += 1
+            others = await self._alive_after(record.node)
+            await self._begin(run, view, others[0] if others else record.node)
+            self._starts += 1
         data = run.job.data | {"failed": "", "goal": msgspec.to_builtins(self._goal)}
         await run.update(data=data, title=title_of(self._goal))
         return Waiting(f"trying again after a failure on {record.node}")
@@ -283,7 +277,7 @@ class _Steps:
             discarded_end=run.job.data.get("discarded_end", discarded),
         )
 
-    async def _await_writes(self, view: StoreView) -> Outcome:
+    async def _opening(self, view: StoreView) -> Outcome:
         """Wait a little for writes to be enabled. From here on, that is the agents' concern."""
         if view.primary is not None:
             status, _ = await read(self._store, NODES_PREFIX + view.primary.node, NodeStatus)
@@ -292,11 +286,11 @@ class _Steps:
         # "opening" is no key of the store, so it measures the time since the first call.
         return (
             Waiting("enabling writes")
-            if self._unchanged_for_s("opening", Revision(0)) < OPEN_WITHIN_S
+            if self._silent_s("opening", Revision(0)) < OPEN_WITHIN_S
             else DONE
         )
 
-    async def _begin_attempt(self, run: JobRun, view: StoreView, node: NodeId) -> None:
+    async def _begin(self, run: JobRun, view: StoreView, node: NodeId) -> None:
         """Begin a new attempt on `node`, and delete the order of the previous one."""
         txn = protocol.begin_txn(view, secrets.token_hex(8), node)
         stale = (Delete(ORDERS_PREFIX + view.restore.attempt),) if view.restore else ()
@@ -312,41 +306,39 @@ class _Steps:
         """Try `txn` if this process owns the job. The next poll shows whether it took effect."""
         await self._store.txn(Txn((run.fence, *txn.compares), txn.then))
 
-    async def _activity_of(self, node: NodeId) -> Waiting:
+    async def _doing(self, node: NodeId) -> Waiting:
         status, _ = await read(self._store, NODES_PREFIX + node, NodeStatus)
         return Waiting(f"{node}: {status.doing}") if status else Waiting(f"waiting for {node}")
 
-    async def _next_live_candidates(self, node: NodeId) -> list[NodeId]:
+    async def _alive_after(self, node: NodeId) -> list[NodeId]:
         """The other promotable nodes that have just been seen to report, in turn after `node`."""
         now_s = self._clock.now_s()
         for item in (await self._store.range(NODES_PREFIX, is_prefix=True)).items:
             name = NodeId(item.key.removeprefix(NODES_PREFIX))
-            if item.key in self._revisions and self._revisions[item.key] != item.mod:
-                self._status_changed_s[name] = now_s
-            self._unchanged_for_s(item.key, item.mod)
-        candidates = set(self._alive_nodes()) & set(self._config.candidates) - {node}
-        return sorted(candidates, key=lambda name: (name < node, name))
+            if item.key in self._revisions and self._revisions[item.key][0] != item.mod:
+                self._alive_s[name] = now_s
+            self._silent_s(item.key, item.mod)
+        able = set(self._alive()) & set(self._config.candidates) - {node}
+        return sorted(able, key=lambda name: (name < node, name))
 
-    def _alive_nodes(self) -> list[NodeId]:
+    def _alive(self) -> list[NodeId]:
         """Return the nodes whose status has just been seen to change.
 
         A status that was only read once may be that of a node which has failed.
         """
         now_s = self._clock.now_s()
-        return [name for name, at_s in self._status_changed_s.items() if now_s - at_s < ALIVE_S]
+        return [name for name, at_s in self._alive_s.items() if now_s - at_s < ALIVE_S]
 
     def _status_age_s(self, node: NodeId) -> float:
         key = NODES_PREFIX + node
-        return self._unchanged_for_s(key, self._revisions.get(key, Revision(0)))
+        return self._silent_s(key, self._revisions.get(key, (Revision(0),))[0])
 
-    def _unchanged_for_s(self, key: str, mod: Revision) -> float:
+    def _silent_s(self, key: str, mod: Revision) -> float:
         """How long `key` has been seen at this revision."""
-        if key not in self._revisions or self._revisions[key] != mod:
-            if key in self._revisions:  # The first reading of a key is not a change.
-                self._changed_keys.add(key)
-            self._revisions[key] = mod
-            self._first_seen_s[key] = self._clock.now_s()
-        return self._clock.now_s() - self._first_seen_s[key]
+        if key not in self._revisions or self._revisions[key][0] != mod:
+            self._changed_keys |= {key} & self._revisions.keys()
+            self._revisions[key] = mod, self._clock.now_s()
+        return self._clock.now_s() - self._revisions[key][1]
 
 
 def _remedy(job: Job) -> str:

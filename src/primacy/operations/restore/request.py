@@ -110,8 +110,7 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
     view = await read_view(store)
     # Ask the node of a restore in progress, or else the primary. Without a primary, a node that can
     # be restored on takes precedence.
-    record = view.restore or view.primary
-    node = record.node if record else None
+    node = view.restore.node if view.restore else view.primary.node if view.primary else None
     is_forward = goal.is_forward
     if view.primary is None and (
         candidates := await nodes_to_restore_on(store, jobs.clock, view, is_forward=is_forward)
@@ -134,7 +133,7 @@ async def preview(jobs: Jobs, goal: Goal, report: Report, *, is_rollback: bool =
         is_rollback=is_rollback,
         origins=await _origins(jobs, view),
     )
-    return await _await_preview(jobs, order, report)
+    return await _answer(jobs, order, report)
 
 
 async def _origins(jobs: Jobs, view: StoreView) -> dict[int, Position]:
@@ -152,24 +151,23 @@ async def _origins(jobs: Jobs, view: StoreView) -> dict[int, Position]:
 async def _let_archive_catch_up(jobs: Jobs) -> None:
     """Wait briefly for a round of archiving that begins after this call."""
     await request_log(jobs.store)
-    report_times_s: set[float] = set()
+    rounds: set[float] = set()
     deadline_s = jobs.clock.now_s() + CATCH_UP_S
     while (state := await read_state(jobs.store)) and jobs.clock.now_s() < deadline_s:
-        report_times_s.add(state.current_at_s)
-        # The first report is old, and the round behind the second may have begun before this call.
-        if len(report_times_s) > 2:
+        rounds.add(state.current_at_s)
+        if len(rounds) > 2:  # The first report is old, and the second round may have begun earlier.
             return
         await jobs.clock.sleep(POLL_S / 4)
     if state is None:
         raise Rejected("the cluster has not archived anything", hint="See `primacy status`.")
-    if state.error and len(report_times_s) == 1:
+    if state.error and len(rounds) == 1:
         raise Unavailable(
             f"the remaining log cannot be archived: {state.error.rstrip('.')}",
             hint="Repair the archive first. Nothing was changed.",
         )
 
 
-async def _await_preview(jobs: Jobs, request: Order, report: Report) -> Preview:
+async def _answer(jobs: Jobs, request: Order, report: Report) -> Preview:
     """Leave the order for its node, and return the preview or raise the node's failure."""
 
     async def show(order: Order) -> None:
@@ -181,10 +179,10 @@ async def _await_preview(jobs: Jobs, request: Order, report: Report) -> Preview:
     if (failure := order.failure) is not None:
         kind = Unavailable if failure.is_temporary else Rejected
         raise kind(failure.what, hint=failure.hint)
-    raise _no_response_error(request.node)
+    raise _silent(request.node)
 
 
-def _no_response_error(node: NodeId) -> Unavailable:
+def _silent(node: NodeId) -> Unavailable:
     return Unavailable(
         f"the backup process of {node} does not respond",
         hint="Nothing was changed. See `primacy status` and that node's log.",
@@ -205,8 +203,8 @@ async def first_backup(jobs: Jobs, epoch: int, report: Callable[[str], None]) ->
 
     The nodes take it by themselves. Returns None if none of them has been at work for a while.
     """
-    last_active_s = jobs.clock.now_s()
-    while jobs.clock.now_s() - last_active_s < BACKUP_STARTS_WITHIN_S:
+    working_s = jobs.clock.now_s()
+    while jobs.clock.now_s() - working_s < BACKUP_STARTS_WITHIN_S:
         for job in await jobs.all():
             is_taken = job.kind == BACKUP_KIND and job.state == "done"
             # A position is written as EPOCH/SEQUENCE.
@@ -216,6 +214,6 @@ async def first_backup(jobs: Jobs, epoch: int, report: Callable[[str], None]) ->
         if active is not None and active.state == "running" and active.progress:
             report(active.progress)
             if not await jobs.is_interrupted(active):
-                last_active_s = jobs.clock.now_s()
+                working_s = jobs.clock.now_s()
         await jobs.clock.sleep(POLL_S)
     return None

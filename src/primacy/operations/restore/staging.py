@@ -167,7 +167,7 @@ class Staging:
         current = self.archive.catalog()
         current = self.archive.with_parts(current, current.bases)
         if self.order.is_discarding and not current.reaches_end:
-            raise _unrestorable_error("".join(f"; {each}" for each in current.problems[:3]))
+            raise _unprotected("".join(f"; {each}" for each in current.problems[:3]))
         if goal.is_forward:
             self._check_abandoned(current, current)
         catalog = goal.history(self.archive, current)
@@ -209,29 +209,29 @@ class Staging:
         adapter = backup_adapter(self.config.cluster.engine)
         return adapter.backup_source(self.config, self.order.node).unlogged_tables()
 
-    def _check_present_state(self, current: Catalog, restored_base: Base) -> None:
+    def _check_present_state(self, current: Catalog, restored: Base) -> None:
         """Read the objects that a restore of the present state needs, before it is discarded."""
         # The last range is the part of the history that reaches the present without a gap. If the
         # backup just restored lies in it, it has been read already and need not be checked again.
-        range_base = current.ranges[-1].base
-        is_read = restored_base in current.bases and restored_base.sequence >= range_base.sequence
-        base = restored_base if is_read else current.whole_bases[-1]
+        start = current.ranges[-1].base
+        is_read = restored in current.bases and restored.sequence >= start.sequence
+        base = restored if is_read else current.whole_bases[-1]
         names = [each.name for each in current.logs_after(base.log_start)]
         names += [] if is_read else base.part_names
         for number, error in enumerate(in_order(self.archive.damage_in, names), 1):
             self.report(f"checking the history to be discarded: object {number} of {len(names)}")
             if isinstance(error, Corrupt):  # A missing object has been merged since the listing.
-                raise _unrestorable_error(f"; {error.what}")
+                raise _unprotected(f"; {error.what}")
 
     def _check_space(self, plan: restoring.Plan) -> None:
         directory = self.config.state_dir(self.order.node)
         log_bytes = sum(plan.catalog.objects[each.name].size_bytes for each in plan.logs)
-        needed_bytes = plan.base.size_bytes + log_bytes + RESERVE_BYTES
-        available_bytes = free_bytes(directory)
-        if available_bytes < needed_bytes:
+        needed = plan.base.size_bytes + log_bytes + RESERVE_BYTES
+        free = free_bytes(directory)
+        if free < needed:
             raise Rejected(
-                f"the restore needs at least {needed_bytes >> 20} MiB in {directory} on"
-                f" {self.order.node}, which has {available_bytes >> 20} MiB free",
+                f"the restore needs at least {needed >> 20} MiB in {directory} on"
+                f" {self.order.node}, which has {free >> 20} MiB free",
                 hint="Free some space. The present data is kept until the restore is complete.",
             )
 
@@ -247,8 +247,7 @@ class Staging:
                 raise _OutOfTime
 
         for stretch in stretches:
-            # On PostgreSQL, a transaction can begin in the log long before it commits. So in the
-            # target's own history, commit times are compared too, unless the clock has been set.
+            # On PostgreSQL, a transaction can begin to take effect long before it commits.
             is_timed = plan and plan.catalog.head.first_epoch == stretch.history.head.first_epoch
             time_target = (
                 plan.target if plan and is_timed and not steps_in(plan.catalog) else Target()
@@ -265,8 +264,7 @@ class Staging:
                 if start >= stretch.until:
                     break
                 is_late = time_target.is_past(stretch.after + 1, each.time_s)
-                is_after = is_after or start >= stretch.after or is_late
-                if is_after:
+                if is_after := is_after or start >= stretch.after or is_late:
                     yield each
 
     def _transactions(self, stretch: Stretch, report: Report) -> Iterator[LoggedTransaction]:
@@ -284,8 +282,7 @@ class Staging:
                 logs = history.logs_after(start, stretch.until)
                 bases = [each for each in history.bases if each.sequence >= start]
                 chunks = restoring.read_chunks(self.archive, logs, start, report)
-                nearest_base = bases[0] if bases else history.bases[-1]
-                yield from engine.transactions(nearest_base.info, chunks)
+                yield from engine.transactions((bases or history.bases[-1:])[0].info, chunks)
                 read_until = logs[-1].last.sequence
 
 
@@ -293,16 +290,14 @@ def _is_readable(stretch: Stretch) -> bool:
     """Whether the archive has a base backup to name the tables, and no gap in the stretch."""
     history = stretch.history
     logs = [
-        log
-        for log in history.logs
-        if stretch.after < log.last.sequence and log.after.sequence < stretch.until
+        e
+        for e in history.logs
+        if stretch.after < e.last.sequence and e.after.sequence < stretch.until
     ]
-    return bool(history.bases) and all(
-        earlier.last >= later.after for earlier, later in pairwise(logs)
-    )
+    return bool(history.bases) and all(a.last >= b.after for a, b in pairwise(logs))
 
 
-def _unrestorable_error(details: str) -> Rejected:
+def _unprotected(details: str) -> Rejected:
     return Rejected(
         f"the archive cannot restore the cluster's present state, which would be lost{details}",
         hint="Run `primacy backup create` first, while writes are enabled.",

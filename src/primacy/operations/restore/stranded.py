@@ -26,18 +26,15 @@ def lacks_history(status: NodeStatus, first_epoch: int) -> bool:
 
 def is_stranded(running: Collection[NodeStatus], first_epoch: int) -> bool:
     """Whether no running node has data of the history that began at `first_epoch`."""
-    return bool(first_epoch and running) and all(
-        lacks_history(each, first_epoch) for each in running
-    )
+    return bool(first_epoch and running) and all(lacks_history(e, first_epoch) for e in running)
 
 
 async def nodes_to_restore_on(
     store: Store, clock: Clock, view: StoreView, *, is_forward: bool
 ) -> list[NodeId]:
-    """Return the running data nodes of a cluster without a primary, if one may be restored on.
+    """For a cluster without a primary: the running data nodes, if it may be restored like that.
 
-    That is allowed if the cluster is stranded, or if the restore goes forward to an archive that is
-    newer than all nodes. Otherwise the list is empty.
+    It must be stranded, or be rolling forward to an archive that is newer than all of them.
     """
     if not view.first_epoch and not is_forward:
         return []

@@ -84,21 +84,19 @@ class Converting(Steps):
         if record.phase in BEFORE_SWITCH and live_attempt(view) is not None:
             return self.doing(record.node)
         if record.phase in (*BEFORE_SWITCH, "preparing"):
-            return await self._end_failed_attempt(run, view, record)
+            return await self._after_void_attempt(run, view, record)
         if view.restore is not None:
             return await self._start(run, view, record, view.restore)
-        if waiting := self._await_other_nodes(view, record):
+        if waiting := self._settling(view, record):
             return waiting
         if not record.holds and record.phase != "ended" and not await self.end(run, view, record):
             return Waiting("finishing")
         if record.failure and not self._is_cancelled and not record.is_rolled_back:
             what = f"the upgrade failed: {record.failure.rstrip('.')}"
             # Unless the original primary carries on without a switch, the way back was a failover.
-            is_same_primary = (
-                not record.first_epoch and view.primary and view.primary.node == record.node
-            )
+            is_same = not record.first_epoch and view.primary and view.primary.node == record.node
             await self.give_up(
-                run, what, _UNCHANGED if is_same_primary or not record.node else _FAILED_OVER
+                run, what, _UNCHANGED if is_same or not record.node else _FAILED_OVER
             )
         held = record.held if record.holds else None
         await run.save(primary=view.primary and view.primary.node, held=held)
@@ -106,8 +104,8 @@ class Converting(Steps):
 
     async def _request(self, run: JobRun, view: StoreView, record: UpgradeRecord) -> Outcome:
         """Ask the primary to stop, or record a failure if the promised held replica is missing."""
-        current_policy = policy(self.config).under(view.policy)
-        request = requested(view, record, current_policy, has_archive=bool(self.config.backup.url))
+        current = policy(self.config).under(view.policy)
+        request = requested(view, record, current, has_archive=bool(self.config.backup.url))
         if request is None:
             return Waiting("waiting for a primary")
         if self.job.params["has_fallback"] and request.held is None:
@@ -115,7 +113,7 @@ class Converting(Steps):
         await self.commit(run, put_txn(view, request))
         return Waiting("the primary is about to stop")
 
-    async def _end_failed_attempt(
+    async def _after_void_attempt(
         self, run: JobRun, view: StoreView, record: UpgradeRecord
     ) -> Outcome:
         """End an attempt that has failed before the switch.
@@ -161,16 +159,12 @@ class Converting(Steps):
             return "it was cancelled"
         if self.silent_s(record.node) > SILENT_S:
             return f"{record.node} does not respond"
-        current_policy = policy(self.config).under(view.policy).led_by(record.node)
-        ack_replicas = set(current_policy.ack_nodes) - {record.node, record.held}
+        current = policy(self.config).under(view.policy).led_by(record.node)
+        needed = set(current.ack_nodes) - {record.node, record.held}
         # A node with a donor is being cloned, or is about to be.
-        unusable_replicas = sorted(
-            node
-            for node in ack_replicas
-            if self.silent_s(node) > SILENT_S or self.nodes[node].donor
-        )
-        if len(ack_replicas) - len(unusable_replicas) < current_policy.acks:
-            return f"{', '.join(unusable_replicas)} cannot acknowledge writes in the new version"
+        lost = sorted(n for n in needed if self.silent_s(n) > SILENT_S or self.nodes[n].donor)
+        if len(needed) - len(lost) < current.acks:
+            return f"{', '.join(lost)} cannot acknowledge writes in the new version"
         limit_s = OPEN_WITHIN_S + 2 * self.job.params["pause_s"]
         is_late = self._waited_s("opening") > limit_s
         return f"the new version accepted no writes within {limit_s:.0f} s" if is_late else ""
@@ -183,11 +177,9 @@ class Converting(Steps):
             self._start_failures[attempt.node] = attempt.failure
         elif self.silent_s(attempt.node) <= SILENT_S:
             return self.doing(attempt.node)
-        starting_nodes = await self._starting_nodes(record)
+        order = await self._starting_nodes(record)
         candidates = [
-            n
-            for n in starting_nodes
-            if n in self.config.candidates and n not in self._start_failures
+            n for n in order if n in self.config.candidates and n not in self._start_failures
         ]
         if not candidates and not run.job.data.get("is_stranded"):
             await run.save(is_stranded=True)
@@ -199,10 +191,9 @@ class Converting(Steps):
             )
         if not candidates:  # The job was resumed.
             self._start_failures.clear()
-            candidates = starting_nodes
+            candidates = order
         if run.job.data.get("is_stranded"):
             await run.save(is_stranded=False)
-        # Start from the first candidate that responds.
         for node in (node for node in candidates if self.silent_s(node) <= SILENT_S):
             why = f"{attempt.node}: {attempt.failure or 'it does not respond'}"
             await self.commit(run, self._start_txn(view, record, node, why))
@@ -217,7 +208,7 @@ class Converting(Steps):
         """Return the transaction that starts the cluster from `node`. A rollback overrides this."""
         return go_back_txn(view, record, node, record.failure or why)
 
-    def _await_other_nodes(self, view: StoreView, record: UpgradeRecord) -> Waiting | None:
+    def _settling(self, view: StoreView, record: UpgradeRecord) -> Waiting | None:
         """Wait a little for the other nodes. From here on, they are the agents' concern."""
         for node, status in self.nodes.items():
             is_primary = view.primary is not None and view.primary.node == node

@@ -56,14 +56,10 @@ async def ask(  # noqa: PLR0913 - the last four are options.
         if order.progress:
             await report(f"{order.node}: {order.progress}")
 
-    new_orders = [
+    given = [
         Order(id=secrets.token_hex(8), kind=kind, node=node, attempt=attempt, bin_dir=bin_dir)
         for node in nodes
     ]
-    answered_orders = await orders.ask(
-        jobs.store, jobs.clock, new_orders, report=show, silent_s=silent_s
-    )
+    answered = await orders.ask(jobs.store, jobs.clock, given, report=show, silent_s=silent_s)
     silence = Assessment(blockers=["its agent does not respond. Start it."])
-    return {
-        order.node: answered_orders.get(order.node, order).answer or silence for order in new_orders
-    }
+    return {order.node: answered.get(order.node, order).answer or silence for order in given}

@@ -2,7 +2,8 @@
 
 `propose` serves `primacy upgrade`. The method is `rolling` (`rolling.py`), unless the engine cannot
 replicate between the two major versions. It is then `convert` (`converting.py`), and one replica is
-*held* at the old version for a rollback.
+*held* at the old version for a rollback. Each `_of_...` function lists the blockers that it finds
+in one subject.
 """
 
 from collections.abc import Iterator, Mapping
@@ -60,9 +61,9 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_cluster(jobs: Jobs) -> StoreView:
     """Read the cluster's records as an agent sees them, but on behalf of no node."""
-    store_keys = await read_all(jobs.store, PREFIX)
+    found = await read_all(jobs.store, PREFIX)
     records = Records(NodeId(""), jobs.clock.now_s())
-    records.load(store_keys.items, store_keys.revision, jobs.clock.now_s())
+    records.load(found.items, found.revision, jobs.clock.now_s())
     return records.view(jobs.clock.now_s(), jobs.clock.wall_s())
 
 
@@ -95,35 +96,32 @@ async def propose(config: Config, jobs: Jobs, bin_dir: str, report: Report) -> P
     check_path(bin_dir)
     view = await _settled_cluster(config, jobs, report)
     running = {node: view.nodes[node].version for node in config.data_nodes if node in view.nodes}
-    if obstacles := list(_cluster_blockers(config, view)):
+    if obstacles := list(_of_cluster(config, view)):
         return Proposal(bin_dir=bin_dir, running=running, blockers=obstacles)
 
     async def show(line: str) -> None:
         report(line)
 
     answers = await ask(jobs, config.data_nodes, "check", report=show, bin_dir=bin_dir)
-    new_versions = {node: each.version for node, each in answers.items() if each.version}
-    blockers = [
-        *_merged_texts(answers, "blockers"),
-        *_version_blockers(running, new_versions),
-    ]
-    if not new_versions or view.primary is None:
+    versions = {node: each.version for node, each in answers.items() if each.version}
+    blockers = [*_merged(answers, "blockers"), *_of_versions(running, versions)]
+    if not versions or view.primary is None:
         return Proposal(bin_dir=bin_dir, running=running, blockers=blockers)
-    version = max(new_versions.values(), key=numbers_of)
+    version = max(versions.values(), key=numbers_of)
     is_major = any(series_of(each) != series_of(version) for each in running.values())
     # The configured policy with the operator's overrides, as it applies under this primary.
     policy = configured_policy(config).under(view.policy).led_by(view.primary.node)
-    warnings = _merged_texts(answers, "warnings")
+    warnings = _merged(answers, "warnings")
     method, held, pause_s = "rolling", None, SWITCHOVER_S
     if all((view.nodes[n].version, view.nodes[n].bin_dir) == (version, bin_dir) for n in running):
         method, pause_s = "none", 0.0
     elif is_major and not config.engine.capabilities.replicates_across_versions:
         method, pause_s = "convert", answers[view.primary.node].pause_s
         held = replica_to_hold(policy, view.primary.node)
-        blockers += await _backup_blockers(config, jobs, has_fallback=held is not None)
+        blockers += await _of_backups(config, jobs, has_fallback=held is not None)
         warnings += [f"{node} is delayed, and will be copied again." for node in config.delays_s]
     else:
-        blockers += _rolling_blockers(config, policy)
+        blockers += _of_rolling(config, policy)
     if is_major and ((await jobs.store.range(MAP_KEY)).items or await is_site(jobs.store, config)):
         warnings.append("other shards or sites keep their version. Upgrade each of them in turn.")
     return Proposal(
@@ -161,7 +159,7 @@ def _health_problems(config: Config, view: StoreView) -> list[str]:
     return health_problems(view, config.data_nodes, expected, config.ack_sites)
 
 
-def _cluster_blockers(config: Config, view: StoreView) -> Iterator[str]:
+def _of_cluster(config: Config, view: StoreView) -> Iterator[str]:
     if (record := view.upgrade) is not None and record.holds:
         yield (
             f"{record.held} still keeps the version before {record.version}. Run `primacy upgrade`"
@@ -174,7 +172,7 @@ def _cluster_blockers(config: Config, view: StoreView) -> Iterator[str]:
         yield f"{problem}. All nodes must be healthy; see `primacy status`."
 
 
-def _merged_texts(answers: Mapping[NodeId, Assessment], field: str) -> list[str]:
+def _merged(answers: Mapping[NodeId, Assessment], field: str) -> list[str]:
     """Name the nodes before each text, so that what all of them report is listed once."""
     nodes: dict[str, list[NodeId]] = {}
     for node, answer in answers.items():
@@ -183,20 +181,18 @@ def _merged_texts(answers: Mapping[NodeId, Assessment], field: str) -> list[str]
     return [f"{', '.join(names)}: {text}" for text, names in nodes.items()]
 
 
-def _version_blockers(
-    running: Mapping[NodeId, str], new_versions: Mapping[NodeId, str]
-) -> Iterator[str]:
-    """Refuse new programs that differ between the hosts, or are older than the running ones."""
-    if len(set(new_versions.values())) > 1:
-        listed = ", ".join(f"{version} on {node}" for node, version in new_versions.items())
+def _of_versions(running: Mapping[NodeId, str], found: Mapping[NodeId, str]) -> Iterator[str]:
+    """`running` are the nodes' present versions, and `found` those of the new programs."""
+    if len(set(found.values())) > 1:
+        listed = ", ".join(f"{version} on {node}" for node, version in found.items())
         yield f"the new programs differ: {listed}. Install the same version on every host."
-    for node, version in new_versions.items():
+    for node, version in found.items():
         if numbers_of(version) < numbers_of(running.get(node, "")):
             yield f"{node} runs {running[node]}, and {version} is older. Choose a later version."
             return
 
 
-def _rolling_blockers(config: Config, policy: Policy) -> Iterator[str]:
+def _of_rolling(config: Config, policy: Policy) -> Iterator[str]:
     if len(config.candidates) < 2:
         yield "a rolling upgrade needs another node that can be primary. See `primacy node add`."
     # Neither the primary nor the restarting replica can acknowledge.
@@ -207,7 +203,7 @@ def _rolling_blockers(config: Config, policy: Policy) -> Iterator[str]:
         )
 
 
-async def _backup_blockers(config: Config, jobs: Jobs, *, has_fallback: bool) -> list[str]:
+async def _of_backups(config: Config, jobs: Jobs, *, has_fallback: bool) -> list[str]:
     """Return what blocks a conversion: failing archiving, or no way back.
 
     `has_fallback` says that a replica is held. Otherwise a recently verified backup is required.

@@ -86,14 +86,12 @@ class Rolling(Steps):
         # A task, such as a restart, is still under way on that node.
         for item in (await self.store.range(TASKS_PREFIX, is_prefix=True)).items:
             return self.doing(NodeId(item.key.removeprefix(TASKS_PREFIX)))
-        if (problem := self._health_problem(view)) or view.primary is None:
+        if (problem := self._problem(view)) or view.primary is None:
             return Waiting(f"waiting until all nodes are healthy: {problem}")
-        due_nodes = [each for each in self.config.data_nodes if self._is_due(record, each)]
+        due = [n for n in self.config.data_nodes if self._is_due(record, n)]
         # A replica that serves others goes after them, so that none has to follow a newer version.
-        upstreams = {status.upstream for name, status in self.nodes.items() if name in due_nodes}
-        replicas = sorted(
-            set(due_nodes) - {view.primary.node}, key=lambda each: (each in upstreams, each)
-        )
+        upstreams = {status.upstream for name, status in self.nodes.items() if name in due}
+        replicas = sorted(set(due) - {view.primary.node}, key=lambda n: (n in upstreams, n))
         if not replicas:
             return None
         node = replicas[0]
@@ -108,14 +106,14 @@ class Rolling(Steps):
     def _is_due(self, record: UpgradeRecord, node: NodeId) -> bool:
         return is_due(record, self.nodes[node].version, self.nodes[node].bin_dir)
 
-    def _health_problem(self, view: StoreView) -> str:
+    def _problem(self, view: StoreView) -> str:
         """Return what is unhealthy in the cluster, or "" if a node may be restarted."""
-        silent_for_s = {node: self.silent_s(node) for node in self.nodes}
-        full_view = replace(view, nodes=self.nodes, silent_for_s=silent_for_s)
+        silent = {node: self.silent_s(node) for node in self.nodes}
+        seen = replace(view, nodes=self.nodes, silent_for_s=silent)
         acks = view.durability.acks if view.durability else 0
         expected = policy(self.config).ack_nodes if acks else ()
         sites = self.config.ack_sites
-        return "; ".join(health_problems(full_view, self.config.data_nodes, expected, sites))
+        return "; ".join(health_problems(seen, self.config.data_nodes, expected, sites))
 
     def _count(self, what: str) -> None:
         """Count an attempt at `what`, and raise `Rejected` if there have been too many."""

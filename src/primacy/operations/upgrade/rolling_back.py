@@ -60,7 +60,6 @@ class RollingBack(Converting):
         ]
 
     async def stop_writes(self, run: JobRun, view: StoreView) -> Outcome:
-        """Ask the primary to stop writes once the held replica could take over, and wait for it."""
         if view.restore is not None and view.restore.stopped_at is not None:
             return DONE
         if view.restore is None:
@@ -77,10 +76,10 @@ class RollingBack(Converting):
 
     async def save_log(self, run: JobRun, view: StoreView) -> Outcome:
         """Give the archiver time to catch up, and have the primary save the log to be discarded."""
-        stopped_at = view.restore and view.restore.stopped_at
-        if view.primary is None or not stopped_at or stopped_at.epoch != view.primary.epoch:
+        end = view.restore and view.restore.stopped_at
+        if view.primary is None or not end or end.epoch != view.primary.epoch:
             return Waiting("waiting for a primary")
-        if not await self._is_archived(stopped_at) and self._waited_s("archive") < ARCHIVE_WITHIN_S:
+        if not await self._is_archived(end) and self._waited_s("archive") < ARCHIVE_WITHIN_S:
             return Waiting("waiting for the archiver")
         answers = await self._ask(run, [view.primary.node], "save-log", stored_record(view))
         if failure := failure_of(answers):
@@ -91,8 +90,7 @@ class RollingBack(Converting):
             )
         await run.save(stopped=view.primary.node)
         await self.warn(
-            run,
-            *(f"{view.primary.node}: {warning}" for warning in answers[view.primary.node].warnings),
+            run, *(f"{view.primary.node}: {w}" for w in answers[view.primary.node].warnings)
         )
         return DONE
 

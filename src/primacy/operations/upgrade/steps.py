@@ -62,13 +62,13 @@ class Steps:
         return partial(until_done, self.clock, read_and_poll)
 
     async def _read_nodes(self) -> None:
-        statuses = (await read_prefix(self.store, NODES_PREFIX, NodeStatus)).values()
-        for status in statuses:
+        found = (await read_prefix(self.store, NODES_PREFIX, NodeStatus)).values()
+        for status in found:
             if status != self.nodes.get(status.node):
                 self._heard_s[status.node] = self.clock.now_s()
-                if status.node in self.nodes:  # The first reading of a status is not a change.
-                    self.heard.add(status.node)
-        self.nodes = {each.node: each for each in statuses if each.node in self.config.data_nodes}
+                # The first reading of a status is not a change.
+                self.heard |= {status.node} & self.nodes.keys()
+        self.nodes = {each.node: each for each in found if each.node in self.config.data_nodes}
 
     def silent_s(self, node: NodeId) -> float:
         """How long this process has seen no new status of `node`."""
@@ -132,11 +132,9 @@ class Steps:
                 run, f"the base backup has failed, and is tried again: {lasting_failure(job)}"
             )
             return DONE
-        if silent_nodes := [node for node in self.nodes if self.silent_s(node) > SILENT_S]:
-            # The primary may be unable to take writes, and repairing that needs this job to end.
-            await self.warn(
-                run, f"{silent_nodes[0]} does not respond, so the base backup follows later"
-            )
+        if lost := [node for node in self.nodes if self.silent_s(node) > SILENT_S]:
+            # The primary may be unable to open, and the cure for that needs this job to end.
+            await self.warn(run, f"{lost[0]} does not respond, so the base backup follows later")
             return DONE
         return Waiting(job.progress or "waiting for a node to start the backup")
 

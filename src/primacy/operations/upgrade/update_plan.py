@@ -64,12 +64,12 @@ def next_step(evidence: Evidence) -> UpdateStep | Wait | None:
     replica in a later step.
     """
     snapshot = evidence.status
-    due_statuses = [
+    due = [
         snapshot.nodes[node]
         for node in evidence.config.data_nodes
         if is_reporting(snapshot, node) and is_minor_update(snapshot.nodes[node])
     ]
-    if not due_statuses:
+    if not due:
         return None
     if wait := next(_waits_for_others(evidence), None):
         return wait
@@ -77,11 +77,9 @@ def next_step(evidence: Evidence) -> UpdateStep | Wait | None:
         return Wait(problems[0], "Repair that first. The update then continues by itself.")
     policy = _policy(evidence).led_by(snapshot.primary.node)
     # A replica that serves others goes after them, so that none has to follow a newer version.
-    upstreams = {each.upstream for each in due_statuses}
+    upstreams = {each.upstream for each in due}
     primary = snapshot.primary.node
-    status = min(
-        due_statuses, key=lambda each: (each.node == primary, each.node in upstreams, each.node)
-    )
+    status = min(due, key=lambda each: (each.node == primary, each.node in upstreams, each.node))
     if wait := _would_block(evidence, policy, status.node):
         return wait
     if status.replacement is None or not status.replacement.is_settled:
@@ -145,8 +143,8 @@ def _would_block(evidence: Evidence, policy: Policy, node: NodeId) -> Wait | Non
         reason = f"no other node can be primary, so writes would stop while {node} restarts"
         return Wait(reason, restart_by_hand(evidence, node))
     # Neither the primary nor the restarting node can acknowledge.
-    spare_count = max(0, len(policy.ack_nodes) - 2)
-    if node in policy.ack_nodes and policy.acks > spare_count and policy.on_timeout == "block":
+    left = max(0, len(policy.ack_nodes) - 2)
+    if node in policy.ack_nodes and policy.acks > left and policy.on_timeout == "block":
         return Wait(
             f"writes need {policy.acks} acknowledgement(s), and would stop while {node} restarts",
             f"To let them go on, {DEGRADE_ADVICE}",
@@ -166,29 +164,29 @@ def _successor(snapshot: ClusterStatus, policy: Policy, primary: NodeStatus) -> 
     A switchover must leave nothing behind, that is, no object that only the primary has.
     """
     cascading = policy.upstreams.keys() - policy.ack_nodes
-    ineligible_nodes = {primary.node, *policy.never_promote, *cascading}
-    updated_replicas = [
+    barred = {primary.node, *policy.never_promote, *cascading}
+    updated = [
         node
         for node in policy.data_nodes
-        if node not in ineligible_nodes
+        if node not in barred
         and snapshot.nodes[node].replacement is None
         and series_of(snapshot.nodes[node].version) == series_of(primary.version)
         and numbers_of(snapshot.nodes[node].version) >= numbers_of(primary.installed_version)
     ]
-    if not updated_replicas:
+    if not updated:
         return Wait(
             f"no replica that could take over runs version {primary.installed_version} yet",
             "Install the update on the other hosts.",
         )
     losses = {
         node: lasting(left_behind(snapshot.nodes, snapshot.suspects, primary.node, node))
-        for node in updated_replicas
+        for node in updated
     }
-    best = min(updated_replicas, key=lambda node: (len(losses[node]), -policy.weight(node), node))
-    if missing := losses[best]:
+    best = min(updated, key=lambda node: (len(losses[node]), -policy.weight(node), node))
+    if lost := losses[best]:
         return Wait(
-            f"a switchover would leave behind {named(each.what for each in missing)}",
-            f"{remedies(missing)} To accept the loss once, run `primacy switchover --force --to"
+            f"a switchover would leave behind {named(each.what for each in lost)}",
+            f"{remedies(lost)} To accept the loss once, run `primacy switchover --force --to"
             f" {best}`.",
         )
     return best

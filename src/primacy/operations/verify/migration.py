@@ -125,9 +125,9 @@ class MigrationRound:
 
     async def _compare_all(self) -> bool:
         """Compare what is due. Return False to have further schema changes taken in first."""
-        earlier_keys = {each.key for each in self._queue}
+        waiting_keys = {each.key for each in self._queue}
         self._migration, self._revision = await read(self._store, MIGRATION_KEY, Migration)
-        self._obstacles, started_s, on_earlier_s = [], self._clock.now_s(), 0.0
+        self._obstacles, started_s, waiting_s = [], self._clock.now_s(), 0.0
         async with TURN:
             self._ready_replicas = await self._participants(self._config.data_nodes)
             self._queue = deque(await self._entries())
@@ -142,13 +142,13 @@ class MigrationRound:
             due = self._queue[0].due
             is_large = due.after is not None and due.target.table != OBJECTS
             await self._clock.sleep(max(pause_s, busy_pause_s(took_s) if is_large else 0))
-            has_earlier_entries = any(each.key in earlier_keys for each in self._queue)
-            # `on_earlier_s` is the time spent on entries that were queued before the records were
-            # read again. Once none of those is left, all time counts.
-            if entries[0].key in earlier_keys or not has_earlier_entries:
-                on_earlier_s += self._clock.now_s() - began_s
+            is_any_waiting = any(each.key in waiting_keys for each in self._queue)
+            # `waiting_s` is the time spent on what was queued before the records were read again.
+            # Once none of that is left, all time counts.
+            if entries[0].key in waiting_keys or not is_any_waiting:
+                waiting_s += self._clock.now_s() - began_s
             needed_s = max(ROUND_MIN_S, (self._clock.now_s() - started_s) / 2)
-            if on_earlier_s >= needed_s and await self._has_changed(MIGRATION_KEY):
+            if waiting_s >= needed_s and await self._has_changed(MIGRATION_KEY):
                 return False
         return True
 
@@ -176,8 +176,9 @@ class MigrationRound:
         if own_answer.error:
             raise NodeFailed(self._node, own_answer.error)
         candidates = [node for node, reason in reasons.items() if not reason and node in among]
-        answers = await self._replicas.ask(candidates, order) if candidates else {}
-        for node, answer in answers.items():
+        for node, answer in (
+            await self._replicas.ask(candidates, order) if candidates else {}
+        ).items():
             is_alike = answer.knows_objects and answer.text == own_answer.text
             reasons[node] = answer.error or ("" if is_alike else "it runs another release")
         self._obstacles += [f"{node}: {reason}" for node, reason in reasons.items() if reason]
@@ -212,21 +213,21 @@ class MigrationRound:
     async def _next_entries(self) -> list[_Entry]:
         """Take entries from the queue that need the same nodes, and remove those that need none."""
         entries: list[_Entry] = []
-        finished_entries: list[_Entry] = []
+        needless: list[_Entry] = []
         while self._queue and len(entries) < CHANGES_AT_ONCE:
             entry = self._queue[0]
             due = entry.due.next_attempt(self._node, self._ready_replicas)
             if entry.table.obstacle or self._is_done(entry.due):
-                finished_entries.append(entry)
+                needless.append(entry)
             elif due is not None:
                 if entries and not _go_together(entries[0].due, due):
                     break
                 entry.due = due
                 entries.append(entry)
             self._queue.popleft()
-        await self._let_renames_be_recorded(finished_entries)
-        for start in range(0, len(finished_entries), CHANGES_AT_ONCE):
-            await self._save(finished_entries[start : start + CHANGES_AT_ONCE])
+        await self._let_renames_be_recorded(needless)
+        for start in range(0, len(needless), CHANGES_AT_ONCE):
+            await self._save(needless[start : start + CHANGES_AT_ONCE])
         return entries
 
     async def _let_renames_be_recorded(self, ended: Sequence[_Entry]) -> None:
@@ -246,7 +247,7 @@ class MigrationRound:
         nodes = sorted(entries[0].due.comparing - {self._node})
         batch = Batch(cursor=None, units=0)
         try:
-            read_entries = await COMPARING.run(partial(self._fill_batch, entries, batch))
+            read_entries = await COMPARING.run(partial(self._hash, entries, batch))
             comparison = Comparison(
                 self._node, self._own_copy, COMPARING, self._replicas, nodes, Counter()
             )
@@ -270,19 +271,15 @@ class MigrationRound:
         self._queue.extendleft(each for each in read_entries if each.due.comparing)
         return batch.size_bytes
 
-    def _fill_batch(self, entries: Sequence[_Entry], batch: Batch) -> list[_Entry]:
+    def _hash(self, entries: Sequence[_Entry], batch: Batch) -> list[_Entry]:
         """Fill the batch, blocking, and return the entries that it has a part of."""
         for count, entry in enumerate(entries):
-            due, hashed_before, unchecked_before = (
-                entry.due,
-                len(batch.hashed),
-                len(batch.unchecked),
-            )
+            due, hashed, unchecked = entry.due, len(batch.hashed), len(batch.unchecked)
             batch.cursor, batch.units = entry.rest, due.units
             entry.has_ended = add_range(self._own_copy.reader, batch, entry.rest, self._clock)
-            entry.error = "".join(each.reason for each in batch.unchecked[unchecked_before:])
+            entry.error = "".join(each.reason for each in batch.unchecked[unchecked:])
             if not entry.has_ended:
-                has_begun = len(batch.hashed) > hashed_before
+                has_begun = len(batch.hashed) > hashed
                 return [*entries[: count + 1 if has_begun else count]]
         return [*entries]
 
@@ -292,26 +289,28 @@ class MigrationRound:
         No lock covers all kinds of definition, so an object that is created and dropped repeatedly
         can seem to differ. A replica may also have been replaced meanwhile.
         """
-        changed_entries = []
+        changed = []
         if entries[0].due.target.table == OBJECTS:
             await self._clock.sleep(CONFIRM_AFTER_S)
             for entry in entries:
                 watched = (
                     (entry.key, entry.mod) if entry.due.is_one_definition else (MIGRATION_KEY,)
                 )
-                is_different = any(map(entry.has_difference, findings.differences))
-                if is_different and await self._has_changed(*watched):
-                    changed_entries.append(entry)
-        before = self._ready_replicas
-        self._ready_replicas = await self._participants(before)
+                is_found = any(map(entry.has_difference, findings.differences))
+                if is_found and await self._has_changed(*watched):
+                    changed.append(entry)
+        before, self._ready_replicas = (
+            self._ready_replicas,
+            await self._participants(self._ready_replicas),
+        )
         nodes = entries[0].due.comparing - {self._node}
-        if not changed_entries and all(
+        if not changed and all(
             # The default "" equals no incarnation, so a replica that has dropped out is a change.
             self._ready_replicas.get(node, "") == before[node]
             for node in nodes
         ):
             return True
-        self._queue.extendleft(each for each in reversed(entries) if each not in changed_entries)
+        self._queue.extendleft(each for each in reversed(entries) if each not in changed)
         return False
 
     async def _has_changed(self, key: str, mod: Revision | None = None) -> bool:
@@ -356,25 +355,24 @@ class MigrationRound:
         """
         due = entry.due
         seen_on = (each.seen_on for each in (await read_suspects(self._store)).values())
-        group_of_node = {node: group for group in difference.groups for node in group}
+        sides = {node: group for group in difference.groups for node in group}
         origin = (
-            next((each for each in (due.origin, *seen_on) if each in group_of_node), None)
-            or self._node
+            next((each for each in (due.origin, *seen_on) if each in sides), None) or self._node
         )
-        equal_nodes = set(group_of_node.get(origin, ()))
-        if self._node in equal_nodes:
-            equal_nodes |= due.compared
+        equal = set(sides.get(origin, ()))
+        if self._node in equal:
+            equal |= due.compared
         if due.target.table == OBJECTS:
             what = f"the definition of {difference.rows[0].key} differs"
         else:
             what = f"the rows of {entry.table.name} differ"
         detail = f"{what} after {due.cause}"
-        await record_unreplicated(self._store, self._clock, origin, detail, equal=equal_nodes)
+        await record_unreplicated(self._store, self._clock, origin, detail, equal=equal)
         if due.target.until is not None:  # Rows cannot be compared under different definitions.
             _, schema, name = map(str, values_of(due.target.until))
-            rows_key = due_key(Range(TableName("", schema, name)))
-            self._queue = deque(each for each in self._queue if each.key != rows_key)
-            await self._store.txn(Txn((self._fence,), (Delete(rows_key),)))
+            rows = due_key(Range(TableName("", schema, name)))
+            self._queue = deque(each for each in self._queue if each.key != rows)
+            await self._store.txn(Txn((self._fence,), (Delete(rows),)))
 
     async def _save(self, entries: Sequence[_Entry]) -> None:
         """Store the entries' progress, or delete those that are done.

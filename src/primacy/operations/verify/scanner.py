@@ -54,21 +54,19 @@ def next_batch(
 ) -> Batch:
     """Hash from `cursor` on, blocking. Raises `Unavailable` if the server cannot be reached."""
     batch = Batch(cursor=cursor, units=units)
-    first_index = bisect_left(tables, cursor.table, key=lambda each: each.name)
-    empty_digests: dict[Range, Digest] = {}
-    for offset, table in enumerate(tables[first_index:]):
-        if offset % LOOK_AHEAD == 0:
-            next_tables = tables[first_index + offset :][:LOOK_AHEAD]
-            empty_digests = empty_tables(
-                reader, (Range(each.name) for each in next_tables if _is_tiny(each))
-            )
+    at = bisect_left(tables, cursor.table, key=lambda each: each.name)
+    empty: dict[Range, Digest] = {}
+    for count, table in enumerate(tables[at:]):
+        if count % LOOK_AHEAD == 0:
+            ahead = tables[at + count :][:LOOK_AHEAD]
+            empty = empty_tables(reader, (Range(each.name) for each in ahead if _is_tiny(each)))
         if batch.cursor is None or batch.cursor.table != table.name:
             batch.cursor = Range(table.name)
             batch.units = 0
         if table.obstacle:
             entry = Unchecked(table=str(table.name), reason=table.obstacle, is_lasting=True)
             batch.unchecked.append(entry)
-        elif not add_range(reader, batch, batch.cursor, clock, empty_digests.get(batch.cursor)):
+        elif not add_range(reader, batch, batch.cursor, clock, empty.get(batch.cursor)):
             return batch
         elif table.name.name and table.name not in ALL_DEFINITIONS and not table.is_system:
             batch.table_count += 1
@@ -103,13 +101,12 @@ def add_range(
             return False
         try:
             parts = [(rest, known, 0)] if known else scan(reader, rest, batch.units)
-            # Each part also gives the size for the next range, which goes straight into the batch.
             for part, digest, batch.units in parts:
                 batch.hashed.append((part, Outcome(digest=digest)))
                 batch.until_s = min(batch.until_s, clock.now_s() + BATCH_S)
                 batch.size_bytes += digest.size_bytes
-                is_whole_table = part == Range(part.table) and len(str(part.table)) < SHORT_NAME_MAX
-                batch.room_used += 1 / WHOLE_TABLES_PER_RANGE if is_whole_table else 1
+                is_short = part == Range(part.table) and len(str(part.table)) < SHORT_NAME_MAX
+                batch.room_used += 1 / WHOLE_TABLES_PER_RANGE if is_short else 1
                 batch.cursor = rest = Range(part.table, part.until, end)
                 if part.until != end and is_full():
                     return False

@@ -58,10 +58,8 @@ def is_due(situation: Situation) -> bool:
     if not (every_s := situation.every_s):
         return False
     summary = situation.summary
-    compared_copies = (
-        {(node, each.incarnation) for node, each in summary.nodes.items()} if summary else set()
-    )
-    if any((each.node, each.incarnation) not in compared_copies for each in situation.voteless):
+    tried = {(node, each.incarnation) for node, each in summary.nodes.items()} if summary else set()
+    if any((each.node, each.incarnation) not in tried for each in situation.voteless):
         return situation.steady_for_s >= min(every_s, CLONE_AFTER_S)
     if summary is None:
         return situation.steady_for_s >= min(every_s, FIRST_AFTER_S)

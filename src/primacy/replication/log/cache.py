@@ -26,10 +26,10 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
 
     def place_of(self, index: int) -> int:
         """Where record `index` begins in `data`."""
-        offset = 0
+        place = 0
         for _ in range(index - self.first):
-            offset += length_at(self.data, offset)
-        return offset
+            place += length_at(self.data, place)
+        return place
 
 
 class TailCache:
@@ -39,8 +39,8 @@ class TailCache:
         self._size_bytes_max = size_bytes_max
         self._size_bytes = 0
         self._chunks: list[Chunk] = []
-        """Oldest first. The first `_evicted_count` of them are evicted, and await their removal."""
-        self._evicted_count = 0
+        """Oldest first. The first `_dropped` of them are evicted, and await their removal."""
+        self._dropped = 0
         self._lock = threading.Lock()
 
     def add(self, chunk: Chunk) -> None:
@@ -48,17 +48,17 @@ class TailCache:
             chunks = self._chunks
             chunks.append(chunk)
             self._size_bytes += len(chunk.data) + CHUNK_OVERHEAD_BYTES
-            while self._size_bytes > self._size_bytes_max and self._evicted_count < len(chunks) - 1:
-                self._size_bytes -= len(chunks[self._evicted_count].data) + CHUNK_OVERHEAD_BYTES
-                self._evicted_count += 1
-            if self._evicted_count > len(chunks) // 2:  # Compact rarely, to keep appends cheap.
-                del chunks[: self._evicted_count]
-                self._evicted_count = 0
+            while self._size_bytes > self._size_bytes_max and self._dropped < len(chunks) - 1:
+                self._size_bytes -= len(chunks[self._dropped].data) + CHUNK_OVERHEAD_BYTES
+                self._dropped += 1
+            if self._dropped > len(chunks) // 2:  # Compact rarely, to keep appends cheap.
+                del chunks[: self._dropped]
+                self._dropped = 0
 
     def clear(self) -> None:
         with self._lock:
             self._chunks = []
-            self._evicted_count = 0
+            self._dropped = 0
             self._size_bytes = 0
 
     def read(self, after: int, *, bytes_max: int, until: int) -> bytes | None:
@@ -66,7 +66,7 @@ class TailCache:
 
         They fit into `bytes_max`, except that the first one is returned whatever its size.
         """
-        chunks = self._chunks_from(after + 1, bytes_max=bytes_max)
+        chunks = self._from(after + 1, bytes_max=bytes_max)
         if not chunks:
             return None
         pieces: list[bytes] = []
@@ -80,7 +80,7 @@ class TailCache:
             if len(piece) > free_bytes or chunk.last > until:
                 # Only a part of this chunk is wanted: at most `count` records that still fit.
                 count = until - max(after, chunk.first - 1)
-                piece = _leading_records(piece, free_bytes, count, is_first=not pieces)
+                piece = _whole(piece, free_bytes, count, is_first=not pieces)
                 pieces.append(piece)
                 break
             pieces.append(piece)
@@ -89,22 +89,22 @@ class TailCache:
 
     def header(self, index: int) -> tuple[Header, Chunk, int] | None:
         """Return a record's header, its chunk and its offset in the chunk, if it is cached."""
-        chunks = self._chunks_from(index, bytes_max=1)
+        chunks = self._from(index, bytes_max=1)
         if not chunks:
             return None
-        offset = chunks[0].place_of(index)
-        return header_at(chunks[0].data, offset), chunks[0], offset
+        place = chunks[0].place_of(index)
+        return header_at(chunks[0].data, place), chunks[0], place
 
-    def _chunks_from(self, index: int, *, bytes_max: int) -> list[Chunk]:
+    def _from(self, index: int, *, bytes_max: int) -> list[Chunk]:
         """Return the chunk that contains `index`, and about `bytes_max` of later chunks."""
         with self._lock:
             chunks = self._chunks
-            if not chunks or not chunks[self._evicted_count].first <= index <= chunks[-1].last:
+            if not chunks or not chunks[self._dropped].first <= index <= chunks[-1].last:
                 return []
-            chunk_number = bisect_right(chunks, index, lo=self._evicted_count, key=_first) - 1
-            selected = [chunks[chunk_number]]
+            place = bisect_right(chunks, index, lo=self._dropped, key=_first) - 1
+            selected = [chunks[place]]
             left_bytes = bytes_max
-            for chunk in islice(chunks, chunk_number + 1, None):
+            for chunk in islice(chunks, place + 1, None):
                 if left_bytes <= 0:
                     break
                 selected.append(chunk)
@@ -116,13 +116,12 @@ def _first(chunk: Chunk) -> int:
     return chunk.first
 
 
-def _leading_records(data: bytes, bytes_max: int, count: int, *, is_first: bool) -> bytes:
+def _whole(data: bytes, bytes_max: int, count: int, *, is_first: bool) -> bytes:
     """Return up to `count` leading records within `bytes_max`, and at least one if `is_first`."""
     end = 0
     for taken in range(count):
         length = length_at(data, end)
-        may_exceed_limit = is_first and taken == 0
-        if not length or (end + length > bytes_max and not may_exceed_limit):
+        if not length or (end + length > bytes_max and (taken or not is_first)):
             break
         end += length
     return data[:end]

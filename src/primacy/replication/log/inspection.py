@@ -131,7 +131,7 @@ def verify(directory: Path) -> Report:
     records = 0
     for head in heads:
         is_last = head is heads[-1]
-        scanned, report = _verify_file(directory, head, end, is_last=is_last)
+        scanned, report = _verified(directory, head, end, is_last=is_last)
         reports.append(report)
         records += report.records
         end = scanned.end
@@ -143,7 +143,7 @@ def verify(directory: Path) -> Report:
     return Report(str(directory), reports, first, str(end), str(gtids), records)
 
 
-def _verify_file(
+def _verified(
     directory: Path, head: Head, before: Point, *, is_last: bool
 ) -> tuple[Scanned, FileReport]:
     """Check one file, which must continue from the record `before`. Damage is not raised."""
@@ -190,14 +190,12 @@ def records(directory: Path, *, after: int = 0, file: str | None = None) -> Iter
     names = [file_path(directory, head.number).name for head in heads]
     if file is not None and file not in names:
         raise NotFound(f"{directory} has no file {file}", hint=f"It has {names[0]} to {names[-1]}.")
-    for file_position, head in enumerate(heads):
+    for place, head in enumerate(heads):
         path = file_path(directory, head.number)
         is_wanted = file is None or path.name == file
-        ends_before_start = (
-            file_position + 1 < len(heads) and heads[file_position + 1].before.index <= after
-        )
-        if is_wanted and not ends_before_start:
-            yield from _records_of(path, head, after, is_last=file_position + 1 == len(heads))
+        is_before = place + 1 < len(heads) and heads[place + 1].before.index <= after
+        if is_wanted and not is_before:
+            yield from _records_of(path, head, after, is_last=place + 1 == len(heads))
 
 
 def _records_of(path: Path, head: Head, after: int, *, is_last: bool) -> Iterator[Found]:

@@ -322,32 +322,24 @@ class Log(LogReader):
             point = self.point(after)
             if point is None:
                 raise Purged(after=after, first=self.first)
-            kept_segments = [each for each in self._segments if each.head.before.index <= after]
-            last_segment = kept_segments[-1]
-            offset = next(
-                (each.file_offset for each in frames(last_segment, after + 1)),
-                last_segment.end_offset,
-            )
-            sparse_index = (
-                last_segment.index.until(offset) if last_segment.index is not None else None
-            )
-            removed_segments = self._segments[len(kept_segments) :]
+            kept = [each for each in self._segments if each.head.before.index <= after]
+            last = kept[-1]
+            offset = next((each.file_offset for each in frames(last, after + 1)), last.end_offset)
+            index = last.index.until(offset) if last.index is not None else None
+            gone = self._segments[len(kept) :]
             with needing_space(self.directory):
                 self._holds.lower(after)  # Holders will need the records that replace the tail.
             with self._state:  # First, so that no new read starts on the removed records.
-                self._segments = [
-                    *kept_segments[:-1],
-                    Segment(last_segment.path, last_segment.head, offset, sparse_index),
-                ]
+                self._segments = [*kept[:-1], Segment(last.path, last.head, offset, index)]
                 self._spans = [span for span in self._spans if span.first <= after]
                 self._newest.clear()
                 self.end = self.durable = point
                 self.cut_count += 1
             with self._poisoning():
-                for segment in reversed(removed_segments):
+                for segment in reversed(gone):
                     remove_file(segment.path)
                 self._tail.close()
-                self._tail = Tail.of_old(last_segment.path, last_segment.head, cut_offset=offset)
+                self._tail = Tail.of_old(last.path, last.head, cut_offset=offset)
         cut_records = end.index - after
         self._events(Event("log-cut", {"end": str(point.position), "cut_records": cut_records}))
 
@@ -385,27 +377,27 @@ class Log(LogReader):
         with self._writing:
             self._check_usable()
             hold_indexes = [*self._holds.indexes.values(), *archive_holds(self.directory)]
-            last_purgeable_index = min([before_index - 1, *hold_indexes])
+            needed = min([before_index - 1, *hold_indexes])
             left_bytes = self.size_bytes
-            removed_segments: list[Segment] = []
+            gone: list[Segment] = []
             for segment, successor in zip(self._segments, self._segments[1:], strict=False):
                 left_bytes -= segment.end_offset
-                if successor.head.before.index > last_purgeable_index or left_bytes < keep_bytes:
+                if successor.head.before.index > needed or left_bytes < keep_bytes:
                     break
-                removed_segments.append(segment)
-            if not removed_segments:
+                gone.append(segment)
+            if not gone:
                 return 0
             self._write_holds()
             with self._state:
-                self._segments = self._segments[len(removed_segments) :]
+                self._segments = self._segments[len(gone) :]
             with self._poisoning():
-                for segment in removed_segments:
+                for segment in gone:
                     remove_file(segment.path)
             self._write_holds()  # Retry, in case the disk was full before.
-        freed_bytes = sum(segment.end_offset for segment in removed_segments)
+        freed_bytes = sum(segment.end_offset for segment in gone)
         fields: dict[str, Value] = {
             "first": str(self.first.position),
-            "files": len(removed_segments),
+            "files": len(gone),
             "freed_bytes": freed_bytes,
         }
         self._events(Event("log-purged", fields))

@@ -131,15 +131,14 @@ class LogReader:
 
     def _point(self, seen: Seen, index: int) -> Point | None:
         first = seen.segments[0].head.before
-        for known_point in (seen.end, self.durable, first):
-            if known_point.index == index:
-                return known_point
+        for known in (seen.end, self.durable, first):
+            if known.index == index:
+                return known
         if not first.index < index <= seen.end.index:
             return None
         cached = self._newest.header(index)
         if cached is not None:
-            header, _, _ = cached
-            return header.point
+            return cached[0].point
         for frame in frames(_segment_of(seen, index), index):
             return header_at(frame.data, frame.begin).point
         return None
@@ -167,8 +166,8 @@ class LogReader:
             place = self._place_of(seen, index + 1)
             if place is None:
                 return 0 if index >= seen.end.index else _size_of(seen.segments)
-            later_segments = [each for each in seen.segments if each.path.name >= place.file]
-            return _size_of(later_segments) - place.offset
+            behind = [each for each in seen.segments if each.path.name >= place.file]
+            return _size_of(behind) - place.offset
 
         return self._retrying_lookup(read) or 0
 
@@ -179,7 +178,7 @@ class LogReader:
         if `after` precedes `first`, `Conflict` if it is past the end or the log was truncated
         during the read, and `Corrupt` if the next record is damaged.
         """
-        seen = self._snapshot()
+        seen = self._seen()
         first = seen.segments[0].head.before
         end = seen.end
         last = end.index if until is None else min(until, end.index)
@@ -196,8 +195,8 @@ class LogReader:
             data = self._newest.read(after, bytes_max=bytes_max, until=last)
             if data is None:
                 segment = _segment_of(seen, after + 1)
-                unverified = collect(segment, after, last=last, bytes_max=bytes_max)
-                data = intact_prefix(segment, after, unverified)
+                found = collect(segment, after, last=last, bytes_max=bytes_max)
+                data = intact_prefix(segment, after, found)
         except (Corrupt, FileNotFoundError) as error:
             self._check_uncut(seen)
             if isinstance(error, Corrupt):
@@ -206,7 +205,7 @@ class LogReader:
         self._check_uncut(seen)
         return data
 
-    def _snapshot(self) -> Seen:
+    def _seen(self) -> Seen:
         with self._state:
             return Seen(self.cut_count, self.end, self._segments)
 
@@ -218,7 +217,7 @@ class LogReader:
     def _retrying_lookup(self, read: Callable[[Seen], T]) -> T | None:
         """Run a lookup, retrying after a concurrent truncation. None if the file was purged."""
         while True:
-            seen = self._snapshot()
+            seen = self._seen()
             try:
                 result: T | None = read(seen)
             except FileNotFoundError:

@@ -70,39 +70,37 @@ def file_numbers(directory: Path) -> list[int]:
 def create_file(directory: Path, number: int, *, before: Point, gtids: GtidSet) -> Head:
     """Create a segment file. A crash leaves either a `.new` file or the complete one."""
     salt = secrets.randbits(64)
-    gtid_record = encode_local(Kind.GTID_LIST, str(gtids).encode(), at=before)
+    listed = encode_local(Kind.GTID_LIST, str(gtids).encode(), at=before)
     prefix_crc = zlib.crc32(_PREFIX.pack(MAGIC, VERSION))
-    point_fields = (before.epoch, before.index, before.chain)
-    fixed_bytes = _HEAD.pack(
-        MAGIC, VERSION, prefix_crc, number, *point_fields, salt, len(gtid_record)
-    )
-    fixed_bytes += zlib.crc32(fixed_bytes).to_bytes(4, "little")
+    place = (before.epoch, before.index, before.chain)
+    fixed = _HEAD.pack(MAGIC, VERSION, prefix_crc, number, *place, salt, len(listed))
+    fixed += zlib.crc32(fixed).to_bytes(4, "little")
     path = file_path(directory, number)
     try:
-        replace_file(path, [fixed_bytes, gtid_record])
+        replace_file(path, [fixed, listed])
     except OSError:
         path.with_name(path.name + ".new").unlink(missing_ok=True)
         raise
-    return Head(number, before, gtids, salt, len(fixed_bytes) + len(gtid_record))
+    return Head(number, before, gtids, salt, len(fixed) + len(listed))
 
 
 def read_head(path: Path, number: int) -> Head:
     """Read a file's header. Raises `Corrupt` if damaged, or `Rejected` for a newer version."""
     with path.open("rb") as file:
-        fixed_bytes = file.read(_HEAD_BYTES)
-        stored_number, epoch, index, chain, salt, length = _fixed_part(path, fixed_bytes)
-        if stored_number != number:
-            raise corrupt(path, _PREFIX.size + 4, f"the header has the file number {stored_number}")
+        fixed = file.read(_HEAD_BYTES)
+        stored, epoch, index, chain, salt, length = _fixed_part(path, fixed)
+        if stored != number:
+            raise corrupt(path, _PREFIX.size + 4, f"the header has the file number {stored}")
         if length > HEAD_BYTES_MAX:
             raise corrupt(path, _HEAD.size - 4, f"the header declares {length} bytes")
-        gtid_record = file.read(length)
-    if length_at(gtid_record, 0) != length or not is_sound(gtid_record, 0, length):
+        listed = file.read(length)
+    if length_at(listed, 0) != length or not is_sound(listed, 0, length):
         raise corrupt(path, _HEAD_BYTES, "the GTID list in its header is damaged")
-    header = header_at(gtid_record)
+    header = header_at(listed)
     before = Point(Epoch(epoch), index, chain)
     if header.kind is not Kind.GTID_LIST or header.point != before:
         raise corrupt(path, _HEAD_BYTES, "the GTID list in its header belongs to another file")
-    gtids = GtidSet.parse(gtid_record[HEADER_BYTES:].decode())
+    gtids = GtidSet.parse(listed[HEADER_BYTES:].decode())
     return Head(number, before, gtids, salt, _HEAD_BYTES + length)
 
 
@@ -167,13 +165,13 @@ def durable_by_marks(data: bytes, offset: int, salt: int) -> int:
 
     Marks are found by their salt, since record boundaries are unknown after damage.
     """
-    salt_bytes = salt.to_bytes(8, "little")
-    durable_offset = 0
-    while (salt_offset := data.find(salt_bytes, offset)) >= 0:
+    wanted = salt.to_bytes(8, "little")
+    furthest = 0
+    while (salt_offset := data.find(wanted, offset)) >= 0:
         # In a mark, the salt follows 8 bytes of length and checksum.
-        durable_offset = max(durable_offset, mark_at(data, salt_offset - 8, salt) or 0)
+        furthest = max(furthest, mark_at(data, salt_offset - 8, salt) or 0)
         offset = salt_offset + 1
-    return durable_offset
+    return furthest
 
 
 def corrupt(path: Path, offset: int, what: str) -> Corrupt:

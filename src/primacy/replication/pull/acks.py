@@ -77,14 +77,13 @@ class Acks(Generic[T]):
         self._acknowledged = 0
         self._reports: dict[NodeId, _Report] = {}
         self._waiting: deque[tuple[int, T]] = deque()
-        """The log index and the waiter of each commit that has not been released, oldest first."""
 
     # State changes
 
     def persisted(self, index: int) -> None:
         """The primary's own log is durable up to `index`."""
         self._durable = max(self._durable, index)
-        self._recount()
+        self._count()
 
     def report(self, member: Member, epoch: Epoch, *, received: int, applied: int) -> None:
         """Record a replica's progress, unless it was reported in another epoch.
@@ -95,7 +94,7 @@ class Acks(Generic[T]):
         if epoch != self.epoch:
             return
         self._reports[member.node] = _Report(member.incarnation, received, min(applied, received))
-        self._recount()
+        self._count()
 
     def withdraw(self, member: Member, *, received: int) -> bool:
         """Discard the report of a replica that has stopped acknowledging. Returns whether it did.
@@ -117,7 +116,7 @@ class Acks(Generic[T]):
     def forget(self, node: NodeId) -> None:
         """Discard a node's report unconditionally, as an exclusion requires."""
         if self._reports.pop(node, None) is not None:
-            self._recount()
+            self._count()
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
         """Set the requirement.
@@ -133,7 +132,7 @@ class Acks(Generic[T]):
                 hint="Update the durability record first.",
             )
         self.requirement = to
-        self._recount()
+        self._count()
 
     def open(self) -> None:
         """Start releasing commits.
@@ -152,15 +151,15 @@ class Acks(Generic[T]):
                 hint="Set that first.",
             )
         self._is_open = True
-        self._recount()
+        self._count()
 
     def close(self) -> list[T]:
         """Close permanently. Returns the remaining waiters in order; their outcome is unknown."""
         self._is_closed = True
         self._is_open = False
-        waiters = [waiter for _, waiter in self._waiting]
+        left = [waiter for _, waiter in self._waiting]
         self._waiting.clear()
-        return waiters
+        return left
 
     # Waiting commits
 
@@ -179,13 +178,13 @@ class Acks(Generic[T]):
 
     def released(self) -> list[T]:
         """Remove and return the waiters whose commits are acknowledged, in order."""
-        waiters: list[T] = []
+        done: list[T] = []
         if not self._is_open:
-            return waiters
+            return done
         waiting = self._waiting
         while waiting and waiting[0][0] <= self._acknowledged:
-            waiters.append(waiting.popleft()[1])
-        return waiters
+            done.append(waiting.popleft()[1])
+        return done
 
     # Queries
 
@@ -213,25 +212,21 @@ class Acks(Generic[T]):
             return self._durable
         if requirement.acks > len(self._reports):
             return 0
-        indexes = sorted(map(_PROGRESS[requirement.ack_on], self._reports.values()))
-        return min(self._durable, indexes[-requirement.acks])  # The k-th highest.
+        counts = sorted(map(_PROGRESS[requirement.ack_on], self._reports.values()))
+        return min(self._durable, counts[-requirement.acks])  # The k-th highest.
 
     def first_to_receive(self) -> tuple[int, list[NodeId]] | None:
         """The highest index that enough replicas have received, and as many replicas that have it.
 
         It is None unless commits wait for some of the replicas to receive them.
         """
-        requirement, reports = self.requirement, self._reports
-        if (
-            requirement is None
-            or requirement.ack_on != "received"
-            or not 0 < requirement.acks <= len(reports)
-        ):
+        asked, reports = self.requirement, self._reports
+        if asked is None or asked.ack_on != "received" or not 0 < asked.acks <= len(reports):
             return None
-        nodes = sorted(reports, key=lambda node: reports[node].received)[-requirement.acks :]
+        nodes = sorted(reports, key=lambda node: reports[node].received)[-asked.acks :]
         return reports[nodes[0]].received, nodes
 
-    def _recount(self) -> None:
+    def _count(self) -> None:
         """Recompute `acknowledged` after a change of the reports or the requirement."""
         if self._is_open and self.requirement is not None:
             self._acknowledged = self.held(self.requirement)

@@ -139,10 +139,10 @@ class Receiver:
         """Whether commits may be waiting for this node to apply them."""
         self._acknowledges = False
         self._applied = ORIGIN_POINT
-        self._caught_up_as_of_s = -math.inf
+        self._level_as_of_s = -math.inf
         """The latest time as of which this log is known to contain all of the primary's log."""
         self._target: _Target | None = None
-        self._connection: UpstreamConnection | None = None
+        self._pull: UpstreamConnection | None = None
         self._task: asyncio.Task[None] | None = None
         self._tasks = asyncio.TaskGroup()
         self._writer = LogWriter(clock, may_block)
@@ -185,7 +185,7 @@ class Receiver:
             return
         await self.stop()
         if previous is None or previous.following.epoch != following.epoch:
-            self._caught_up_as_of_s = -math.inf
+            self._level_as_of_s = -math.inf
         self._target = target
         self._acknowledges = acknowledge
         self._status = ReceiverStatus(
@@ -198,8 +198,8 @@ class Receiver:
     async def stop(self) -> Point:
         """Stop receiving, wait for pending writes, and return the log's final durable end."""
         task, self._task = self._task, None
-        if self._connection is not None:
-            self._connection.silence()
+        if self._pull is not None:
+            self._pull.silence()
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -212,29 +212,29 @@ class Receiver:
         """Set whether later reports count as acknowledgements at the upstream."""
         if wanted != self._acknowledges:
             self._acknowledges = wanted
-            if self._connection is not None:
-                self._connection.step(Switched(wanted))
+            if self._pull is not None:
+                self._pull.step(Switched(wanted))
 
     def hurry(self, until_s: float) -> None:
         """Ask the upstream to send each record at once, until the given time."""
-        if self._connection is not None:
-            self._connection.step(Hurried(until_s))
+        if self._pull is not None:
+            self._pull.step(Hurried(until_s))
 
     def applied(self, point: Point) -> None:
         """Report that the database has durably applied everything up to `point`."""
         self._applied = point
-        if self._connection is not None:
-            self._connection.step(Applied(point))
+        if self._pull is not None:
+            self._pull.step(Applied(point))
 
     @property
     def status(self) -> ReceiverStatus:
         latest, durable = self._status, self._log.durable
-        missing_count = latest.source_end.index - durable.index
+        missing = latest.source_end.index - durable.index
         return replace(
             latest,
             received=durable,
             applied=self._applied,
-            lag=replace(latest.lag, transactions=missing_count) if missing_count > 0 else LEVEL,
+            lag=replace(latest.lag, transactions=missing) if missing > 0 else LEVEL,
             acknowledges=self._acknowledges and latest.state is not ReceiverState.STOPPED,
         )
 
@@ -249,40 +249,38 @@ class Receiver:
     # Reconnection
 
     async def _keep_following(self, target: _Target) -> None:
-        backoff = Backoff(self._limits)
+        pauses = Backoff(self._limits)
         while True:
             ending = await self._follow_once(target)
             if self._status.state is ReceiverState.STREAMING:
-                backoff.streamed()
+                pauses.streamed()
             if not self._should_retry(ending):
                 return
-            await self._clock.sleep(backoff.after(ending) * (0.5 + self._rng.random()))
+            await self._clock.sleep(pauses.after(ending) * (0.5 + self._rng.random()))
 
     def _should_retry(self, ending: Ending) -> bool:
         """Update the status after a session has ended, and return whether to retry."""
         name = self._status.upstream
         match ending:
             case Lost(reason):
-                self._set_state(ReceiverState.CONNECTING, reason)
+                self._show(ReceiverState.CONNECTING, reason)
             case IsBehind(source_end):
                 reason = f"{name} ends at {source_end.position}, this log at "
-                self._set_state(
-                    ReceiverState.CONNECTING, f"{reason}{self._log.end.position}: it waits"
-                )
+                self._show(ReceiverState.CONNECTING, f"{reason}{self._log.end.position}: it waits")
             case WasRefused(refusal, reason):
-                self._set_state(ReceiverState.REJECTED, reason)
+                self._show(ReceiverState.REJECTED, reason)
                 self._status = replace(self._status, refusal=refusal)
             case HasDiverged(common, own_end, source_end, damage):
                 where = "no retained record" if common is None else str(common.position)
                 where = f"what cannot be read here any more: {damage}" if damage else where
                 reason = f"this log ({own_end.position}) and that of {name} ({source_end.position})"
-                self._set_state(ReceiverState.DIVERGED, f"{reason} share {where}")
+                self._show(ReceiverState.DIVERGED, f"{reason} share {where}")
                 self._status = replace(self._status, parted=ending)
             case WasPurged(first, damage):
                 reason = f"{name} has removed everything up to {first.position}, this log ends at "
                 if damage:
                     reason = f"{name} cannot read what follows ({damage}), this log ends at "
-                self._set_state(ReceiverState.PURGED, f"{reason}{self._log.end.position}")
+                self._show(ReceiverState.PURGED, f"{reason}{self._log.end.position}")
                 self._status = replace(self._status, purged=first)
             case _:
                 assert_never(ending)
@@ -302,7 +300,7 @@ class Receiver:
             limits=self._limits,
             now_s=self._clock.now_s(),
         )
-        self._connection = UpstreamConnection(
+        self._pull = UpstreamConnection(
             session,
             log,
             self._writer,
@@ -313,10 +311,10 @@ class Receiver:
             on_source_status=self._on_source_status,
         )
         try:
-            return await self._connection.run(target.address, self._network)
+            return await self._pull.run(target.address, self._network)
         finally:
-            self._connection.silence()
-            self._connection = None
+            self._pull.silence()
+            self._pull = None
 
     async def _sync(self) -> None:
         """Sync any records left by an interrupted batch, and report the durable point.
@@ -330,30 +328,29 @@ class Receiver:
     def _on_source_status(self, source_status: Welcome | Beat, asked_at_s: float) -> None:
         """Update the lag, freshness and path from a `Welcome` or `Beat`.
 
-        `asked_at_s` is a local time before the upstream read the end of its log. Each message says
-        that the primary had nothing beyond `end` at a certain time. Once this log has reached that
-        `end`, it has caught up as of that time. This is checked for the previous message and for
-        this one.
+        `asked_at_s` is a local time before the upstream read the end of its log. This log is as
+        fresh as an end that the upstream has reported once it reaches that end, which is checked
+        for the previous message and for this one.
         """
         target = self._target
         if target is None:
             return
-        end, previous_status = self._log.end, self._status
-        if end.index >= previous_status.source_end.index:
-            self._caught_up_as_of_s = max(self._caught_up_as_of_s, previous_status.as_of_s)
+        end, before = self._log.end, self._status
+        if end.index >= before.source_end.index:
+            self._level_as_of_s = max(self._level_as_of_s, before.as_of_s)
         as_of_s = asked_at_s - source_status.age_s
-        missing_count = max(0, source_status.end.index - end.index)
-        if not missing_count:
-            self._caught_up_as_of_s = max(self._caught_up_as_of_s, as_of_s)
-        lag = Lag(missing_count)
+        missing = max(0, source_status.end.index - end.index)
+        if not missing:
+            self._level_as_of_s = max(self._level_as_of_s, as_of_s)
+        lag = Lag(missing)
         match source_status:
             case Welcome():
-                self._set_state(ReceiverState.STREAMING, "")
+                self._show(ReceiverState.STREAMING, "")
             case Beat():
                 self.is_apply_awaited = source_status.awaits_applied
                 lag = (
-                    Lag(missing_count, source_status.size_bytes, source_status.delay_s)
-                    if missing_count
+                    Lag(missing, source_status.size_bytes, source_status.delay_s)
+                    if missing
                     else LEVEL
                 )
         hop = Hop(target.following.node, lag.transactions, lag.size_bytes, lag.delay_s)
@@ -365,10 +362,10 @@ class Receiver:
             path=(*source_status.path, hop),
         )
         self._on_source_epoch(
-            SourceEpoch(target.following.epoch, self._status.path, self._caught_up_as_of_s)
+            SourceEpoch(target.following.epoch, self._status.path, self._level_as_of_s)
         )
 
-    def _set_state(self, state: ReceiverState, reason: str) -> None:
+    def _show(self, state: ReceiverState, reason: str) -> None:
         """Set the state, and emit an event if it or its reason has changed."""
         previous = self._status
         if (previous.state, previous.reason) != (state, reason):

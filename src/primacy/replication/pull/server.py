@@ -13,7 +13,7 @@ lags, a thread reads the log. Reports go to `on_report`, where the primary count
 
 A *receiver* is a replica's end of a connection. A *point* identifies a record, including its index.
 A *beat* is a periodic message with the log's end and the receiver's lag. A *hold* keeps the log
-from being purged while a receiver needs it; `_retention` manages the holds.
+from being purged while a receiver needs it; `_kept` manages the holds.
 """
 
 import asyncio
@@ -128,7 +128,7 @@ class PullServer:
         self._source_epoch: SourceEpoch | None = None
         self._excluded: set[NodeId] = set()
         self._clients: dict[Link, Client] = {}
-        self._frame_cache = FrameCache(self._limits.recent_bytes)
+        self._recent = FrameCache(self._limits.recent_bytes)
         self._growth = Growth(log.end.index, clock.now_s())
         """When the log reached each index, from which the receivers' lag is computed."""
         self._cut_count = log.cut_count
@@ -138,8 +138,8 @@ class PullServer:
         self._readers = ThreadPoolExecutor(READERS, "pull-read")
         kept_s = self._limits.held_s
         now_s = clock.now_s()
-        self._retention = Retention(log, self._readers, kept_s=kept_s, now_s=now_s, events=events)
-        self._release_task: asyncio.Task[None] | None = None
+        self._kept = Retention(log, self._readers, kept_s=kept_s, now_s=now_s, events=events)
+        self._releasing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "PullServer":
         """Start listening. Raises `Rejected` if the address is in use."""
@@ -147,9 +147,8 @@ class PullServer:
             self._listen, lambda: Link(self), name="pull", events=self._events
         )
         await self._tasks.__aenter__()
-        self._release_task = self._tasks.create_task(
-            self._retention.release_overdue(self._connected_holders, self._clock),
-            name="pull-release",
+        self._releasing = self._tasks.create_task(
+            self._kept.release_overdue(self._held, self._clock), name="pull-release"
         )
         return self
 
@@ -162,8 +161,8 @@ class PullServer:
         if self._server is not None:
             self._server.close()
         self._end_all("the server is stopping")
-        if self._release_task is not None:
-            self._release_task.cancel()
+        if self._releasing is not None:
+            self._releasing.cancel()
         try:
             await self._tasks.__aexit__(kind, error, trace)
         finally:
@@ -191,13 +190,13 @@ class PullServer:
         """Stop serving. On return, no receiver is attached and no further report is passed on."""
         self._source_epoch = self.needed = None
         self._end_all(f"{self._identity.node} no longer serves this epoch")
-        self._frame_cache.clear()
+        self._recent.clear()
 
     def _reset_caches(self) -> None:
         """Discard lag samples and cached frames, which may belong to another history."""
         self._cut_count = self._log.cut_count
         self._growth = Growth(self._log.end.index, self._clock.now_s())
-        self._frame_cache.clear()
+        self._recent.clear()
 
     def _is_uncut(self) -> bool:
         """If the log was truncated, end all sessions and return False."""
@@ -214,7 +213,7 @@ class PullServer:
             return  # These records have been truncated since.
         self._growth.grew(end.index, len(data), self._clock.now_s())
         if self._clients and len(data) <= self._limits.batch_bytes:
-            self._frame_cache.add(data, after=after, end=end.index)
+            self._recent.add(data, after=after, end=end.index)
         for client in list(self._clients.values()):
             self._step(client, Grew(end.index))
 
@@ -264,7 +263,7 @@ class PullServer:
         """Start a session for a new connection, or refuse it if there are too many."""
         if len(self._clients) >= self._limits.receivers_max:
             reason = f"{self._identity.node} has {len(self._clients)} connections already"
-            self._log_refusal(link.peer, reason)
+            self._refused(link.peer, reason)
             link.send(message_frame(Refused(refusal=Refusal.FULL, reason=reason)))
             link.end()
             return
@@ -310,7 +309,7 @@ class PullServer:
         pieces_left = PIECES_MAX
         while next_event is not None:
             effects = client.session.step(self._clock.now_s(), next_event)
-            next_event = self._perform(client, effects, may_use_cache=pieces_left > 0)
+            next_event = self._perform(client, effects, is_level=pieces_left > 0)
             pieces_left -= 1
         self._schedule(client)
 
@@ -322,12 +321,12 @@ class PullServer:
             client.link.wake_in(wake_at_s - self._clock.now_s())
 
     def _perform(
-        self, client: Client, effects: Sequence[SourceEffect], *, may_use_cache: bool = False
+        self, client: Client, effects: Sequence[SourceEffect], *, is_level: bool = False
     ) -> Fetched | None:
         """Perform effects. Returns the session's next event if a fetch hit the cache.
 
-        `may_use_cache` is false after `PIECES_MAX` frames in a row, so that one receiver cannot
-        occupy the event loop. A thread then reads the records.
+        `is_level` allows the use of the cache. It is false after `PIECES_MAX` frames in a row, so
+        that one receiver cannot occupy the event loop. A thread then reads the records.
         """
         fetched: Fetched | None = None
         for effect in effects:
@@ -337,11 +336,11 @@ class PullServer:
                 case ReadPoints():
                     self._tasks.create_task(self._read_points(client, effect.indexes))
                 case Fetch():
-                    fetched = self._fetch(client, effect, may_use_cache=may_use_cache)
+                    fetched = self._fetch(client, effect, is_level=is_level)
                 case SendBeat():
-                    self._send_beat(client)
+                    self._beat(client)
                 case Counted():
-                    self._pass_on_report(client, effect.report)
+                    self._count(client, effect.report)
                 case Close():
                     self._forget(client, effect)
                 case _:
@@ -360,28 +359,28 @@ class PullServer:
 
         def read_points() -> tuple[PointsRead, int]:
             points = tuple(log.point(index) for index in indexes)
-            lacking_bytes = (
+            lacking = (
                 0
                 if receiver_end >= offered_end
                 else log.bytes_after(receiver_end) - log.bytes_after(offered_end)
             )
-            return PointsRead(log.first, log.end, points), lacking_bytes
+            return PointsRead(log.first, log.end, points), lacking
 
         loop = asyncio.get_running_loop()
         try:
-            result, lacking_bytes = await loop.run_in_executor(self._readers, read_points)
+            result, lacking = await loop.run_in_executor(self._readers, read_points)
         except (PrimacyError, OSError) as error:
-            self._end_after_read_error(client, error)
+            self._unreadable(client, error)
             return
         if not self._is_uncut() or client.link not in self._clients:
             return
-        client.lacking_bytes = lacking_bytes
+        client.lacking_bytes = lacking
         was_streaming = client.session.is_streaming
         self._step(client, result)
         if client.session.is_streaming and not was_streaming:
-            self._start_streaming(client)
+            self._began(client)
 
-    def _start_streaming(self, client: Client) -> None:
+    def _began(self, client: Client) -> None:
         """Register a streaming session, and close any stale one from the same node."""
         member = client.session.member
         if member is None:
@@ -390,7 +389,7 @@ class PullServer:
             rival = other.session.member
             if other is not client and rival is not None and rival.node == member.node:
                 self._end(other, f"{member.node} has connected again", None)
-        self._update_hold(client)
+        self._hold(client)
         self._emit(
             "pull-attached",
             node=member.node,
@@ -398,13 +397,13 @@ class PullServer:
             index=client.session.sent,
         )
 
-    def _fetch(self, client: Client, fetch: Fetch, *, may_use_cache: bool) -> Fetched | None:
+    def _fetch(self, client: Client, fetch: Fetch, *, is_level: bool) -> Fetched | None:
         """Send the next records from the cache, or start a read in a thread and return None."""
-        piece = self._frame_cache.after(fetch.after) if may_use_cache else None
+        piece = self._recent.after(fetch.after) if is_level else None
         if piece is None:
             self._tasks.create_task(self._read(client, fetch))
             return None
-        return self._send_records(client, piece.frame, Fetched(piece.end, piece.size_bytes))
+        return self._sent(client, piece.frame, Fetched(piece.end, piece.size_bytes))
 
     async def _read(self, client: Client, fetch: Fetch) -> None:
         """Read the next records in a thread and send them, or tell the session why not."""
@@ -422,23 +421,23 @@ class PullServer:
             self._step(client, FetchedNothing(error.first))
             return
         except (PrimacyError, OSError) as error:
-            self._end_after_read_error(client, error)
+            self._unreadable(client, error)
             return
         if not self._is_uncut() or client.link not in self._clients:
             return
         if not frame:
             self._end(client, f"the log after {fetch.after} was truncated", None)
             return
-        self._step(client, self._send_records(client, frame, Fetched(end, size_bytes)))
+        self._step(client, self._sent(client, frame, Fetched(end, size_bytes)))
 
-    def _end_after_read_error(self, client: Client, error: PrimacyError | OSError) -> None:
+    def _unreadable(self, client: Client, error: PrimacyError | OSError) -> None:
         """End a session after a failed read. If the log is damaged, tell the receiver so first."""
         if damage := damage_in(error):
             self.counts.damage = damage
             self._step(client, FetchedNothing(self._log.end, damage))
         self._end(client, f"the log cannot be read: {error}", None)
 
-    def _send_records(self, client: Client, frame: bytes, fetched: Fetched) -> Fetched:
+    def _sent(self, client: Client, frame: bytes, fetched: Fetched) -> Fetched:
         """Send a frame of records, at once or in a batch, and return `fetched` for the session."""
         if client.may_wait(self.needed):
             client.link.send_within(frame, self._limits.collect_s)
@@ -447,11 +446,11 @@ class PullServer:
         self.counts.sent_bytes += fetched.size_bytes
         return fetched
 
-    def _send_beat(self, client: Client) -> None:
+    def _beat(self, client: Client) -> None:
         served = self._source_epoch
         if served is None:
             return
-        self._update_hold(client)
+        self._hold(client)
         lag = client.lag(self._growth, self._clock.now_s())
         report = client.session.last_report
         beat = Beat(
@@ -465,7 +464,7 @@ class PullServer:
         )
         client.link.send(message_frame(beat))
 
-    def _pass_on_report(self, client: Client, report: Report) -> None:
+    def _count(self, client: Client, report: Report) -> None:
         """Pass a report to the owner, and send any batched records if a reader now awaits them."""
         member, served = client.session.member, self._source_epoch
         if not report.may_wait:
@@ -488,36 +487,36 @@ class PullServer:
             return
         hello = client.session.hello
         if client.is_held and hello is not None:
-            self._retention.left(hello.node, self._clock.now_s())
+            self._kept.left(hello.node, self._clock.now_s())
         peer_name = hello.node if hello is not None else client.link.peer
         if client.is_held:
             self.counts.ended += 1
             self._emit("pull-detached", node=peer_name, why=close.reason[:300])
         else:
-            self._log_refusal(peer_name, close.reason)
+            self._refused(peer_name, close.reason)
         if close.has_final_message:
             client.link.end()
         else:
             client.link.abort()
 
-    def _log_refusal(self, peer_name: str, reason: str) -> None:
+    def _refused(self, peer_name: str, reason: str) -> None:
         self.counts.refused += 1
         self._emit("pull-refused", who=peer_name, why=reason[:300])
 
     # Retention
 
-    def _update_hold(self, client: Client) -> None:
+    def _hold(self, client: Client) -> None:
         """Retain the records that the receiver needs, now or after it reconnects."""
         hello, report = client.session.hello, client.session.last_report
         if hello is not None:
             client.is_held = True
             # The records after `held` are retained now, and those after `index` are needed.
-            held = self._retention.behind(hello.node)
+            held = self._kept.behind(hello.node)
             index = needed_behind(hello, report, self._log.first, held)
             if index != held or report is None:
-                self._tasks.create_task(self._retention.keep(hello.node, index))
+                self._tasks.create_task(self._kept.keep(hello.node, index))
 
-    def _connected_holders(self) -> set[NodeId]:
+    def _held(self) -> set[NodeId]:
         """The connected receivers that have a retention hold."""
         clients = [(each.session.hello, each.is_held) for each in self._clients.values()]
         return {hello.node for hello, is_held in clients if hello is not None and is_held}

@@ -220,7 +220,7 @@ class SourceSession:
                 self._last_received_at_s = now_s
                 return self._on_message(event.message)
             case PointsRead():
-                return self._on_points_read(now_s, event)
+                return self._on_looked(now_s, event)
             case Grew():
                 self._end = max(self._end, event.end)
                 return self._fetch()
@@ -230,7 +230,7 @@ class SourceSession:
                 self.sent_bytes = self.sent_bytes + event.size_bytes
                 return self._fetch()
             case FetchedNothing():
-                return self._send_gone(event.first, event.damage)
+                return self._gone(event.first, event.damage)
             case Ticked():
                 return self._on_tick(now_s)
             case _:
@@ -290,72 +290,61 @@ class SourceSession:
                 return [self._close(f"unexpected {name} message while {self.state.value}")]
 
     def _on_hello(self, hello: Hello) -> Sequence[SourceEffect]:
-        identity = self._identity
+        own = self._identity
         try:
             version = VERSIONS.agree(hello.protocol, hello.newest)
         except Rejected as error:
-            return self.end(f"{identity.node} refuses {hello.node}: {error.what}", Refusal.VERSION)
-        if hello.cluster != identity.cluster:
+            return self.end(f"{own.node} refuses {hello.node}: {error.what}", Refusal.VERSION)
+        if hello.cluster != own.cluster:
             return self.end(
-                f"{hello.node} is of cluster {hello.cluster!r},"
-                f" {identity.node} of {identity.cluster!r}",
+                f"{hello.node} is of cluster {hello.cluster!r}, {own.node} of {own.cluster!r}",
                 Refusal.CLUSTER,
             )
         self.hello = hello
         self.state = SourceState.PROVING
-        proof = source_proof(identity.secret, hello, identity.node, self._nonce)
-        self._challenge = Challenge(
-            node=identity.node, nonce=self._nonce, proof=proof, version=version
-        )
+        proof = source_proof(own.secret, hello, own.node, self._nonce)
+        self._challenge = Challenge(node=own.node, nonce=self._nonce, proof=proof, version=version)
         return [Send(self._challenge)]
 
     def _on_proof(self, message: Proof) -> Sequence[SourceEffect]:
         hello = self.hello
-        identity = self._identity
+        own = self._identity
         challenge = self._challenge
         if hello is None or challenge is None:
             return [self._close("a proof before a greeting")]
-        if not is_proof(message.proof, receiver_proof(identity.secret, hello, challenge)):
+        if not is_proof(message.proof, receiver_proof(own.secret, hello, challenge)):
             return self.end(f"{hello.node} does not know the cluster's secret", Refusal.SECRET)
         self.state = SourceState.LOCATING
         self.member = hello.member
         refusal = self._refusal(hello)
         if refusal is not None:
-            code, reason = refusal
-            return self.end(reason, code)
+            return self.end(refusal[1], refusal[0])
         return [ReadPoints((hello.point.index,))]
 
     def _refusal(self, hello: Hello) -> tuple[Refusal, str] | None:
         """Return why this receiver is not served, as a code and a text, or None if it is."""
-        identity, served = self._identity, self._source_epoch
-        if hello.log_version < identity.log_version:
+        own, served = self._identity, self._source_epoch
+        if hello.log_version < own.log_version:
             reason = f"{hello.node} reads records up to version {hello.log_version}, this log has "
-            return Refusal.VERSION, f"{reason}version {identity.log_version}: upgrade {hello.node}"
+            return Refusal.VERSION, f"{reason}version {own.log_version}: upgrade {hello.node}"
         if hello.node in self._excluded:
-            return (
-                Refusal.EXCLUDED,
-                f"{hello.node} is excluded at {identity.node} until it is admitted",
-            )
+            return Refusal.EXCLUDED, f"{hello.node} is excluded at {own.node} until it is admitted"
         if served is None:
-            return Refusal.NOT_SERVING, f"{identity.node} serves no epoch at the moment"
+            return Refusal.NOT_SERVING, f"{own.node} serves no epoch at the moment"
         if served.epoch < hello.epoch:
-            reason = (
-                f"{identity.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
-            )
+            reason = f"{own.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
             return Refusal.OLD_EPOCH, reason
         if served.epoch > hello.epoch:
-            reason = (
-                f"{identity.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
-            )
+            reason = f"{own.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
             return Refusal.NEW_EPOCH, reason
         if hello.node in [each.node for each in served.path] or len(served.path) > PATH_MAX:
             way = " > ".join(each.node for each in served.path)
-            return Refusal.CYCLE, f"{identity.node} gets its log by way of {way}"
+            return Refusal.CYCLE, f"{own.node} gets its log by way of {way}"
         return None
 
     # Comparing logs
 
-    def _on_points_read(self, now_s: float, result: PointsRead) -> Sequence[SourceEffect]:
+    def _on_looked(self, now_s: float, result: PointsRead) -> Sequence[SourceEffect]:
         """Handle the points that were read from the log.
 
         While the logs are compared, they are sent to the receiver. Otherwise they show whether this
@@ -368,7 +357,7 @@ class SourceSession:
             return [self._close("the log was looked at out of turn")]
         self._end = max(self._end, result.end.index)
         if hello.point.index < result.first.index:
-            return self._send_gone(result.first)
+            return self._gone(result.first)
         if result.points != (hello.point,):
             self.state = SourceState.COMPARING
             return [Send(Parted(first=result.first, end=result.end))]
@@ -397,16 +386,16 @@ class SourceSession:
         return [Fetch(self.sent, min(free_bytes, self._limits.batch_bytes))]
 
     def _on_report(self, report: Report) -> Sequence[SourceEffect]:
-        previous = self.last_report
+        last = self.last_report
         is_possible = (
             report.received.index <= self.sent
             and report.size_bytes <= self.sent_bytes
             and report.applied.index <= report.received.index
         )
-        is_forward = previous is None or (
-            report.received >= previous.received
-            and report.applied.index >= previous.applied.index
-            and report.size_bytes >= previous.size_bytes
+        is_forward = last is None or (
+            report.received >= last.received
+            and report.applied.index >= last.applied.index
+            and report.size_bytes >= last.size_bytes
         )
         if not is_possible or not is_forward:
             return [
@@ -431,7 +420,7 @@ class SourceSession:
             return [SendBeat()]
         return ()
 
-    def _send_gone(self, first: Point, damage: str = "") -> Sequence[SourceEffect]:
+    def _gone(self, first: Point, damage: str = "") -> Sequence[SourceEffect]:
         reason = f"what it needs was purged: the log begins after {first.position}"
         if damage:
             reason = f"what it needs cannot be read: {damage}"

@@ -1,8 +1,8 @@
 """How a movable session waits for its client's login, and opens connections to servers.
 
-This is the base of `MovableSession`. `BaseSession` chooses a destination. The session then waits
-for a *turn* in that server's queue (`../pacing.py`), connects, and waits for the first byte. The
-engine's hooks do the login itself.
+This is the base of `MovableSession`. `BaseSession` chooses a destination, which the code calls
+`found`. The session then waits for a *turn* in that server's queue (`../pacing.py`), connects, and
+waits for the first byte. The engine's hooks do the login itself.
 
 A destination has an `epoch` only if it is the primary. `_cut` is the reason why the router has to
 close the server connection, if it has one, and `_arrival` says how the client came in.
@@ -65,7 +65,7 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
 
     @asynccontextmanager
     async def _called_in_turn(
-        self, server: Link, destination: Destination, deadline_s: float, *, is_new: bool
+        self, server: Link, found: Destination, deadline_s: float, *, is_new: bool
     ) -> AsyncIterator[None]:
         """Wait for a turn, connect, and enter the block once the server has sent its first byte.
 
@@ -74,22 +74,19 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
         unless it is slow.
         """
         loop = asyncio.get_running_loop()
-        pacer = self._context.pacers[destination.node]
-        # The attempt ends at `answer_deadline_s`, or later if the server has answered any client
-        # within `timeout_s`. There is no alternative to the primary, so it gets more time.
-        answer_deadline_s, timeout_s = loop.time() + ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S
-        if destination.epoch is not None:
-            answer_deadline_s, timeout_s = (
-                max(answer_deadline_s, deadline_s),
-                max(timeout_s, self._context.hold_s),
-            )
+        pacer = self._context.pacers[found.node]
+        # The attempt ends at `usual_s`, or later if the server has answered any client within
+        # `timeout_s`. There is no alternative to the primary, so it gets more time.
+        usual_s, timeout_s = loop.time() + ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S
+        if found.epoch is not None:
+            usual_s, timeout_s = max(usual_s, deadline_s), max(timeout_s, self._context.hold_s)
         with await pacer.take_turn(is_forwarded=self._arrival.forwarded is not None) as turn:
             if self._cut or self._is_leaving or not self._client.is_open:
                 raise ConnectionAbortedError("it is no longer the place to connect to")
-            async with pacer.timeout(answer_deadline_s, timeout_s) as self._opening:
+            async with pacer.timeout(usual_s, timeout_s) as self._opening:
                 purpose = Purpose.MOVABLE if self._can_move else Purpose.CLIENT
                 try:
-                    await self._open(server, destination, purpose)
+                    await self._open(server, found, purpose)
                 finally:
                     self._opening = None
                 self.review()
@@ -97,8 +94,6 @@ class ConnectingSession(EngineHooks, BaseSession[Link], ABC):
                 while not server.buffer:
                     await server.wait()
             pacer.note_answer()
-            # The turn ends with the first byte, unless that only greets a new client. Such a client
-            # keeps its turn during the login, for at most `ANSWER_TIMEOUT_S`.
             if not is_new or self._context.session_type.client_speaks_first:
                 turn.close()
             else:

@@ -95,7 +95,7 @@ class SessionMode(ABC):
         self.record_unreplicated: Callable[[str], Awaitable[None]] | None = None
         """On a node, records a write to its database that no other node receives."""
         self._unpublished = SessionCounts()
-        self._last_loss: tuple[Epoch, float] = (Epoch(0), 0.0)
+        self._lost: tuple[Epoch, float] = (Epoch(0), 0.0)
         """The epoch whose primary a session last lost without notice, and when."""
 
     @abstractmethod
@@ -128,7 +128,7 @@ class SessionMode(ABC):
     def start(self, tasks: asyncio.TaskGroup, context: SessionContext, store: Store) -> None:
         """Start the three background tasks, and answer the siblings' questions."""
         context.siblings.handlers[Parcel.FIND] = self.answer_sibling
-        tasks.create_task(self._run_upkeep(context))
+        tasks.create_task(self._keep(context))
         tasks.create_task(self._release_idle(context))
         tasks.create_task(self._publish_counts(context, store))
 
@@ -141,9 +141,9 @@ class SessionMode(ABC):
 
     def note_loss(self, epoch: Epoch, now_s: float) -> None:
         """Note that a session has lost the primary of `epoch`, so that a failover may follow."""
-        self._last_loss = (epoch, now_s)
+        self._lost = (epoch, now_s)
 
-    async def _run_upkeep(self, context: SessionContext) -> None:
+    async def _keep(self, context: SessionContext) -> None:
         """Serve idle sessions one at a time. A session with a request does not wait for this.
 
         Upkeep stops for a switchover, or sessions would return to the server that they have left.
@@ -194,19 +194,17 @@ class SessionMode(ABC):
         while True:
             await context.clock.sleep(PUBLISH_EVERY_S)
             view = context.view()
-            epoch, (lost_epoch, lost_at_s) = view.open_epoch, self._last_loss
+            epoch, (lost_epoch, lost_at_s) = view.open_epoch, self._lost
             waited_s = context.clock.boottime_s() - lost_at_s
             # After a lost connection, wait for as long as a failover may take to open a new epoch.
             may_fail_over = epoch == lost_epoch and waited_s < FAILOVER_TTLS * context.policy.ttl_s
             is_settled = not view.is_switching and not may_fail_over
             if epoch is None or not is_settled or self._unpublished == SessionCounts():
                 continue
-            # A failed write is not repeated, because it may have been applied nevertheless.
+            # A lost write is not repeated, so nothing counts twice.
             with suppress(PrimacyError, msgspec.DecodeError):
-                counts_by_epoch = (await read(store, key, dict[int, SessionCounts]))[0] or {}
-                counts_by_epoch[epoch] = (
-                    counts_by_epoch.get(epoch, SessionCounts()) + self._unpublished
-                )
+                stored = (await read(store, key, dict[int, SessionCounts]))[0] or {}
+                stored[epoch] = stored.get(epoch, SessionCounts()) + self._unpublished
                 self._unpublished = SessionCounts()
-                recent_counts = dict(sorted(counts_by_epoch.items())[-EPOCHS_KEPT:])
-                await store.txn(Txn(then=(Put(key, msgspec.msgpack.encode(recent_counts)),)))
+                kept = dict(sorted(stored.items())[-EPOCHS_KEPT:])
+                await store.txn(Txn(then=(Put(key, msgspec.msgpack.encode(kept)),)))

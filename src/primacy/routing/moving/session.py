@@ -8,8 +8,8 @@ restores that state. A request that was sent to one server is never sent to anot
 One task runs `_step` in a loop. While requests merely pass, the sockets' `receiver` callbacks
 forward them without waking the task. The *tracker* follows that traffic. To run statements of its
 own, the router *borrows* the server connection. *Upkeep* is a background request to read the state
-or to reconnect. A server's destination has an `epoch` only if it is the primary. `_cut` is the
-router's reason to close the connection.
+or to reconnect. `found` is a server's destination, which has an `epoch` only if it is the primary,
+and `_cut` is the router's reason to close the connection.
 
 A *drain* is the time before a planned stop in which sessions finish their transactions and leave.
 It can pause, and a held request then gets through. A session is *attached* while its server
@@ -76,20 +76,16 @@ class MovableSession(ConnectingSession):
         self._tracker = tracker
         self._phase = Phase.ARRIVING
         self._server: Link | None = None
-        self._drain_revision, self._stay_until_s = 0, 0.0
+        self._drain = (0, 0.0)
         """The revision of the latest drain's request, and until when a session may stay for it."""
         self._admitted_at = -1
-        """The position of a request for which a pause in a drain has let the session reconnect.
-
-        It is -1 if there is no such request.
-        """
-        self._last_departure: Departure | None = None
+        """The position of a request for which a pause in a drain has let the session reconnect."""
+        self._left: Departure | None = None
         """The server that the session last left, and whether that was planned."""
         self._epoch = Epoch(0)
         """The data that the session has seen belongs to this epoch or an earlier one."""
         self._saved = SavedState()
         self._upkeep: asyncio.Event | None = None
-        """None unless upkeep has been requested. The event is set when that is done."""
         self._is_paused = False
         """Whether a switchover or an upgrade was under way at the last look."""
         self._is_released = False
@@ -133,17 +129,17 @@ class MovableSession(ConnectingSession):
         if is_resting and not self._client.buffer and not self._has_lost_writes():
             return  # Waking thousands of idle sessions would delay the busy ones.
         self.wake()
-        server, destination = self._server, self._destination
-        if server is None or destination is None:
+        server, found = self._server, self._destination
+        if server is None or found is None:
             return
         view, policy, now_s = self._context.view(), self._context.policy, self._now_s()
-        request = draining_nodes(view, policy, now_s=now_s).get(destination.node)
+        request = draining_nodes(view, policy, now_s=now_s).get(found.node)
         self._is_leaving = request is not None
-        if request is not None and request != self._drain_revision:
+        if request is not None and request != self._drain[0]:
             since_s = view.switchover_seen_at_s if request == view.switchover_mod else now_s
             stay_s = policy.drain_s - min(LAST_READING_S, policy.drain_s / 5)
-            self._drain_revision, self._stay_until_s = request, since_s + stay_s
-        self._cut = self._cut or reason_to_close(destination, view, policy, now_s=now_s)
+            self._drain = (request, since_s + stay_s)
+        self._cut = self._cut or reason_to_close(found, view, policy, now_s=now_s)
         if self._cut or self._is_leaving or self._has_lost_writes():
             self._client.receiver = None
         if self._cut or (self._is_leaving and not self._needs_this_server):
@@ -153,11 +149,11 @@ class MovableSession(ConnectingSession):
         """Whether upkeep has work: a server to reconnect to, or an idle state to read."""
         if self._server is None:
             view, policy = self._context.view(), self._context.policy
-            destination = route(self._question(), view, policy, now_s=self._now_s())
-            return isinstance(destination, Destination)
+            found = route(self._question(), view, policy, now_s=self._now_s())
+            return isinstance(found, Destination)
         is_still_idle = self._saved.is_still_idle
         self.note_idle()
-        return is_still_idle and self._needs_reading()
+        return is_still_idle and self._is_unread()
 
     def note_idle(self) -> None:
         if self._tracker.is_idle:
@@ -166,7 +162,7 @@ class MovableSession(ConnectingSession):
     async def upkeep(self) -> bool:
         """Reconnect, or read the state if that is needed. Return whether a reading was begun."""
         is_reading = self._server is not None
-        if is_reading and not self._needs_reading():
+        if is_reading and not self._is_unread():
             return False
         await self._until_upkeep_is_done()
         return is_reading
@@ -176,10 +172,8 @@ class MovableSession(ConnectingSession):
 
         That affects the sessions on the primary and on the target, or all if no target is named.
         """
-        destination, target = self._destination, self._context.view().announced_target
-        is_concerned = destination and (
-            destination.epoch is not None or target in (None, destination.node)
-        )
+        found, target = self._destination, self._context.view().announced_target
+        is_concerned = found and (found.epoch is not None or target in (None, found.node))
         if is_concerned and self._is_attached and self._is_quiet():
             self._is_released = True
             await self._until_upkeep_is_done()
@@ -188,23 +182,18 @@ class MovableSession(ConnectingSession):
         """Report the session as it is, with what a switchover would do to it."""
         self.note_idle()
         is_being_read = self._upkeep is not None and self._is_quiet()
-        if self._is_attached and (is_being_read or self._needs_reading()):
+        if self._is_attached and (is_being_read or self._is_unread()):
             with suppress(TimeoutError):
                 async with asyncio.timeout(AUXILIARY_S):
                     await self._until_upkeep_is_done()
         obstacle = None if self._can_move else decisions.replication_obstacle()
+        # None means that the outcome is not known, which `_foresee` reports as False.
         would_move: bool | None = False
         try:
-            if obstacle is None:
-                # None means that the outcome is not known, which `_foresee` reports as False.
-                would_move = True if await self._foresee() else None
+            would_move = False if obstacle else await self._foresee() or None
         except Unmovable as error:
             obstacle = error
         state: SessionState = "in-transaction" if self._tracker.is_waiting else "active"
-        if not self._is_attached:
-            state = "moving"
-        elif self._tracker.is_idle:
-            state = "idle"
         user, database = self._identity()
         host, port = self._arrival.ends.client
         return SessionReport(
@@ -213,7 +202,7 @@ class MovableSession(ConnectingSession):
             client=f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
             port=self.intent.value,
             server=self._destination.node if self._is_attached and self._destination else None,
-            state=state,
+            state="moving" if not self._is_attached else "idle" if self._tracker.is_idle else state,
             would_move=would_move,
             reason=obstacle.reason.value if obstacle else "",
             detail=str(obstacle or ""),
@@ -231,7 +220,7 @@ class MovableSession(ConnectingSession):
         is_idle = self._saved.is_still_idle and self._tracker.is_idle
         return is_idle and self._can_move and not self._client.buffer
 
-    def _needs_reading(self) -> bool:
+    def _is_unread(self) -> bool:
         """Whether the state can be read now, and no reading was tried since the last request."""
         return self.reads_idle_state and not self._saved.was_tried and self._is_quiet()
 
@@ -291,7 +280,7 @@ class MovableSession(ConnectingSession):
     async def _do_upkeep(self, server: Link) -> None:
         if self._is_released and self._is_quiet():
             await self._leave_early(server)
-        elif self._needs_reading():
+        elif self._is_unread():
             await self._read_state(server)
         self._finish_upkeep()
 
@@ -382,7 +371,7 @@ class MovableSession(ConnectingSession):
     @property
     def _drain_left_s(self) -> float:
         """For how much longer the session may stay on the server that is being drained."""
-        return self._stay_until_s - self._now_s()
+        return self._drain[1] - self._now_s()
 
     async def _leave(self, server: Link) -> None:
         """Take one step towards leaving a drained server. `_step` repeats this until it has left.
@@ -432,7 +421,6 @@ class MovableSession(ConnectingSession):
             self._detach_as_planned()
 
     def _is_sound(self, server: Link) -> bool:
-        """Whether the server connection is open, and its traffic may still be passed on."""
         return server.is_open and not self._cut and self._tracker.alarm is None
 
     def _detach_as_planned(self) -> None:
@@ -447,7 +435,7 @@ class MovableSession(ConnectingSession):
         only this session; it then gets the server's last message, the *farewell*. `Unmovable` is
         raised if the session cannot continue elsewhere. Otherwise it moves with its saved state.
         """
-        tracker, destination = self._tracker, self._destination
+        tracker, found = self._tracker, self._destination
         # The router itself has ended the connection, or has dropped data that was not to pass.
         is_fenced = bool(self._cut) or server.is_withheld
         if self.announces_end and server.buffer and not is_fenced:
@@ -466,15 +454,11 @@ class MovableSession(ConnectingSession):
         if is_fenced:
             server.abort()
         is_lost = not self._is_leaving and tracker.alarm is not Alarm.LEFT_BEHIND
-        if destination is not None and destination.epoch is not None and is_lost:
-            self._mode.note_loss(destination.epoch, self._now_s())
+        if found is not None and found.epoch is not None and is_lost:
+            self._mode.note_loss(found.epoch, self._now_s())
         self._detach()
         fate, _ = decisions.fate_after(loss)
-        if (
-            fate is Fate.ASK_SERVER
-            and destination is not None
-            and await self._is_accepting(destination)
-        ):
+        if fate is Fate.ASK_SERVER and found is not None and await self._is_accepting(found):
             self._client.write(tracker.farewell)
             fate = Fate.CLOSE
         if fate is Fate.CLOSE:
@@ -505,7 +489,7 @@ class MovableSession(ConnectingSession):
     def _detach(self) -> None:
         server, self._server = self._server, None
         if self._is_attached and self._destination is not None:
-            self._last_departure = Departure(self._destination, self._is_leaving)
+            self._left = Departure(self._destination, self._is_leaving)
             self._phase = Phase.MOVING
         self._client.receiver = self._destination = self._cut = None
         self._is_leaving, self._admitted_at = False, -1
@@ -531,7 +515,6 @@ class MovableSession(ConnectingSession):
     # ---- reaching a server
 
     async def _move(self) -> None:
-        """Reconnect. If no server accepts in time, the session ends only if a request waits."""
         had_request = bool(self._client.buffer)
         if self._tracker.is_goodbye(self._client.buffer):
             return self._client.close()
@@ -545,7 +528,7 @@ class MovableSession(ConnectingSession):
         return None
 
     def _hold_until_s(self, deadline_s: float) -> float:
-        """Postpone an established session's deadline during a planned pause, and once after it."""
+        """An established session waits for as long as a planned pause lasts, and then anew."""
         if not self._is_started:
             return deadline_s
         self._check_history()
@@ -554,37 +537,33 @@ class MovableSession(ConnectingSession):
             return deadline_s
         return asyncio.get_running_loop().time() + max(self._context.hold_s, AFTER_PAUSE_S)
 
-    async def _try(self, destination: Destination, deadline_s: float) -> bool:
-        """Make one attempt to log in on a server, and to complete any move.
+    async def _try(self, found: Destination, deadline_s: float) -> bool:
+        """Make one attempt to log in on `found`, and to complete any move.
 
         Return False if another attempt should follow, and True if the session is attached or its
         client is gone.
         """
-        self._destination = destination
+        self._destination = found
         self._server = server = Link(self._on_server_change, self.may_pass)
-        server.gate = self._gate_for(destination)
+        server.gate = self._gate_for(found)
         # The drain has paused, or there would be no route. Let the held request through.
-        if self._is_started and self._client.buffer and destination.epoch and self._is_switching():
+        if self._is_started and self._client.buffer and found.epoch and self._is_switching():
             self._admitted_at = self._saved.position
         try:
-            async with self._called_in_turn(
-                server, destination, deadline_s, is_new=not self._is_started
-            ):
+            async with self._called_in_turn(server, found, deadline_s, is_new=not self._is_started):
                 if not self._is_started:
                     self._epoch = self._context.view().recorded_epoch
-                await self._log_in(destination)
-            if self._last_departure is not None:
-                await self._complete_move(server, self._last_departure, destination)
+                await self._log_in(found)
+            if self._left is not None:
+                await self._complete_move(server, self._left, found)
         except (OSError, Corrupt) as error:
-            self._last_problem = (
-                self._cut or f"{destination.node}: {str(error) or 'it does not answer'}"
-            )
+            self._last_problem = self._cut or f"{found.node}: {str(error) or 'it does not answer'}"
             server.abort()
             self._detach()
             if self._phase is Phase.BOUND:
                 self._client.close()
-            if destination.epoch is None:
-                self._avoid.add(destination.node)
+            if found.epoch is None:
+                self._avoid.add(found.node)
             return not self._client.is_open
         self._phase, self.is_passing = Phase.ATTACHED, True
         if not self.reads_idle_state:
@@ -592,9 +571,7 @@ class MovableSession(ConnectingSession):
         self.review()
         return True
 
-    async def _complete_move(
-        self, server: Link, departure: Departure, destination: Destination
-    ) -> None:
+    async def _complete_move(self, server: Link, left: Departure, found: Destination) -> None:
         """Check that the new server has the session's writes, and count the move.
 
         A new primary records whether it may have lost writes just after it opens, so this may wait.
@@ -605,8 +582,8 @@ class MovableSession(ConnectingSession):
                 await self._woken.wait()
         if not server.is_open:  # Another attempt can still use the saved state.
             raise ConnectionResetError("the connection was closed")
-        if succession := decisions.succession(departure, destination, self._context.view()):
+        if succession := decisions.succession(left, found, self._context.view()):
             self._check_writes(succession)
         self._tracker.on_new_server()
-        if reason := decisions.reason_for_move(departure, destination):
+        if reason := decisions.reason_for_move(left, found):
             self._mode.count(reason)

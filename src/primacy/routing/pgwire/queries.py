@@ -61,16 +61,14 @@ class Bind(NamedTuple):
     def __bytes__(self) -> bytes:
         names = b"%b\0%b\0" % (self.portal, self.statement)
         values = encode_values(self.values)
-        return message(
-            b"B", names, _encode_shorts(self.formats), values, _encode_shorts(self.result_formats)
-        )
+        return message(b"B", names, _shorts(self.formats), values, _shorts(self.result_formats))
 
 
-def _encode_shorts(numbers: Sequence[int]) -> bytes:
+def _shorts(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"!H{len(numbers)}H", len(numbers), *numbers) if numbers else b"\0\0"
 
 
-def _decode_integers(body: bytes, offset: int, code: str) -> tuple[tuple[int, ...], int]:
+def _counted(body: bytes, offset: int, code: str) -> tuple[tuple[int, ...], int]:
     """Decode a counted list of integers with the `struct` format `code`, and return its end too."""
     try:
         if not (count := body[offset] << 8 | body[offset + 1]):
@@ -81,7 +79,7 @@ def _decode_integers(body: bytes, offset: int, code: str) -> tuple[tuple[int, ..
         raise violation("insufficient data left in message") from None
 
 
-def _split_strings(body: bytes, count: int) -> list[bytes]:
+def _strings(body: bytes, count: int) -> list[bytes]:
     """The first `count` strings, and then the rest."""
     parts = body.split(b"\0", count)
     if len(parts) <= count:
@@ -96,25 +94,25 @@ def _check_end(rest: object) -> None:
 
 
 def decode_query(body: bytes) -> bytes:
-    text, rest = _split_strings(body, 1)
+    text, rest = _strings(body, 1)
     _check_end(rest)
     return text
 
 
 def decode_parse(body: bytes) -> Parse:
-    name, text, rest = _split_strings(body, 2)
-    types, end = _decode_integers(rest, 0, "I")
+    name, text, rest = _strings(body, 2)
+    types, end = _counted(rest, 0, "I")
     _check_end(len(rest) - end)
     return Parse(name, text, types)
 
 
 def decode_bind(body: bytes) -> Bind:
-    portal, statement, rest = _split_strings(body, 2)
-    formats, offset = _decode_integers(rest, 0, "H")
+    portal, statement, rest = _strings(body, 2)
+    formats, offset = _counted(rest, 0, "H")
     values = decode_values(rest, offset)
     # Skip the values: their count, a length for each, and their bytes.
     offset += 2 + 4 * len(values) + sum(map(len, filter(None, values)))
-    result_formats, end = _decode_integers(rest, offset, "H")
+    result_formats, end = _counted(rest, offset, "H")
     _check_end(len(rest) - end)
     if max(formats + result_formats, default=0) > 1:
         raise violation("unsupported format code")
@@ -130,7 +128,7 @@ def decode_target(body: bytes) -> tuple[bool, bytes]:
 
 def decode_execute(body: bytes) -> tuple[bytes, int]:
     """The portal, and the limit on its rows, which is 0 for none."""
-    portal, rest = _split_strings(body, 1)
+    portal, rest = _strings(body, 1)
     _check_end(len(rest) - 4)
     return portal, max(int.from_bytes(rest, signed=True), 0)
 
@@ -213,7 +211,7 @@ def parameter_description(types: Sequence[int]) -> bytes:
 
 
 def decode_parameter_types(body: bytes) -> tuple[int, ...]:
-    return _decode_integers(body, 0, "I")[0]
+    return _counted(body, 0, "I")[0]
 
 
 def command_complete(tag: bytes) -> bytes:
@@ -223,7 +221,7 @@ def command_complete(tag: bytes) -> bytes:
 
 def copy_response(kind: bytes, width: int) -> bytes:
     """CopyInResponse (G) or CopyOutResponse (H) for a textual format."""
-    return message(kind, b"\0", _encode_shorts((0,) * width))
+    return message(kind, b"\0", _shorts((0,) * width))
 
 
 def decode_notice(body: bytes) -> dict[bytes, bytes]:

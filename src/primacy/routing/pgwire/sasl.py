@@ -63,7 +63,7 @@ class ServerExchange:
         self._salt = salt
         self._nonce = nonce
         self._binding = binding
-        self._expected_binding = self._transcript = self._proof = b""
+        self._bound = self._transcript = self._proof = b""
 
     @property
     def mechanisms(self) -> bytes:
@@ -71,30 +71,30 @@ class ServerExchange:
 
     def challenge(self, initial_response: bytes) -> bytes:
         mechanism, _, rest = initial_response.partition(b"\0")
-        match = _CLIENT_FIRST.fullmatch(rest[4:])
-        if match is None or int.from_bytes(rest[:4]) != len(rest) - 4:
+        found = _CLIENT_FIRST.fullmatch(rest[4:])
+        if found is None or int.from_bytes(rest[:4]) != len(rest) - 4:
             raise violation("malformed SCRAM message")
-        flag, client_first_bare, nonce = match.groups()
+        flag, bare, nonce = found.groups()
         if self._binding and (mechanism, flag) == (MECHANISM_PLUS, _BINDING_FLAG):
-            self._expected_binding = flag + b",," + self._binding
+            self._bound = flag + b",," + self._binding
         elif mechanism == MECHANISM and (flag == b"n" or (flag == b"y" and not self._binding)):
-            self._expected_binding = flag + b",,"
+            self._bound = flag + b",,"
         else:  # "y" despite the offer means that someone removed the offer.
             raise violation("SCRAM channel binding negotiation error")
         self._nonce = nonce + self._nonce
         salt = base64.b64encode(self._salt.value)
         reply = b"r=%b,s=%b,i=%d" % (self._nonce, salt, self._salt.iterations)
-        self._transcript = client_first_bare + b"," + reply
+        self._transcript = bare + b"," + reply
         return reply
 
     def receive_proof(self, response: bytes) -> None:
-        match = _CLIENT_FINAL.fullmatch(response)
-        if match is None or match[3] != self._nonce or len(_decoded(match[4])) != KEY_BYTES:
+        found = _CLIENT_FINAL.fullmatch(response)
+        if found is None or found[3] != self._nonce or len(_decoded(found[4])) != KEY_BYTES:
             raise violation("malformed SCRAM message")
-        if _decoded(match[2]) != self._expected_binding:
+        if _decoded(found[2]) != self._bound:
             raise violation("SCRAM channel binding check failed")
-        self._transcript += b"," + match[1]
-        self._proof = _decoded(match[4])
+        self._transcript += b"," + found[1]
+        self._proof = _decoded(found[4])
 
     def keys(self, verifier: Verifier) -> Keys | None:
         """Return the client's keys if its proof matches `verifier`."""
@@ -112,27 +112,21 @@ class ClientExchange:
 
     def __init__(self, nonce: bytes) -> None:
         self._nonce = nonce
-        self._transcript = self._client_first_bare = b"n=,r=" + nonce
+        self._transcript = self._bare = b"n=,r=" + nonce
         """The user's name is empty, because PostgreSQL takes it from the startup packet."""
         self._signature = b""
 
     @property
     def initial_response(self) -> bytes:
-        return (
-            MECHANISM
-            + b"\0"
-            + (len(self._client_first_bare) + 3).to_bytes(4)
-            + b"n,,"
-            + self._client_first_bare
-        )
+        return MECHANISM + b"\0" + (len(self._bare) + 3).to_bytes(4) + b"n,," + self._bare
 
     def receive_challenge(self, challenge: bytes) -> Salt:
-        match = _SERVER_FIRST.fullmatch(challenge)
-        if match is None or not match[1].startswith(self._nonce):
+        found = _SERVER_FIRST.fullmatch(challenge)
+        if found is None or not found[1].startswith(self._nonce):
             raise violation("malformed SCRAM challenge")
-        self._nonce = match[1]
+        self._nonce = found[1]
         self._transcript += b"," + challenge
-        return Salt(_decoded(match[2]), int(match[3]))
+        return Salt(_decoded(found[2]), int(found[3]))
 
     def proof(self, keys: Keys) -> bytes:
         # `biws` is the Base64 form of `n,,`, which declines channel binding.

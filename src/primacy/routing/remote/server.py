@@ -61,23 +61,23 @@ class RemoteService:
         self._store = store
         self._mode = mode
         self._settings = settings
-        self._open_requests = 0
+        self._count = 0
 
     async def serve(self, side: ClientSide, record: AppRouterRecord) -> None:
         """Answer a connection from the router of `record`, and close it."""
         link = Link(lambda: None, None)
         # The link continues with the bytes that arrived after the PROXY header.
         link.take_over(side, side.take_early())
-        self._open_requests += 1
+        self._count += 1
         try:
-            if self._open_requests <= REQUESTS_MAX and side.is_open:
+            if self._count <= REQUESTS_MAX and side.is_open:
                 await self._serve(link, record)
         except (PrimacyError, OSError, msgspec.DecodeError) as error:
             protocol.send(link, Failure(str(error) or "the request timed out"))
         except Exception as error:  # noqa: BLE001 - one request must not stop the router.
             self._context.events(Event("router-session-failed", {"error": repr(error)}))
         finally:
-            self._open_requests -= 1
+            self._count -= 1
             link.close()
 
     async def _serve(self, link: Link, record: AppRouterRecord) -> None:
@@ -85,7 +85,7 @@ class RemoteService:
             request = await protocol.receive(link, protocol.REQUESTS, protocol.REQUEST_BYTES_MAX)
             if not isinstance(request, protocol.Watch):
                 return protocol.send(link, await self._answer(request, record))
-        async with background(self._context.events, self._send_heartbeats(link, record)):
+        async with background(self._context.events, self._beat(link, record)):
             return await self._watch(link, request)
 
     async def _answer(
@@ -104,15 +104,11 @@ class RemoteService:
             case protocol.Read(key, is_prefix):
                 # A read of any prefix returns all cluster records, and is then filtered like any
                 # other.
-                result = await (
+                found = await (
                     read_all(self._store, PREFIX) if is_prefix else self._store.range(key)
                 )
-                permitted = (
-                    item
-                    for item in result.items
-                    if item.key.startswith(VIEWED) or item.key == own_key
-                )
-                return RangeResult(tuple(permitted), result.revision)
+                shown = (i for i in found.items if i.key.startswith(VIEWED) or i.key == own_key)
+                return RangeResult(tuple(shown), found.revision)
             case protocol.WriteCounts(value):
                 # Decoding only checks that the value is valid.
                 decoded(dict[int, SessionCounts], value)
@@ -131,7 +127,7 @@ class RemoteService:
 
     async def _write_page(self, page: protocol.WritePage, record: AppRouterRecord) -> Reply:
         """Store one page of a survey's answer. It disappears with the survey's lease."""
-        survey, _ = await read(self._store, SURVEYS_PREFIX + page.survey, Survey)
+        survey = (await read(self._store, SURVEYS_PREFIX + page.survey, Survey))[0]
         if survey is None or not 0 <= page.number < PAGES_PER_PROCESS:
             return Failure("the survey has ended, or has too many pages", is_final=True)
         decoded(Page, page.value)
@@ -149,12 +145,10 @@ class RemoteService:
             async for batch in batches:
                 if not link.is_open:
                     return
-                if permitted := tuple(
-                    each for each in batch.changes if each.key.startswith(VIEWED)
-                ):
-                    protocol.send(link, protocol.Changes(WatchBatch(batch.revision, permitted)))
+                if shown := tuple(each for each in batch.changes if each.key.startswith(VIEWED)):
+                    protocol.send(link, protocol.Changes(WatchBatch(batch.revision, shown)))
 
-    async def _send_heartbeats(self, link: Link, record: AppRouterRecord) -> None:
+    async def _beat(self, link: Link, record: AppRouterRecord) -> None:
         """Show that the watch is alive, until the router is removed or stops reading."""
         context = self._context
         with suppress(ConnectionError):

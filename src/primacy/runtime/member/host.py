@@ -17,7 +17,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -97,11 +97,6 @@ class HostCounts:
     log_write_longest_s: float = 0.0
 
 
-class _PendingWrite(NamedTuple):
-    write_id: int
-    asked_s: float
-
-
 class MachineHost(Generic[M, E, F]):
     """Drives a state machine. Start `run` in a task, and call the rest from the same loop."""
 
@@ -141,8 +136,8 @@ class MachineHost(Generic[M, E, F]):
         self._probe_every_s = probe_every_s
         self._probed_at_s: dict[NodeId, float] = {}
         self._saving: set[SnapshotMeta] = set()
-        self._pending_writes: deque[_PendingWrite] = deque()
-        """The writes that are not durable yet, oldest first."""
+        self._pending_writes: deque[tuple[int, float]] = deque()
+        """The id and request time of each pending write, in order."""
         self._sender = SnapshotSender(storage.snapshots, self._send_piece, sink=sink)
         self._receiver = SnapshotReceiver(
             storage.snapshots, self._send_receipt, sink=sink, membership_of=membership_of
@@ -163,20 +158,18 @@ class MachineHost(Generic[M, E, F]):
 
     def disk_wait_s(self) -> float:
         """Return how long the oldest unfinished write to the log has been waiting."""
-        return (
-            self._clock.now_s() - self._pending_writes[0].asked_s if self._pending_writes else 0.0
-        )
+        return self._clock.now_s() - self._pending_writes[0][1] if self._pending_writes else 0.0
 
     def post(self, event: machine.Event[M] | E) -> bool:
         """Queue an event for the machine. Return False if the queue is full."""
         if len(self._inbox) >= INBOX_MAX:
             return False
-        self._enqueue(event)
+        self._put(event)
         return True
 
     def call(self, work: Callable[[float], Sequence[F]]) -> None:
         """Run `work(now_s)` between two steps and carry out the effects that it returns."""
-        self._enqueue(_Call(work))
+        self._put(_Call(work))
 
     def save_snapshot(self, meta: SnapshotMeta, pieces: Iterator[bytes]) -> None:
         """Write a snapshot in the background, and then deliver `SnapshotSaved`.
@@ -187,7 +180,7 @@ class MachineHost(Generic[M, E, F]):
         if meta in self._saving:
             return
         self._saving.add(meta)
-        self._task_group().create_task(self._save(meta, pieces), name="snapshot-save")
+        self._group().create_task(self._save(meta, pieces), name="snapshot-save")
 
     # ---- the task that steps the machine --------------------------------------------------
 
@@ -202,7 +195,7 @@ class MachineHost(Generic[M, E, F]):
                 await self._wait()
             turn_ends_s = self._clock.now_s() + TURN_S
             for _ in range(len(self._inbox)):
-                self._process_item(self._inbox.popleft())
+                self._take(self._inbox.popleft())
                 if self._clock.now_s() >= turn_ends_s:
                     await self._clock.sleep(0)
                     turn_ends_s = self._clock.now_s() + TURN_S
@@ -226,7 +219,7 @@ class MachineHost(Generic[M, E, F]):
             # machine would take its own absence for their silence.
             await self._clock.sleep(LAST_LOOK_S)
 
-    def _process_item(self, item: "machine.Event[M] | E | _Call[F]") -> None:
+    def _take(self, item: "machine.Event[M] | E | _Call[F]") -> None:
         if isinstance(item, _Call):
             for effect in item.work(self._clock.now_s()):
                 self._perform(effect)
@@ -243,20 +236,18 @@ class MachineHost(Generic[M, E, F]):
             case Send(to, message):
                 self._send(to, message)
             case Persist():
-                self._pending_writes.append(_PendingWrite(effect.write_id, self._clock.now_s()))
+                self._pending_writes.append((effect.write_id, self._clock.now_s()))
                 self._storage.write(effect)
             case SendSnapshot(to, term):
-                self._task_group().create_task(
-                    self._send_snapshot(to, term), name=f"snapshot-to-{to}"
-                )
+                self._group().create_task(self._send_snapshot(to, term), name=f"snapshot-to-{to}")
             case _:
                 self._on_effect(effect)
 
-    def _enqueue(self, item: "machine.Event[M] | E | _Call[F]") -> None:
+    def _put(self, item: "machine.Event[M] | E | _Call[F]") -> None:
         self._inbox.append(item)
         self._wake.set()
 
-    def _task_group(self) -> asyncio.TaskGroup:
+    def _group(self) -> asyncio.TaskGroup:
         if self._tasks is None:
             raise Rejected("the host does not run", hint="Call it from within `run`.")
         return self._tasks
@@ -266,15 +257,15 @@ class MachineHost(Generic[M, E, F]):
     def _on_durable(self, write_id: int) -> None:
         """Count the writes up to `write_id`, which are now durable, and tell the machine."""
         now_s = self._clock.now_s()
-        counts, pending = self.counts, self._pending_writes
-        if pending and (waited_s := now_s - pending[0].asked_s) >= SLOW_SYNC_S:
+        counts = self.counts
+        if self._pending_writes and (waited_s := now_s - self._pending_writes[0][1]) >= SLOW_SYNC_S:
             self._sink(Event("store-sync-slow", {"took_s": waited_s}))
-        while pending and pending[0].write_id <= write_id:
-            took_s = now_s - pending.popleft().asked_s
+        while self._pending_writes and self._pending_writes[0][0] <= write_id:
+            took_s = now_s - self._pending_writes.popleft()[1]
             counts.log_writes += 1
             counts.log_write_total_s += took_s
             counts.log_write_longest_s = max(counts.log_write_longest_s, took_s)
-        self._enqueue(Persisted(write_id))
+        self._put(Persisted(write_id))
 
     def _on_failure(self, error: Exception) -> None:
         self._sink(Event("storage-failed", {"why": str(error)}))
@@ -295,7 +286,7 @@ class MachineHost(Generic[M, E, F]):
             self._saving.discard(meta)
         took_s = self._clock.now_s() - began_s
         self._sink(Event("snapshot-saved", {"index": meta.index, "took_s": took_s}))
-        self._enqueue(SnapshotSaved(meta))
+        self._put(SnapshotSaved(meta))
 
     # ---- peers ----------------------------------------------------------------------------
 
@@ -321,13 +312,13 @@ class MachineHost(Generic[M, E, F]):
             "is_delivered": sent.is_delivered,
         }
         self._sink(Event("snapshot-sent", fields))
-        self._enqueue(sent)
+        self._put(sent)
 
     async def _receive_piece(self, sender: NodeId, piece: Piece) -> None:
         received = await self._receiver.on_piece(sender, piece)
         if received is not None:
             self._sink(Event("snapshot-received", {"sender": sender, "index": received.meta.index}))
-            self._enqueue(received)
+            self._put(received)
 
     def _on_payload(self, sender: NodeId, payload: bytes) -> None:
         """Dispatch a peer's payload by its first byte: `_MESSAGE`, `_PIECE` or `_RECEIPT`."""
@@ -340,7 +331,7 @@ class MachineHost(Generic[M, E, F]):
                         self.counts.dropped_messages += 1
                 case b"\x01":
                     piece = msgspec.msgpack.decode(body, type=Piece)
-                    self._task_group().create_task(self._receive_piece(sender, piece))
+                    self._group().create_task(self._receive_piece(sender, piece))
                 case b"\x02":
                     receipt = msgspec.msgpack.decode(body, type=Receipt)
                     self._sender.on_receipt(sender, receipt)

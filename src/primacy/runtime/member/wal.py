@@ -105,11 +105,11 @@ class Image:
         """Drop the entries covered by the durable snapshot `meta`, except up to `trailing`."""
         self.snapshot = meta
         if self.entries:
-            covered_count = min(len(self.entries), max(0, meta.index - self.entries[0].index + 1))
-            first_kept = tail_start(
-                self.entries, covered_count, entries_max=trailing, bytes_max=TRAILING_BYTES_MAX
-            )
-            del self.entries[:first_kept]
+            # The number of entries that the snapshot covers.
+            held = min(len(self.entries), max(0, meta.index - self.entries[0].index + 1))
+            del self.entries[
+                : tail_start(self.entries, held, entries_max=trailing, bytes_max=TRAILING_BYTES_MAX)
+            ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,20 +192,20 @@ class Wal:
         share_priority()
         try:
             # A compaction that `_gather` took from the queue, and that is next.
-            next_item: Persist | _Compact | None = None
+            carried: Persist | _Compact | None = None
             while True:
-                item = self._queue.get() if next_item is None else next_item
-                next_item = None
+                item = self._queue.get() if carried is None else carried
+                carried = None
                 match item:
                     case None:
                         return
                     case _Compact(meta, trailing):
                         self._rotate(meta, trailing)
                     case Persist():
-                        group, next_item, is_closing = self._gather(item)
+                        group, carried, is_over = self._gather(item)
                         self._commit(group)
                         on_durable(group[-1].write_id)
-                        if is_closing:
+                        if is_over:
                             return
                     case _:
                         assert_never(item)

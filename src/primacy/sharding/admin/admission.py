@@ -32,7 +32,6 @@ def check_login(control: Control, shard: Shard, timeout_s: float) -> None:
     first = control.map.shards[control.map.first_shard]
     user, password = control.url.login(first)
     has_gateway = control.map.engine == "postgresql"
-    # Without the gateway, the password matters only if both shards have the same user.
     if not password or not (has_gateway or control.url.login(shard)[0] == user):
         return
     client = replace(control.url, user=user, secret=password)
@@ -63,14 +62,14 @@ def check_privileges(control: Control, shard: Shard, report: Report) -> None:
     catalog = control.catalog(control.map.first_shard)
     # A table without columns has been declared, but not created yet.
     tables = [each for each in control.map.tables.values() if each.columns]
-    distributed_tables = [each for each in tables if each.scheme != "unsharded"]
-    for checked_tables in (distributed_tables, tables):
+    declared = [each for each in tables if each.scheme != "unsharded"]
+    for wanted in (declared, tables):
         remedies = [
             f"on {name}: {remedy}"
             for name in (*control.map.shards, shard.name)
-            for remedy in rows_of(control.session(name)).missing_privileges(catalog, checked_tables)
+            for remedy in rows_of(control.session(name)).missing_privileges(catalog, wanted)
         ]
-        if remedies and checked_tables is distributed_tables:
+        if remedies and wanted is declared:
             raise Rejected(
                 f"rows could not be moved to {shard.name}; nothing was changed",
                 hint="Do this as an administrator, and repeat the command:\n" + "\n".join(remedies),
@@ -83,9 +82,8 @@ def differing_passwords(url: ShardedUrl, current: ShardMap) -> list[str]:
     """The shards that were registered with the first shard's user, but another password."""
     first, *others = current.shards.values()
     user, password = url.login(first)
-    logins = ((each.name, *url.login(each)) for each in others if password)
     return [
-        name
-        for name, shard_user, shard_password in logins
-        if shard_user == user and shard_password != password
+        each.name
+        for each in others
+        if password and (login := url.login(each))[0] == user and login[1] != password
     ]

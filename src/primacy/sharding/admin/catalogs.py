@@ -124,21 +124,16 @@ def _repair(original: Dump, copy: Dump, differing: list[Difference]) -> None:
 
 
 def _plan(dumps: Mapping[str, Dump], differing: list[Difference]) -> CatalogRepair:
-    """Sort the differences into statements for each shard, and those left to the user."""
     steps = {name: in_order([each for each in differing if each.shard == name]) for name in dumps}
-    descriptions = described(differing)
+    lines = described(differing)
     return CatalogRepair(
-        descriptions,
+        lines,
         {
-            name: [sql for step in shard_steps for sql in step.statements]
-            for name, shard_steps in steps.items()
-            if shard_steps
+            name: [sql for step in own for sql in step.statements]
+            for name, own in steps.items()
+            if own
         },
-        [
-            _mismatch(each)
-            for each in differing
-            if not each.is_repairable and str(each) in descriptions
-        ],
+        [_mismatch(each) for each in differing if not each.is_repairable and str(each) in lines],
         _notes(dumps),
     )
 

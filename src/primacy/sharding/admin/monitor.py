@@ -8,11 +8,12 @@
 - `_keep_protected` brings the guards of unsharded tables (`guards/`) up to date when the schema or
   the list of shards has changed.
 
-A shard's *fence* is the lowest map version that it serves. An *abort row* records on a shard that a
-transaction across shards must never commit. A *guard* makes a shard refuse the use of an unsharded
-table, whose rows only the first shard has.
+A shard's *fence* is the lowest map version that it serves.
 
-Shard sessions block, so `operate` calls the functions that use them in a thread.
+An *abort row* records on a shard that a transaction across shards must never commit. A *guard*
+makes a shard refuse the use of an unsharded table, whose rows only the first shard has. The schema
+has *drifted* if the shards' catalogs differ. `operate` runs a function with a `Control` in a
+thread.
 """
 
 import asyncio
@@ -56,10 +57,10 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
 
     `count_rows` also counts the rows of every table, and `drift` compares the shards' catalogs.
     """
-    shard_map = control.map
+    current = control.map
     in_doubt = list[InDoubt]()
 
-    def observe_shard(shard: Shard) -> ShardState:
+    def one(shard: Shard) -> ShardState:
         state = ShardState(url=shard.short_url)
         name = shard.name
         try:
@@ -73,10 +74,10 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
                     state.rows = {
                         # The hidden keys are those of rows that a move has left on a shard that
                         # does not own them.
-                        table.name: rows.count(table, shard_map.hidden_keys(name, table))
-                        if name in shard_map.shards_of(table)
+                        table.name: rows.count(table, current.hidden_keys(name, table))
+                        if name in current.shards_of(table)
                         else 0
-                        for table in shard_map.tables.values()
+                        for table in current.tables.values()
                         if table.columns
                     }
         except PrimacyError as error:
@@ -84,17 +85,15 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
         return state
 
     with ThreadPoolExecutor(THREADS_MAX) as pool:
-        states = dict(
-            zip(shard_map.shards, pool.map(observe_shard, shard_map.shards.values()), strict=True)
-        )
+        states = dict(zip(current.shards, pool.map(one, current.shards.values()), strict=True))
     oldest = sorted(in_doubt, key=lambda each: (each.id, each.shard))[:IN_DOUBT_SHOWN_MAX]
     observations = Observations(states, oldest)
     if not any(each.error for each in states.values()):
-        observations.other_passwords = differing_passwords(control.url, shard_map)
+        observations.other_passwords = differing_passwords(control.url, current)
     if drift:
-        reachable_shards = [name for name, each in states.items() if not each.error]
+        reached = [name for name, each in states.items() if not each.error]
         try:
-            observations.drift, observations.notes = compare_catalogs(control, reachable_shards)
+            observations.drift, observations.notes = compare_catalogs(control, reached)
         except PrimacyError as error:
             observations.notes = [f"the catalogs were not compared: {error.what}"]
     return observations
@@ -163,15 +162,15 @@ async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -
 async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: Claim) -> None:
     """Store the observations whenever they change, under the lease of the monitor's lock."""
     published = None
-    aborts_deleted_s = clock.now_s()
+    forgot_s = clock.now_s()
     while True:
-        if clock.now_s() - aborts_deleted_s > FORGET_EVERY_S:
+        if clock.now_s() - forgot_s > FORGET_EVERY_S:
             await operate(store, url, forget_aborts)
-            aborts_deleted_s = clock.now_s()
-        if (observations := await operate(store, url, observe_for_store)) != published:
-            put = Put(OBSERVATIONS_KEY, msgspec.json.encode(observations), claim.keeper.lease)
+            forgot_s = clock.now_s()
+        if (seen := await operate(store, url, observe_for_store)) != published:
+            put = Put(OBSERVATIONS_KEY, msgspec.json.encode(seen), claim.keeper.lease)
             await store.txn(Txn(then=(put,)))
-            published = observations
+            published = seen
         await clock.sleep(OBSERVE_EVERY_S)
         # A fence that is still above the map's version after this pause has lost its mover.
-        await reopen(store, max(each.fence or 0 for each in observations.shards.values()))
+        await reopen(store, max(each.fence or 0 for each in seen.shards.values()))

@@ -35,7 +35,7 @@ def declare_routine(
         catalog = control.catalog(control.map.first_shard)
         declarations = dict(catalog.declarations)
         if not withdraw:
-            declarations[name] = wanted = _checked_declaration(wanted, control, catalog)
+            declarations[name] = wanted = _checked(wanted, control, catalog)
         elif declarations.pop(name, None) is None:
             raise NotFound(f"{name} is not declared", hint="See `primacy shard function`.")
         for shard in reversed(control.map.shards):  # Routers read the first shard's.
@@ -45,29 +45,27 @@ def declare_routine(
     return wanted
 
 
-def _checked_declaration(
-    declaration: RoutineDeclaration, control: Control, catalog: Catalog
-) -> RoutineDeclaration:
+def _checked(wanted: RoutineDeclaration, control: Control, catalog: Catalog) -> RoutineDeclaration:
     """Check the declaration's table and parameter, and return it with the map's table name.
 
     A declaration without a table needs no check.
     """
-    if not declaration.table:
-        return declaration
-    table = find_table(control.map, catalog, declaration.table)
+    if not wanted.table:
+        return wanted
+    table = find_table(control.map, catalog, wanted.table)
     if not table.is_sharded:
         hint = "Declare it first with `primacy shard table`."
         raise Rejected(f"{table.name} is not a sharded table", hint=hint)
-    if declaration.parameter and control.map.engine == "sqlite":
+    if wanted.parameter and control.map.engine == "sqlite":
         raise Rejected("SQLite has no stored functions", hint="Use --per-row for a trigger.")
     # Each overload of the function has its own list of parameter names.
-    for names in catalog.parameters.get(declaration.name, ()) if declaration.parameter else ():
-        if declaration.position(names) is None:
+    for names in catalog.parameters.get(wanted.name, ()) if wanted.parameter else ():
+        if wanted.position(names) is None:
             raise Rejected(
-                f"{declaration.name} has no parameter {declaration.parameter!r}",
+                f"{wanted.name} has no parameter {wanted.parameter!r}",
                 hint=f"Give a position from 1, or one of: {', '.join(filter(None, names))}.",
             )
-    return replace(declaration, table=table.name)
+    return replace(wanted, table=table.name)
 
 
 def list_declarations(control: Control) -> list[RoutineDeclaration]:

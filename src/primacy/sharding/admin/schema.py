@@ -60,24 +60,23 @@ def protect(control: Control) -> None:
             record_schema(control, is_in_doubt=True)
             control.call(journal.clear(control.store))
         elif pending is not None:
-            _block_tables(control, pending)
+            _block(control, pending)
         elif not control.map.job:
             catalog = control.catalog(control.map.first_shard)
             if update_guards(control, catalog, with_schema(control.map, catalog.map_tables())):
                 record_schema(control)
 
 
-def _block_tables(control: Control, pending: Pending) -> None:
+def _block(control: Control, pending: Pending) -> None:
     """Refuse the tables whose rows differ between the shards, until the schema is published."""
-    shard_map = control.map
-    has_reached_all_shards = pending.done >= shard_map.shards.keys()
-    if has_reached_all_shards or not moves_rows(pending.sql, shard_map.engine):
+    current = control.map
+    if pending.done >= current.shards.keys() or not moves_rows(pending.sql, current.engine):
         return
-    statement_words = words(pending.sql, shard_map.engine)
+    names = words(pending.sql, current.engine)
     tables = [
         replace(table, is_blocked=True)
-        for name, table in shard_map.tables.items()
-        if name.rpartition(".")[2].lower() in statement_words and not table.is_blocked
+        for name, table in current.tables.items()
+        if name.rpartition(".")[2].lower() in names and not table.is_blocked
     ]
     if tables and control.call(level_of_store(control.store)) >= Level.V8:
         control.publish_schema_change(

@@ -126,7 +126,7 @@ def _identity_table(control: Control) -> str:
 def remove_shard(name: str, control: Control) -> ShardMap:
     """Take a shard that owns no range out of the map. Its cluster is left running."""
 
-    def map_without_shard(old: ShardMap) -> ShardMap:
+    def without(old: ShardMap) -> ShardMap:
         """Return the map without the shard, or raise an error if it is still needed."""
         require_idle(old)
         if old.shard(name).name == old.first_shard:
@@ -136,17 +136,13 @@ def remove_shard(name: str, control: Control) -> ShardMap:
                 hint = f"Move them first with `primacy shard merge {name}`."
                 raise Rejected(f"{name} still owns ranges", hint=hint)
         # A prepared transaction's decider is the shard that records its outcome.
-        if any(
-            branch.decider == name
-            for each in old.shards
-            for branch in control.session(each).prepared()
-        ):
+        if any(b.decider == name for each in old.shards for b in control.session(each).prepared()):
             raise Unavailable(f"{name} decides a transaction that is in doubt", hint="Try again.")
         return replace(old, shards={k: shard for k, shard in old.shards.items() if k != name})
 
     # Check first, so that a refusal does not close the shard.
-    control.retry(lambda: map_without_shard(control.map))
-    control.retry(lambda: control.switch([name], map_without_shard))
+    control.retry(lambda: without(control.map))
+    control.retry(lambda: control.switch([name], without))
     # Make the remaining shards refuse the maps that still have the removed one.
     control.publish(lambda old: old, control.map.shards)
     return control.map

@@ -1,14 +1,14 @@
 """Declares how a table is distributed, before or after it is created.
 
-A *declaration* is the table's entry in the shard map: its scheme (such as by hash or by range), its
-key, and its *keyspace*, the ranges that it shares with co-located tables. An undeclared table has
-its rows on the first shard. The entry's `columns` are empty until the table has been created.
+A *declaration* is the table's entry in the shard map: its scheme, its key, and its *keyspace*, the
+ranges that it shares with co-located tables. An undeclared table has its rows on the first shard.
 
-If no rows have to move, the map changes at once. Otherwise a job runs a `Declaration`, the move
-that distributes the rows. Its `apply` returns the map as it will be afterwards.
+A table's `columns` are empty until it has been created. A `Declaration` is the move that gives a
+table its entry, and its `apply` returns the map as it will be afterwards.
 
-The *guards* make the other shards refuse the use of an unsharded table. They are updated whenever a
-declaration may have changed.
+A table's *scheme* says how its rows are spread, such as by hash or by range. A *move* is a step of
+a job that takes rows from one shard to others. `Control` has the current map and a session with
+each shard, and the *guards* are objects on the shards that enforce the map.
 """
 
 from collections.abc import Sequence
@@ -104,56 +104,56 @@ def _change_map(
     3. A table that has rows and another declaration is refused.
     4. Otherwise the returned move distributes the rows and changes the map.
     """
-    control.publish(lambda old_table: with_schema(old_table, catalog.map_tables()))
-    map_before = control.map
-    old_table = find_table(map_before, catalog, request.name)
-    move = _declaration(map_before, old_table, request)
-    map_after = move.apply(map_before)
-    table = map_after.tables[old_table.name]
-    if table == old_table and map_after.keyspaces == map_before.keyspaces:
+    control.publish(lambda old: with_schema(old, catalog.map_tables()))
+    before = control.map
+    old = find_table(before, catalog, request.name)
+    move = _declaration(before, old, request)
+    after = move.apply(before)
+    table = after.tables[old.name]
+    if table == old and after.keyspaces == before.keyspaces:
         return table.name, None
-    if old_table.scheme == "unsharded":
-        update_guards(control, catalog, map_after)
-    _check(control, catalog, old_table, map_after)
-    if table.is_sharded and (children := unsharded_children(catalog, map_after, table)):
+    if old.scheme == "unsharded":
+        update_guards(control, catalog, after)
+    _check(control, catalog, old, after)
+    if table.is_sharded and (children := unsharded_children(catalog, after, table)):
         report(f"Declare {', '.join(children)} next: a foreign key works only within a shard.")
 
     def needs_move() -> bool:
-        owners = map_before.shards_of(old_table)
-        if not old_table.columns or (len(owners) == 1 and owners == map_after.shards_of(table)):
+        owners = before.shards_of(old)
+        if not old.columns or (len(owners) == 1 and owners == after.shards_of(table)):
             return False
-        return any(rows_of(control.session(each)).has_rows(old_table) for each in owners)
+        return any(rows_of(control.session(each)).has_rows(old) for each in owners)
 
     def change(current: ShardMap) -> ShardMap:
-        if current != map_before or needs_move():
+        if current != before or needs_move():
             raise Unavailable("the database changed meanwhile", hint="Try again.")
-        return map_after
+        return after
 
     if not needs_move():
         # `switch` closes the shards while the map changes. A table that does not exist yet needs no
         # such pause, because no transaction can be using it.
-        switch = partial(control.switch, map_before.shards)
-        (switch if old_table.columns else control.publish_schema_change)(change)
+        switch = partial(control.switch, before.shards)
+        (switch if old.columns else control.publish_schema_change)(change)
         return table.name, None
-    if old_table.scheme != "unsharded":
+    if old.scheme != "unsharded":
         raise Rejected(
-            f"{old_table.name} has rows and is already declared differently ({old_table.scheme})",
+            f"{old.name} has rows and is already declared differently ({old.scheme})",
             hint="Change its ranges with `primacy shard split` or `move`. For another key or"
             " scheme, create a new table and copy the rows with INSERT ... SELECT.",
         )
     return table.name, move
 
 
-def _check(control: Control, catalog: Catalog, old_table: Table, map_after: ShardMap) -> None:
-    """Raise `Rejected` unless the table's definition and rows suit its entry in `map_after`."""
-    table = map_after.tables[old_table.name]
-    map_before = control.map
-    check_table(catalog, map_after, table.name)
+def _check(control: Control, catalog: Catalog, old: Table, after: ShardMap) -> None:
+    """Raise `Rejected` unless the table's definition and rows suit its declaration in `after`."""
+    table = after.tables[old.name]
+    before = control.map
+    check_table(catalog, after, table.name)
     if not table.columns:
         return
-    check_empty(control, map_before.shards.keys() - set(map_before.shards_of(old_table)), old_table)
-    stored_rows = rows_of(control.session(map_before.shards_of(old_table)[0]))
-    if table.key and stored_rows.has_rows(table, with_null=[table.key]):
+    check_empty(control, before.shards.keys() - set(before.shards_of(old)), old)
+    first = rows_of(control.session(before.shards_of(old)[0]))
+    if table.key and first.has_rows(table, with_null=[table.key]):
         raise Rejected(
             f"{table.name} has rows whose {table.key} is NULL", hint="Give every row a shard key."
         )
@@ -171,27 +171,21 @@ def find_table(current: ShardMap, catalog: Catalog, name: str) -> Table:
     return current.table(relation.name if relation else name) or Table(name=name)
 
 
-def _declaration(current: ShardMap, old_table: Table, request: TableRequest) -> Declaration:
+def _declaration(current: ShardMap, old: Table, request: TableRequest) -> Declaration:
     """Turn the request into a change of the map, with a new keyspace if it needs one.
 
     If another table already uses the keyspace, the requested ranges must equal the existing ones.
     """
-    keyspace_name = _keyspace_name(current, request) if request.key else ""
-    table = replace(
-        old_table, scheme=request.scheme, key=request.key, keyspace=keyspace_name, key_type=None
-    )
+    name = _keyspace_name(current, request) if request.key else ""
+    table = replace(old, scheme=request.scheme, key=request.key, keyspace=name, key_type=None)
     # The last argument of a `Declaration` is the keyspace to create, or None if none is needed.
-    gives_ranges = bool(request.bounds or request.places)
-    if not keyspace_name or (keyspace_name in current.keyspaces and not gives_ranges):
+    if not name or (name in current.keyspaces and not (request.bounds or request.places)):
         return Declaration(current.first_shard, table, None)
     move = Declaration(current.first_shard, table, _new_keyspace(current, request))
     for other in current.tables.values():
         # Place the requested keys with the other table's key type, and compare the ranges.
-        if other.keyspace == keyspace_name and other is not old_table:
-            if (
-                replace(move, table=other).apply(current).keyspaces[keyspace_name]
-                != current.keyspaces[keyspace_name]
-            ):
+        if other.keyspace == name and other is not old:
+            if replace(move, table=other).apply(current).keyspaces[name] != current.keyspaces[name]:
                 raise Rejected(
                     f"{table.name} shares its ranges with {other.name}, and those are different",
                     hint="Leave --bounds and --place out, and use `primacy shard split` or `move`.",

@@ -50,11 +50,11 @@ def _text_pattern(layout: Format, stop: bytes) -> bytes:
     stop = rb"\r\n" + (stop and _hex(stop))
     if not layout.is_csv:
         return rb"(?>(?:[^\\%b]++|\\[^.])*)" % stop
-    quote, escape = _hex(layout.quote), _hex(layout.escape)
-    quoted_text = rb"(?>(?:[^%b%b]++|%b[%b%b]?+)*)" % (quote, escape, escape, quote, escape)
-    if quote == escape:
-        quoted_text = rb"[^%b]*+" % quote
-    return rb"(?>(?:[^%b%b]++|%b%b%b)*)" % (quote, stop, quote, quoted_text, quote)
+    mark, escape = _hex(layout.quote), _hex(layout.escape)
+    inside = rb"(?>(?:[^%b%b]++|%b[%b%b]?+)*)" % (mark, escape, escape, mark, escape)
+    if mark == escape:
+        inside = rb"[^%b]*+" % mark
+    return rb"(?>(?:[^%b%b]++|%b%b%b)*)" % (mark, stop, mark, inside, mark)
 
 
 class Reader:
@@ -65,9 +65,9 @@ class Reader:
         self._block_bytes = block_bytes
         self._text = text = _text_pattern(layout, b"")
         field = _text_pattern(layout, layout.delimiter)
-        fields_before_key = (field + _hex(layout.delimiter)) * key_index
+        before = (field + _hex(layout.delimiter)) * key_index
         # Either a row that is not the end marker, with its key as a group, or else the rest.
-        row = rb"(?!\\\.\r?\n)(%b(%b)%b\r?\n)|(.+)" % (fields_before_key, field, text)
+        row = rb"(?!\\\.\r?\n)(%b(%b)%b\r?\n)|(.+)" % (before, field, text)
         self._rows = re.compile(row, re.DOTALL).findall
         # The first row's line ending, which is given to a last row that lacks one.
         self._newline = b""
@@ -84,11 +84,9 @@ class Reader:
             if self._has_ended:
                 continue
             parts.append(chunk)
-            size += len(chunk)
-            if size >= split_at_bytes:
-                rest = yield from self._split(b"".join(parts))
-                parts, size = [rest], len(rest)
-                if size > ROW_BYTES_MAX:
+            if (size := size + len(chunk)) >= split_at_bytes:
+                parts = [rest := (yield from self._split(b"".join(parts)))]
+                if (size := len(rest)) > ROW_BYTES_MAX:
                     raise refused(
                         f"line {self.line} of COPY is longer than {ROW_BYTES_MAX} bytes",
                         "Check for a quote that is not closed.",
@@ -104,8 +102,9 @@ class Reader:
     def _split(self, data: bytes) -> Generator[list[Record], None, bytes]:
         """Yield the complete rows, and return the rest."""
         if self._layout.has_header and self.line == 1:
-            header = re.match(self._text + rb"\r?\n", data, re.DOTALL)
-            if not header or _END.match(data):
+            if not (header := re.match(self._text + rb"\r?\n", data, re.DOTALL)) or _END.match(
+                data
+            ):
                 return self._checked_rest(data)
             data = data[header.end() :]
             self.line += 1
@@ -152,10 +151,10 @@ def decode_field(layout: Format, written: bytes, *, may_be_null: bool = True) ->
         return unescaped(written) if b"\\" in written else written
     if layout.quote not in written:
         return written
-    quote, escape = _hex(layout.quote), _hex(layout.escape)
-    escaped = rb"%b([%b%b])" % (escape, quote, escape)
-    quoted = rb"(?s)%b((?>(?:%b|[^%b])*))%b" % (quote, escaped, quote, quote)
-    return re.sub(quoted, lambda match: re.sub(escaped, rb"\1", match[1]), written)
+    mark, escape = _hex(layout.quote), _hex(layout.escape)
+    escaped = rb"%b([%b%b])" % (escape, mark, escape)
+    quoted = rb"(?s)%b((?>(?:%b|[^%b])*))%b" % (mark, escaped, mark, mark)
+    return re.sub(quoted, lambda found: re.sub(escaped, rb"\1", found[1]), written)
 
 
 def field_writer(
@@ -166,15 +165,15 @@ def field_writer(
     `is_forced` quotes every CSV value. `is_alone` says that the rows have one column, in which case
     a value that looks like the end marker is quoted too.
     """
-    null, quote = layout.null, layout.quote
+    null, mark = layout.null, layout.quote
     controls = re.compile(rb"[\\\x08-\x0d%b]" % _hex(layout.delimiter))
-    needs_quotes = re.compile(rb"[\r\n%b%b]" % (_hex(layout.delimiter), _hex(quote))).search
-    needs_escape = re.compile(rb"[%b%b]" % (_hex(quote), _hex(layout.escape)))
+    special = re.compile(rb"[\r\n%b%b]" % (_hex(layout.delimiter), _hex(mark))).search
+    marks = re.compile(rb"[%b%b]" % (_hex(mark), _hex(layout.escape)))
     ambiguous = (null, b"\\.") if is_alone else (null,)
 
-    def escaped(match: re.Match[bytes]) -> bytes:
+    def escaped(found: re.Match[bytes]) -> bytes:
         return (
-            layout.escape + match[0] if layout.is_csv else b"\\" + _ESCAPED.get(match[0], match[0])
+            layout.escape + found[0] if layout.is_csv else b"\\" + _ESCAPED.get(found[0], found[0])
         )
 
     def as_text(value: bytes | None) -> bytes:
@@ -183,8 +182,8 @@ def field_writer(
     def as_csv(value: bytes | None) -> bytes:
         if value is None:
             return null
-        if is_forced or value in ambiguous or needs_quotes(value):
-            return quote + needs_escape.sub(escaped, value) + quote
+        if is_forced or value in ambiguous or special(value):
+            return mark + marks.sub(escaped, value) + mark
         return value
 
     return as_csv if layout.is_csv else as_text
@@ -194,8 +193,7 @@ def row_writer(
     layout: Format, names: Sequence[str], *, is_header: bool = False
 ) -> Callable[[Sequence[bytes | None]], bytes]:
     """Return a function that formats one row of the columns `names`, with its line ending."""
-    always_quoted = names if layout.force_quote == ("*",) else layout.force_quote
-    forced = () if is_header else always_quoted
+    forced = () if is_header else names if layout.force_quote == ("*",) else layout.force_quote
     writers = [field_writer(layout, is_forced=n in forced, is_alone=len(names) == 1) for n in names]
     join = layout.delimiter.join
     return lambda row: join(map(call, writers, row)) + b"\n"

@@ -85,11 +85,10 @@ class Copy:
 def unescaped(text: bytes) -> bytes:
     """Resolve the backslash sequences of the text format."""
 
-    def resolved(match: re.Match[bytes]) -> bytes:
-        octal, hexadecimal, character = match.groups()
-        if character is not None:
-            return _CONTROLS.get(character, character)
-        return bytes([int(octal, 8) % 256 if octal else int(hexadecimal, 16)])
+    def resolved(found: re.Match[bytes]) -> bytes:
+        if found[3] is not None:
+            return _CONTROLS.get(found[3], found[3])
+        return bytes([int(found[1], 8) % 256 if found[1] else int(found[2], 16)])
 
     return _ESCAPE.sub(resolved, text)
 
@@ -112,59 +111,57 @@ def parse_copy(sql: str) -> Copy:
         if index < len(tokens) and tokens[index].kind == "group":
             columns, index = _names(top_level(tokens[index].text[1:-1], ENGINE)), index + 1
     # The empty strings stand in for missing words.
-    direction, stream, *_ = [each.keyword for each in tokens[index : index + 2]] + ["", ""]
+    direction, place, *_ = [each.keyword for each in tokens[index : index + 2]] + ["", ""]
     if direction not in ("FROM", "TO") or (query and direction == "FROM"):
         raise syntax_error("expected FROM STDIN or TO STDOUT")
-    if stream not in ("STDIN", "STDOUT"):
+    if place not in ("STDIN", "STDOUT"):
         raise refused(
             "COPY cannot use a server's files or programs on a sharded database",
             "Use STDIN or STDOUT, as psql's \\copy does.",
         )
-    options = dict(_options(tokens[index + 2 :]))
-    return Copy(direction == "FROM", _format(options), schema, table, columns, query)
+    given = dict(_options(tokens[index + 2 :]))
+    return Copy(direction == "FROM", _format(given), schema, table, columns, query)
 
 
-def _names(tokens: Sequence[Token]) -> tuple[str, ...]:
+def _names(found: Sequence[Token]) -> tuple[str, ...]:
     """Parse column names that are separated by commas, with or without parentheses."""
-    if len(tokens) == 1 and tokens[0].kind == "group":
-        tokens = top_level(tokens[0].text[1:-1], ENGINE)
-    if not len(tokens) % 2 or any(each.text != "," for each in tokens[1::2]):
+    if len(found) == 1 and found[0].kind == "group":
+        found = top_level(found[0].text[1:-1], ENGINE)
+    if not len(found) % 2 or any(each.text != "," for each in found[1::2]):
         raise syntax_error("expected a list of columns")
-    return tuple(identifier(each, ENGINE) for each in tokens[::2])
+    return tuple(identifier(each, ENGINE) for each in found[::2])
 
 
-def _options(tokens: list[Token]) -> Iterator[tuple[str, list[Token]]]:
+def _options(found: list[Token]) -> Iterator[tuple[str, list[Token]]]:
     """Each option's name in lower case, with its argument."""
-    if tokens and tokens[0].keyword == "WITH":
-        tokens = tokens[1:]
-    if tokens and tokens[0].kind == "group":
-        for item in split_list(tokens[0].text[1:-1], ENGINE):
+    if found and found[0].keyword == "WITH":
+        found = found[1:]
+    if found and found[0].kind == "group":
+        for item in split_list(found[0].text[1:-1], ENGINE):
             if not (parts := top_level(item, ENGINE)):
                 raise syntax_error("an option of COPY is missing")
             yield identifier(parts[0], ENGINE), parts[1:]
-        tokens = tokens[1:]
+        found = found[1:]
     # The older syntax has no parentheses, and no commas between its options.
-    while tokens:
-        start = " ".join(each.keyword for each in tokens[:3]) + " "
+    while found:
+        start = " ".join(each.keyword for each in found[:3]) + " "
         words = next((each for each in _OLD_OPTIONS if start.startswith(f"{each} ")), "")
-        name = _OLD_OPTIONS.get(words, tokens[0].text.lower())
+        name = _OLD_OPTIONS.get(words, found[0].text.lower())
         if name in ("csv", "binary"):
-            yield "format", tokens[:1]
-            tokens = tokens[1:]
+            yield "format", found[:1]
+            found = found[1:]
             continue
-        tokens = tokens[len(words.split()) or 1 :]
-        if tokens and tokens[0].keyword == "AS":
-            tokens = tokens[1:]
+        found = found[len(words.split()) or 1 :]
+        if found and found[0].keyword == "AS":
+            found = found[1:]
         # HEADER and FREEZE take no argument. A list goes on by a comma and a name at a time.
         argument_length = int(name not in ("header", "freeze"))
         while (
-            name in _LIST_OPTIONS
-            and tokens[argument_length:]
-            and tokens[argument_length].text == ","
+            name in _LIST_OPTIONS and found[argument_length:] and found[argument_length].text == ","
         ):
             argument_length += 2
-        yield name, tokens[:argument_length]
-        tokens = tokens[argument_length:]
+        yield name, found[:argument_length]
+        found = found[argument_length:]
 
 
 def _text(argument: list[Token], name: str) -> bytes:
@@ -184,14 +181,14 @@ def _text(argument: list[Token], name: str) -> bytes:
     return unescaped(re.sub(r"(\\.)|''", lambda each: each[1] or "'", text[2:-1]).encode())
 
 
-def _format(options: dict[str, list[Token]]) -> Format:
+def _format(given: dict[str, list[Token]]) -> Format:
     # The values of all options but the lists (`force_...`) and WHERE. No argument means true.
-    values = {
-        option: _text(argument, option).lower() if argument else b"true"
-        for option, argument in options.items()
-        if "_" not in option and option != "where"
+    words = {
+        n: _text(a, n).lower() if a else b"true"
+        for n, a in given.items()
+        if "_" not in n and n != "where"
     }
-    if unknown := options.keys() - {
+    if unknown := given.keys() - {
         "format",
         "header",
         "freeze",
@@ -200,25 +197,25 @@ def _format(options: dict[str, list[Token]]) -> Format:
         *_LIST_OPTIONS,
     }:
         raise _unsupported(min(unknown).upper())
-    if values.get("encoding", b"utf8") not in (b"utf8", b"utf-8"):
+    if words.get("encoding", b"utf8") not in (b"utf8", b"utf-8"):
         raise _unsupported("an encoding other than UTF8")
-    if (kind := values.get("format", b"text")) not in (b"text", b"csv"):
+    if (kind := words.get("format", b"text")) not in (b"text", b"csv"):
         raise _unsupported(f"the {kind.decode(errors='replace')} format")
-    if (header := values.get("header", b"0")) not in (b"true", b"on", b"1", b"false", b"off", b"0"):
+    if (header := words.get("header", b"0")) not in (b"true", b"on", b"1", b"false", b"off", b"0"):
         raise _unsupported("this value of HEADER")
     is_csv = kind == b"csv"
-    if not is_csv and (csv_only := options.keys() & {"quote", "escape", *_LIST_OPTIONS}):
+    if not is_csv and (csv_only := given.keys() & {"quote", "escape", *_LIST_OPTIONS}):
         raise refused(f"COPY {min(csv_only).upper()} requires CSV mode", "Add FORMAT csv.")
-    texts = {name: _text(options[name], name) for name in _STRING_OPTIONS if name in options}
-    lists = {name: _names(options[name]) for name in _LIST_OPTIONS if name in options}
-    quote_mark = texts.get("quote", b'"')
+    texts = {name: _text(given[name], name) for name in _STRING_OPTIONS if name in given}
+    lists = {name: _names(given[name]) for name in _LIST_OPTIONS if name in given}
+    mark = texts.get("quote", b'"')
     return _checked(
         Format(
             is_csv=is_csv,
             delimiter=texts.get("delimiter", b"," if is_csv else b"\t"),
             null=texts.get("null", b"" if is_csv else b"\\N"),
-            quote=quote_mark,
-            escape=texts.get("escape", quote_mark),
+            quote=mark,
+            escape=texts.get("escape", mark),
             has_header=header in (b"true", b"on", b"1"),
             force_quote=lists.get("force_quote", ()),
             force_not_null=lists.get("force_not_null", ()),
@@ -227,27 +224,23 @@ def _format(options: dict[str, list[Token]]) -> Format:
     )
 
 
-def _checked(layout: Format) -> Format:
+def _checked(found: Format) -> Format:
     """Refuse a format whose special characters would make the rows ambiguous."""
-    special_characters = (layout.delimiter, layout.quote, layout.escape)
-    if any(
-        len(each) != 1 or each in b"\0\r\n" or not each.isascii() for each in special_characters
-    ):
+    marks = (found.delimiter, found.quote, found.escape)
+    if any(len(each) != 1 or each in b"\0\r\n" or not each.isascii() for each in marks):
         raise refused(
             "the delimiter, quote and escape of COPY must be single one-byte characters",
             "Choose characters other than newlines.",
         )
-    reserved = layout.quote if layout.is_csv else b"\\.abcdefghijklmnopqrstuvwxyz0123456789"
-    if layout.delimiter in reserved:
-        raise refused(f"the delimiter cannot be {layout.delimiter.decode()}", "Choose another one.")
-    if set(layout.null) & set(
-        b"\0\r\n" + layout.delimiter + (layout.quote if layout.is_csv else b"")
-    ):
+    reserved = found.quote if found.is_csv else b"\\.abcdefghijklmnopqrstuvwxyz0123456789"
+    if found.delimiter in reserved:
+        raise refused(f"the delimiter cannot be {found.delimiter.decode()}", "Choose another one.")
+    if set(found.null) & set(b"\0\r\n" + found.delimiter + (found.quote if found.is_csv else b"")):
         raise refused(
             "the null string of COPY contains a newline, the delimiter or the quote",
             "Choose another one.",
         )
-    return layout
+    return found
 
 
 def _unsupported(what: str) -> Exception:

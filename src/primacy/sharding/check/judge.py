@@ -1,11 +1,16 @@
 """Tells what would become of one statement, by asking the planner and the connection.
 
 `primacy shard check` uses this to show how an application's SQL would fare before it is sharded.
-The real planner runs against `ImaginedShards`, which pretends that the database is spread over the
-shards named in `SHARDS`, and raises `WouldRun` instead of sending them an accepted statement.
-
-The verdict comes from the explained plan, a list of steps with their actions and shards. A
+The real planner runs against `ImaginedShards`, and the verdict comes from the shards that its
+explained plan names. `WouldRun` means that a statement was accepted and was about to be sent. A
 statement is "unchecked" if it fails for another reason than sharding, such as a missing table.
+
+The *effects* of a statement are what it does besides reading and writing rows, such as changing a
+setting. A plan is explained as a list of steps, each with its action and its shards.
+
+`ImaginedShards` pretends that the database is spread over the shards named in `SHARDS`, and sends
+them nothing. A `Placeholder` is a parameter whose value is unknown. A *reference table* has a full
+copy on every shard, and to *gather* rows is to fetch them from the shards to finish a query.
 """
 
 import re
@@ -104,13 +109,12 @@ class Judge:
         context, text = statement.context, statement.template.text
         run = Run(context, self._shards, statement.template.values(parameters))
         plan = context.plan(text)
-        # Effects are what it does besides reading and writing rows, such as changing a setting.
         if effects := effects_of(context, text):
             # For these two, the shards are those of the query that supplies the arguments.
             if effects.setval:
-                return self._judge_by_shard_count(run, effects.setval[0])
+                return self._spread(run, effects.setval[0])
             if effects.notification and effects.notification.has_rows:
-                return self._judge_by_shard_count(run, effects.notification.statement)
+                return self._spread(run, effects.notification.statement)
             check_effects(self._shards.state, effects, run, plan.single_shard(run.values))
         if isinstance(plan, SchemaChange):
             for each in plan.statements or [text]:
@@ -120,10 +124,10 @@ class Judge:
             return ONE_SHARD
         if plan.names_unknown_table:
             return Verdict("unchecked", "it names a table that does not exist")
-        verdict = self._judge_by_shard_count(run, text)
+        verdict = self._spread(run, text)
         return ONE_SHARD if isinstance(plan, Explain) else verdict
 
-    def _judge_by_shard_count(self, run: Run, text: str) -> Verdict:
+    def _spread(self, run: Run, text: str) -> Verdict:
         """Judge a statement by the number of shards in its explained plan."""
         steps = run.explain(text)
         plan = run.context.plan(text)
@@ -132,8 +136,7 @@ class Judge:
         if isinstance(plan, InsertPlan) and may_go_anywhere:
             # Each row goes to one shard, although its key is not known yet. Count one shard for a
             # single row, and two for more. They skip the first shard, as all imagined keys do.
-            shard_count = 1 if plan.row_count == 1 else 2
-            steps[-1] = Step("", list(SHARDS[1 : 1 + shard_count]))
+            steps[-1] = Step("", list(SHARDS[1 : 2 if plan.row_count == 1 else 3]))
         if any(len(each.shards) == len(SHARDS) for each in steps):
             return Verdict("every shard", _reason(run, text, steps))
         used = {name for each in steps for name in each.shards}

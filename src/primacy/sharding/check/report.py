@@ -63,13 +63,10 @@ def check_statements(
         counts[verdict.outcome] += 1
         if verdict.outcome in _LISTED:
             text = shortened(shape[:SHAPE_CHARS_MAX])
-            limit = 2 * FINDINGS_MAX if verdict.outcome == "refused" else FINDINGS_MAX
             if (text, verdict) in findings:
                 findings[text, verdict].count += 1
-            elif len(findings) < limit:
-                findings[text, verdict] = Finding(
-                    verdict.outcome, 1, line, text, verdict.reason, verdict.hint
-                )
+            elif len(findings) < FINDINGS_MAX * (1 + (verdict.outcome == "refused")):
+                findings[text, verdict] = Finding(verdict.outcome, 1, line, text, *verdict[1:])
             else:
                 unlisted += 1
         progress(number)

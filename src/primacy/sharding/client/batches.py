@@ -46,10 +46,9 @@ class RowBatches:
     def run(self, rows: Iterable[Parameters]) -> Result:
         """Send all rows, and return their combined result."""
         transaction = self._transaction
-        # The caller's transaction outlasts this call, so a failure undoes only a savepoint in it.
-        is_callers_transaction = (
-            transaction.is_open or transaction.is_aborted or self._begins_transaction
-        )
+        # If so, the transaction is the caller's and outlasts this call, so only a savepoint is
+        # undone.
+        was_open = transaction.is_open or transaction.is_aborted or self._begins_transaction
         try:
             for row in rows:
                 self._add(row)
@@ -59,11 +58,11 @@ class RowBatches:
         except BaseException as error:
             if self._atomic is not None:
                 self._atomic.__exit__(type(error), error, error.__traceback__)
-                if not is_callers_transaction:
+                if not was_open:
                     transaction.rollback()
             raise
         # The savepoint is gone if the iterator has ended the transaction.
-        with suppress(StatementRefused) if is_callers_transaction else nullcontext():
+        with suppress(StatementRefused) if was_open else nullcontext():
             self._atomic.close()
         return self._result
 

@@ -11,8 +11,7 @@ of rows then takes these steps:
 3. Send each shard a COPY of its part. A `CopyInput` has that data, and a function that turns the
    line number in a shard's error into that of the whole input.
 
-Both threads use the same sessions, so the reader waits for the future `sending` before any query of
-its own.
+Both threads use the same sessions, so the reader waits for `sent` before any query of its own.
 
 A *reference table* has a full copy on every shard. A `Record` is a tuple that begins with a row's
 bytes and its shard key, both as they are written in the input.
@@ -139,11 +138,11 @@ class Loader:
         if self._table.scheme == "reference":
             lock(self._run(), [CopiedTable(self._run(), relation)], self._shards)
         has_triggers = bool(triggers_of(context, relation))
-        columns_exist = all(context.catalog.column(relation, each) for each in self._names)
+        is_known = all(context.catalog.column(relation, each) for each in self._names)
         # A COPY without rows checks the statement, but would also fire statement triggers.
-        empty_copy = self._statement(), (CopyInput(tuple),)
+        empty = self._statement(), (CopyInput(tuple),)
         for shard in self._shards:
-            check = ("SELECT 1", None) if has_triggers and columns_exist else empty_copy
+            check = ("SELECT 1", None) if has_triggers and is_known else empty
             self._executor.read([Request(shard, *check)])
         if not relation.name:
             raise refused(f"COPY cannot load {self._copy.table}", "Name an ordinary table.")
@@ -191,10 +190,9 @@ class Loader:
                 adopt_sequence(self._run(), relation, column)
         rows = self._spool()
         for block in Reader(self._copy.format, 0).blocks(_contents(spool)):
-            rows.writelines(row for row, _, _ in block)
+            rows.writelines(each[0] for each in block)
         # The header has been removed, so a line's number in the input is one higher if it had one.
-        header_lines = int(self._copy.format.has_header)
-        data = CopyInput(partial(_contents, rows), lambda line: line + header_lines)
+        data = CopyInput(partial(_contents, rows), self._copy.format.has_header.__add__)
         write = Write(relation, self._statement(), data=data)
         self._count = write_reference(self._run(), write).rowcount
 
@@ -210,50 +208,45 @@ class Loader:
             each.parent == table.name for each in relation.foreign_keys
         )
         spools = defaultdict[str, IO[bytes]](self._spool)
-        sending: Future[None] = Future()
-        sending.set_result(None)
+        sent: Future[None] = Future()
+        sent.set_result(None)
         with ThreadPoolExecutor(1, "primacy-copy") as sender:
             for block in reader.blocks(chunks):
                 if self._supplied:
-                    sending.result()
+                    sent.result()
                     block = self._with_defaults(block, reader)
-                parts = self._divided(block, router, reader.line, sending)
-                sending.result()
+                parts = self._divided(block, router, reader.line, sent)
+                sent.result()
                 if needs_one_statement:
                     for shard, part in parts.items():
                         spools[shard].writelines(part.chunks())
                 else:
-                    sending = sender.submit(self._send, parts)
-            sending.result()
+                    sent = sender.submit(self._send, parts)
+            sent.result()
         # The line in an error then counts the rows of one shard.
         self._send({s: CopyInput(partial(_contents, each)) for s, each in spools.items()})
 
     def _divided(
-        self, block: list[Record], router: KeyRouter | None, first_line: int, sending: Future[None]
+        self, block: list[Record], router: KeyRouter | None, line: int, sent: Future[None]
     ) -> dict[str, CopyInput]:
-        """Return each shard's part of a block, which starts at `first_line` of the input."""
+        """Return each shard's part of a block, which starts at `line` of the input."""
         if router is None:
-            data = [b"".join([row for row, _, _ in block])]
-            # The table is not sharded, so all its shards get the whole block.
-            return dict.fromkeys(
-                self._shards, CopyInput(data.__iter__, lambda line: first_line - 1 + line)
-            )
-        # An owner of "" means that only a server can interpret the key.
-        keys = [key for _, key, _ in block]
+            data = [b"".join([each[0] for each in block])]
+            # The table is not sharded, so all its shards get the block, whose first line is `line`.
+            return dict.fromkeys(self._shards, CopyInput(data.__iter__, (line - 1).__add__))
+        # A record is a row and its key as it is written. An owner of "" needs the server's cast.
+        keys = [each[1] for each in block]
         owners = router.owners(keys)
-        if keys_to_cast := [key for key, shard in owners.items() if not shard]:
-            sending.result()
-            owners |= router.owners_by_cast(
-                self._run(), keys_to_cast, lambda key: first_line + keys.index(key)
-            )
+        if unread := [key for key, shard in owners.items() if not shard]:
+            sent.result()
+            owners |= router.owners_by_cast(self._run(), unread, lambda key: line + keys.index(key))
         rows: dict[str, list[bytes]] = {each: [] for each in self._shards}
         for row, key, _ in block:
             rows[owners[key]].append(row)
 
         def line_of(shard: str, number: int) -> int:
-            """Return the input's line for the row that `shard` counts as `number`, from 1."""
-            lines = (n for n, key in enumerate(keys, first_line) if owners[key] == shard)
-            return next(islice(lines, max(number - 1, 0), None), first_line + len(keys) - 1)
+            lines = (n for n, key in enumerate(keys, line) if owners[key] == shard)
+            return next(islice(lines, max(number - 1, 0), None), line + len(keys) - 1)
 
         return {
             shard: CopyInput([b"".join(each)].__iter__, partial(line_of, shard))
@@ -274,14 +267,12 @@ class Loader:
         write = field_writer(layout, is_forced=True)
         columns = [list(map(write, self._defaults(each, len(block)))) for each in self._supplied]
         names = [each.name for each in self._supplied]
-        key_index = names.index(self._table.key) if self._table.key in names else None
+        key = names.index(self._table.key) if self._table.key in names else None
         completed = []
         for (row, given_key, _), added in zip(block, zip(*columns, strict=True), strict=True):
             newline = reader.newline_of(row)
-            extended_row = layout.delimiter.join((row[: -len(newline)], *added)) + newline
-            completed.append(
-                (extended_row, given_key if key_index is None else added[key_index], b"")
-            )
+            longer = layout.delimiter.join((row[: -len(newline)], *added)) + newline
+            completed.append((longer, given_key if key is None else added[key], b""))
         return completed
 
     def _defaults(self, column: Column, count: int) -> list[bytes | None]:

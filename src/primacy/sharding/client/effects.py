@@ -63,13 +63,13 @@ def _use_password(executor: Connection, run: Run, change: NewPassword) -> None:
     """If the connection's own user has a new plain-text password, use it from the commit on."""
     password = change.value.value(run.values)
     # An empty name stands for the current user.
-    is_own_user = executor.user() and change.user in ("", executor.user())
-    if is_own_user and isinstance(password, str) and not HASHED.fullmatch(password):
-        adopt_password = partial(executor.change_password, password)
+    is_own = executor.user() and change.user in ("", executor.user())
+    if is_own and isinstance(password, str) and not HASHED.fullmatch(password):
+        keep = partial(executor.change_password, password)
         if executor.transaction.is_open:
-            executor.transaction.add_step(Step("", on_commit=adopt_password))
+            executor.transaction.add_step(Step("", on_commit=keep))
         else:
-            adopt_password()
+            keep()
 
 
 def _hold_back(executor: Connection, run: Run, notification: Notification) -> Result:
@@ -78,11 +78,8 @@ def _hold_back(executor: Connection, run: Run, notification: Notification) -> Re
     # For pg_notify(), the statement yields channels and payloads, which become constants.
     if notification.column:
         rows = list(run.collect([run.execute(sql)]))
-        channels = ", ".join(postgresql_literal(row[0] or "") for row in rows)
-        payloads = ", ".join(postgresql_literal(row[1] or "") for row in rows)
-        arguments = (
-            f"pg_catalog.unnest(ARRAY[{each}]::pg_catalog.text[])" for each in (channels, payloads)
-        )
+        lists = (", ".join(postgresql_literal(row[n] or "") for row in rows) for n in (0, 1))
+        arguments = (f"pg_catalog.unnest(ARRAY[{each}]::pg_catalog.text[])" for each in lists)
         sql = f"SELECT pg_catalog.pg_notify({', '.join(arguments)}) AS {notification.column}"
     transaction = executor.transaction
     # Use a shard that is already in the transaction, if there is one.

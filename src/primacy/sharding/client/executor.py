@@ -82,7 +82,6 @@ class Executor:
         self._changed_sessions: set[str] = set()
         """The shards for which a `setting` block is running."""
         self._effects = WeakKeyDictionary[Statement, Effects | None]()
-        """The cache of `_effects_of`. None means that the statement has no effects."""
         self._schema_version = maps.current.schema_version
         self._found_rows = FoundRows(self) if DIALECTS[options.url.engine].is_mysql else None
 
@@ -143,15 +142,11 @@ class Executor:
 
     def _adopt_map(self) -> None:
         """Change to the latest map, unless the open transaction depends on the present one."""
-        map_in_use, latest = self.sessions.map, self._maps.current
-        joined_shards = self.transaction.participants
+        ours, latest = self.sessions.map, self._maps.current
+        joined = self.transaction.participants
         if self.transaction.is_snapshot:
             return
-        if (
-            not joined_shards
-            or can_follow(map_in_use, latest, joined_shards)
-            or self._follows_moves(latest)
-        ):
+        if not joined or can_follow(ours, latest, joined) or self._follows_moves(latest):
             self.sessions.adopt(latest)
 
     def _follows_moves(self, latest: ShardMap) -> bool:
@@ -160,11 +155,9 @@ class Executor:
         It must see the latest rows. A shard that it has used cannot have lost any, since the fence
         there cannot be raised until the transaction ends.
         """
-        shards_in_use = self.sessions.map.shards
-        are_shards_unchanged = all(
-            shards_in_use[n] == latest.shards.get(n) for n in self.transaction.participants
-        )
-        return are_shards_unchanged and self._sees_latest_rows()
+        ours = self.sessions.map.shards
+        is_same = all(ours[n] == latest.shards.get(n) for n in self.transaction.participants)
+        return is_same and self._sees_latest_rows()
 
     def _sees_latest_rows(self) -> bool:
         """Whether the transaction's next statement would see rows that have just moved.
@@ -250,10 +243,9 @@ class Executor:
         return result
 
     def plan(self, sql: str, parameters: Parameters) -> Statement:
-        """Plan a statement, again with the latest map if a transaction meets an unknown table."""
         plan = self._plan(sql, parameters)
         if plan.plan.names_unknown_table and self.transaction.participants:
-            # Shards do not tell an open transaction of a schema change, so the table may be new.
+            # An open transaction has passed the schema fence, and the table may be newer.
             self._maps.refresh(self.sessions.timeout_s)
             self._adopt_map()
             return self._plan(sql, parameters)
@@ -314,7 +306,6 @@ class Executor:
         return changes.map(self.sessions.map) if changes else self.sessions.map
 
     def execute_many(self, sql: str, rows: list[Parameters]) -> Result:
-        """Run one batch atomically, row by row if the statement's effects require that."""
         effects = self._effects_of(plan := self.plan(sql, rows[0])) if rows else None
         self.transaction.is_open |= self.begins_at_write
         try:
@@ -331,7 +322,6 @@ class Executor:
     def on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
     ) -> Result:
-        """Send SQL to one shard as it is, with the map version for its fence to check."""
         if write:
             self.sessions[shard].last_rowid = self.last_rowid
         version = self.sessions.map.version

@@ -72,12 +72,8 @@ class MapWatcher:
     def _offer(self, shard_map: ShardMap) -> None:
         """Make a map the current one if it is newer, or if the database has been replaced."""
         with self._changed:
-            previous = getattr(self, "current", None)
-            if (
-                previous is None
-                or previous.version < shard_map.version
-                or previous.id != shard_map.id
-            ):
+            known = getattr(self, "current", None)
+            if known is None or known.version < shard_map.version or known.id != shard_map.id:
                 self.current = shard_map
                 self._changed.notify_all()
 
@@ -104,7 +100,6 @@ class MapWatcher:
             future.cancel()
 
     def refresh(self, timeout_s: float) -> ShardMap:
-        """Read the map from the store, trying for `timeout_s`, and return the current one."""
         reason = "no answer"
 
         async def read(store: Any) -> ShardMap:
@@ -130,11 +125,7 @@ class MapWatcher:
         return self.current
 
     def wait_for(self, version: int, timeout_s: float) -> None:
-        """Wait a while for the map to reach the version that a shard demands.
-
-        If it does not, the move that raised the shard's fence is taken to have died, and the
-        unchanged map is stored under that version.
-        """
+        """Wait a while for the map to reach the version that a shard demands."""
         with self._changed:
             if self._changed.wait_for(lambda: self.current.version >= version, REOPEN_AFTER_S):
                 return

@@ -23,33 +23,24 @@ class Unfinished(NamedTuple):
 def inspect_schema(
     url: str, *, resume: bool = False, abandon: bool = False
 ) -> tuple[Unfinished | None, list[str]]:
-    """Return the change that is still unfinished, if any, and how the shards' schemas differ.
-
-    `resume` first runs an interrupted change on the shards that lack it. `abandon` gives it up, and
-    records the first shard's schema in the map as it is.
-    """
+    """Return the change that is still unfinished, if any, and the drift between the shards."""
     options = options_of(url, {})
     subscription = subscribe(options.url.store, options.connect_timeout_s)
-    executor = Executor(options, subscription.watcher)
+    shards = Executor(options, subscription.watcher)
     engine = options.url.engine
-    with closing(executor.sessions):
+    with closing(shards.sessions):
         if resume or abandon:
-            with schema_lock(executor, engine) as changer:
+            with schema_lock(shards, engine) as changer:
                 if abandon or changer.resume() is None:
                     changer.publish()
-        pending = executor.with_store(read_pending)
-        shard_names = list(executor.sessions.map.shards)
-        drift, _ = executor.with_store(
-            lambda store: operate(
-                store, options.url, lambda control: compare_catalogs(control, shard_names)
-            )
+        pending = shards.with_store(read_pending)
+        names = list(shards.sessions.map.shards)
+        drift, _ = shards.with_store(
+            lambda store: operate(store, options.url, lambda each: compare_catalogs(each, names))
         )
         if pending is None:
             return None, drift
-        # A transaction takes effect on all shards or on none, so no shard's progress is shown.
-        shard_names = [] if pending.is_transaction else shard_names
-        catalogs = {
-            name: load_catalog(engine, executor.sessions[name].query) for name in shard_names
-        }
+        names = [] if pending.is_transaction else names
+        catalogs = {name: load_catalog(engine, shards.sessions[name].query) for name in names}
     progress = pending.progress(catalogs, engine)
     return Unfinished(pending.sql, progress, remedy(pending, progress, engine)), drift

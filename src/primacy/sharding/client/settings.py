@@ -72,18 +72,16 @@ def command_of(sql: str) -> Command:
     is_local = words[:1] == ["LOCAL"] and words[1:2] != ["."]
     # Skip the word LOCAL or SESSION, unless it begins a dotted name.
     if is_local or (words[:1] == ["SESSION"] and " ".join(words[:2]) not in _FORMS):
-        skipped = 0 if words[1:2] == ["."] else 1
+        skipped = words[1:2] != ["."]
         rest, words = rest[skipped:], words[skipped:]
     # Find the end of a dotted name, whose parts alternate with the dots.
     end = 1
     while words[end : end + 1] == ["."]:
         end += 2
-    dotted_name = ".".join(fold_ascii(identifier(each, "postgresql")) for each in rest[:end:2])
+    plain = ".".join(fold_ascii(identifier(each, "postgresql")) for each in rest[:end:2])
     forms = (" ".join(words[:2]), " ".join(words[:end]))
-    names = next((_FORMS[each] for each in forms if each in _FORMS), (dotted_name,))
-    return Command(
-        IDENTITY if dotted_name == IDENTITY[0] else names, verb.keyword == "RESET", is_local
-    )
+    names = next((_FORMS[each] for each in forms if each in _FORMS), (plain,))
+    return Command(IDENTITY if plain == IDENTITY[0] else names, verb.keyword == "RESET", is_local)
 
 
 def read_query(names: tuple[str, ...]) -> str:
@@ -133,9 +131,10 @@ class SettingValues:
         if unset := sorted(self.custom_names - values.keys()):
             statements.append(_DEFINE.format(", ".join(map(postgresql_literal, unset))))
         # The user and role come last, since they may lack the privilege for the other settings.
-        ordinary_names = [name for name in values if name not in IDENTITY]
-        identity_names = [name for name in IDENTITY if name in values]
-        for name in ordinary_names + identity_names:
+        for name in [
+            *(n for n in values if n not in IDENTITY),
+            *(n for n in IDENTITY if n in values),
+        ]:
             sql = assignment(name, values[name].text, is_local=False)
             if role := values[name].role:
                 sql = f"{assignment('role', role, is_local=False)}; {sql}; RESET ROLE"

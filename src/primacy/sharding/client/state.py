@@ -104,8 +104,8 @@ class SessionState:
 
     def check_room(self, name: str) -> None:
         """Refuse a further setting if the connection already keeps `SETTINGS_MAX`."""
-        remembered = self._values.values or self._settings
-        if len(remembered) >= SETTINGS_MAX and not remembered.keys() & {name, name.lower()}:
+        kept = self._values.values or self._settings
+        if len(kept) >= SETTINGS_MAX and not kept.keys() & {name, name.lower()}:
             raise StatementRefused(
                 f"a connection keeps at most {SETTINGS_MAX} settings", hint="Open a new connection."
             )
@@ -118,9 +118,9 @@ class SessionState:
         self._settings[name] = (sql, parameters)
         self._sessions.settings[:] = self._settings.values()
         # primacy's own lock timeout has to be set again after this one, also on `source`.
-        self._resend_settings("" if "LOCK_WAIT_TIMEOUT" in name else source)
+        self._reconfigure("" if "LOCK_WAIT_TIMEOUT" in name else source)
 
-    def _resend_settings(self, source: str) -> None:
+    def _reconfigure(self, source: str) -> None:
         """Make every session but that of `source` run the settings before its next statement."""
         for shard, session in self._sessions.items():
             session.is_configured &= shard == source
@@ -146,16 +146,16 @@ class SessionState:
         is_safe = command.is_reset and names[0] in (ALL, *IDENTITY, *self._values.values)
         source, rows = ("", []) if is_safe else self._run_once(sql, names)
         if not command.is_reset:
-            self._pass_on_values(rows, source, is_local=command.is_local)
+            self._take(rows, source, is_local=command.is_local)
             return
         for name in names:
             defaults = self._values.defaults.items()
-            self._record_change(name, None, settings.reset(name), "", is_local=False)
+            self._change(name, None, settings.reset(name), "", is_local=False)
             # RESET gives the server's default, so a transaction must set primacy's own again.
             for key, text in defaults if transaction.is_open else ():
                 if name in (key, ALL):
                     sql = settings.assignment(key, text, is_local=True)
-                    self._record_change(key, Value(text), sql, "", is_local=True)
+                    self._change(key, Value(text), sql, "", is_local=True)
 
     def _run_once(self, sql: str, names: tuple[str, ...]) -> tuple[str, list[Row]]:
         """Run SET or RESET on one shard, and read the values of `names` there.
@@ -177,7 +177,7 @@ class SessionState:
         finally:
             session.rollback()
 
-    def _pass_on_values(self, rows: Sequence[Row], source: str, *, is_local: bool) -> None:
+    def _take(self, rows: Sequence[Row], source: str, *, is_local: bool) -> None:
         """Pass on the values that `read_query` has returned, unless `check_value` refuses one.
 
         Outside a transaction, a refusal makes all sessions return to the previous values.
@@ -193,10 +193,10 @@ class SessionState:
             if text is not None:
                 value = Value(text, role if is_privileged and name not in IDENTITY else "")
                 sql = settings.assignment(name, text, is_local=True)
-                self._record_change(name, value, sql, source, is_local=is_local)
+                self._change(name, value, sql, source, is_local=is_local)
                 self._note_schemas(schemas)
 
-    def _record_change(
+    def _change(
         self, name: str, value: Value | None, sql: str, source: str, *, is_local: bool
     ) -> None:
         """Record a new value at once, or as the step `sql` of the open transaction.
@@ -210,10 +210,8 @@ class SessionState:
             return
         if not (is_local or self._sessions.settings):  # A rollback may have to restore the values.
             self._sessions.settings.append((self._values.statements(), None))
-        assign_at_commit = None if is_local else partial(self.assign, name, value)
-        self._transaction.add_step(
-            Step(sql, on_commit=assign_at_commit, is_setting=True), source=source
-        )
+        keep = None if is_local else partial(self.assign, name, value)
+        self._transaction.add_step(Step(sql, on_commit=keep, is_setting=True), source=source)
         if value is None and name in (ALL, "search_path", *IDENTITY):
             self._note_schemas("")
 
@@ -229,18 +227,17 @@ class SessionState:
 
     def _define(self, names: AbstractSet[str]) -> None:
         """Make custom settings known to the sessions that will not receive their values."""
-        custom_names = self._values.custom_names
-        if names <= custom_names or len(custom_names) >= SETTINGS_MAX:
+        known = self._values.custom_names
+        if names <= known or len(known) >= SETTINGS_MAX:
             return
-        custom_names |= names
+        known |= names
         self._sessions.settings[:] = [(self._values.statements(), None)]
         for shard, session in self._sessions.items():
             session.is_configured &= shard in self._transaction.participants
 
     def _publish(self, source: str) -> None:
-        """Rewrite the sessions' setup from `_values`, and have all but `source` run it."""
         self._sessions.settings[:] = [(self._values.statements(), None)]
-        self._resend_settings(source)
+        self._reconfigure(source)
 
     def check_value(self, name: str, value: str) -> None:
         """A hook in which a subclass can refuse a value that the server has accepted.
@@ -297,16 +294,14 @@ class SessionState:
             self.copy_variables(shard, sorted(effects.variables))
         if scopes := self._scopes(effects, values):
             for row in self._ask(shard, settings.read_query(tuple(scopes))):
-                self._pass_on_values([row], shard, is_local=scopes[row[0]])
-        if effects.has_transaction_lock and (lock_rows := self._ask(shard, _HELD_LOCKS)):
-            calls = " UNION ALL ".join(f"SELECT {_lock_call(*each)}" for each in lock_rows)
+                self._take([row], shard, is_local=scopes[row[0]])
+        if effects.has_transaction_lock and (held := self._ask(shard, _HELD_LOCKS)):
+            calls = " UNION ALL ".join(f"SELECT {_lock_call(*each)}" for each in held)
             self._transaction.add_step(Step(calls), source=shard)
         if effects.session_locks:
-            self._record_session_locks(
-                shard, [each and each.value(values) for each in effects.session_locks]
-            )
+            self._note_locks(shard, [each and each.value(values) for each in effects.session_locks])
 
-    def _record_session_locks(self, shard: str, names: list[Any]) -> None:
+    def _note_locks(self, shard: str, names: list[Any]) -> None:
         """Record whether the shard's session still holds locks that outlast transactions.
 
         A name is None if it is not known. On MySQL, such a lock is assumed to be still held.
@@ -315,14 +310,14 @@ class SessionState:
             is_holding = bool(self._ask(shard, _HELD_LOCKS))
         else:  # MySQL does not list them.
             self._lock_names.update(None if each is None else str(each) for each in names)
-            known_names = sorted(filter(None, self._lock_names))
-            if len(known_names) > _MYSQL_LOCKS_MAX:
+            known = sorted(filter(None, self._lock_names))
+            if len(known) > _MYSQL_LOCKS_MAX:
                 self._lock_names = {None}
-            elif known_names:
-                items = ", ".join(["IS_USED_LOCK(%s) = CONNECTION_ID()"] * len(known_names))
-                [row] = self._ask(shard, f"SELECT {items}", known_names)
+            elif known:
+                items = ", ".join(["IS_USED_LOCK(%s) = CONNECTION_ID()"] * len(known))
+                [row] = self._ask(shard, f"SELECT {items}", known)
                 self._lock_names -= {
-                    name for name, is_held in zip(known_names, row, strict=True) if not is_held
+                    name for name, held in zip(known, row, strict=True) if not held
                 }
             is_holding = bool(self._lock_names)
         session = self._sessions[shard]
@@ -343,8 +338,8 @@ class SessionState:
         return self._sessions[shard].query(sql, parameters)
 
 
-def _lock_call(high: int, low: int, key_count: int, is_shared: bool) -> str:  # noqa: FBT001 - a row.
+def _lock_call(high: int, low: int, keys: int, is_shared: bool) -> str:  # noqa: FBT001 - a row.
     """Return the call that takes the lock which a row of `_HELD_LOCKS` describes."""
     # A lock has either two 32-bit keys, or one 64-bit key that pg_locks shows in halves.
-    arguments = f"{high}, {low}" if key_count == 2 else f"'{high << 32 | low & 0xFFFFFFFF}'::bigint"
+    arguments = f"{high}, {low}" if keys == 2 else f"'{high << 32 | low & 0xFFFFFFFF}'::bigint"
     return f"pg_catalog.pg_advisory_xact_lock{'_shared' if is_shared else ''}({arguments})"

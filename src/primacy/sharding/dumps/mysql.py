@@ -48,11 +48,7 @@ class MySqlDump(Dump):
         self._user = "@".join(map(self.session.quote, user.rsplit("@", 1)))
         self._is_mariadb = "MariaDB" in version
         default = [f"ALTER DATABASE COLLATE {collation}"]
-        objects = [
-            self._object(kind, name)
-            for kind, name in self.session.query(_OBJECTS)
-            if _belongs_to_application(name)
-        ]
+        objects = [self._object(*row) for row in self.session.query(_OBJECTS) if _is_users(row[1])]
         self._objects = [
             # This phase makes it precede the objects, which take their defaults from it.
             Entry("default collation", collation, default, Phase.ROLE_PROPERTY),
@@ -75,7 +71,6 @@ class MySqlDump(Dump):
             ]
 
     def _object(self, kind: str, name: str) -> Entry:
-        """Return the entry of a table, sequence, view, routine or trigger, from SHOW CREATE."""
         label = f"{kind.lower()} {name}"
         [row] = self.session.query(f"SHOW CREATE {kind} {self.session.quote(name)}")
         if kind in ("TABLE", "SEQUENCE"):
@@ -96,14 +91,14 @@ class MySqlDump(Dump):
 
         SHOW CREATE TRIGGER repeats the author's spelling, so its parts are compared instead.
         """
-        triggers_per_event = Counter[object]()
+        counts = Counter[object]()
         for name, *event, body in self.session.query(_TRIGGERS):
-            if _belongs_to_application(name):
+            if _is_users(name):
                 entry = self._object("TRIGGER", name)
-                triggers_per_event[tuple(event)] += 1
+                counts[tuple(event)] += 1
                 settings, sql = entry.create or ("", "")
                 definer = (match := _DEFINER.match(sql)) and match[1]
-                text = repr((settings, definer, event, triggers_per_event[tuple(event)], body))
+                text = repr((settings, definer, event, counts[tuple(event)], body))
                 yield replace(entry, text=text)
 
     def entries(self) -> list[Entry]:
@@ -144,7 +139,6 @@ class MySqlDump(Dump):
         """
         if wanted.kind == "ACCOUNT":
             return (), mysql_accounts.alter_user(wanted, actual)
-        # The entry without a kind is the database's default collation.
         if not wanted.kind or not wanted.create:
             return (), wanted.create
         if wanted.kind in ("TABLE", "SEQUENCE", "GRANT"):
@@ -162,7 +156,7 @@ class MySqlDump(Dump):
             self.session.execute(sql)
 
 
-def _belongs_to_application(name: str) -> bool:
+def _is_users(name: str) -> bool:
     """Whether an object belongs to the application, as opposed to primacy."""
     return not is_internal(name)
 

@@ -20,10 +20,8 @@ ORDER BY authentication_string <> '', user, host"""
 _PUBLIC = "PUBLIC"
 _NAME = "`(?:[^`]|``)*`"
 _ACCOUNT = f"{_NAME}(?:@{_NAME})?"
-_GRANT = re.compile(
-    r"GRANT (?P<rights>.*) TO (?P<account>.*?)(?P<option> WITH (?:GRANT|ADMIN) OPTION)?"
-)
-_PARTIAL_REVOKE = re.compile(r"REVOKE (?P<rights>.*) FROM (?P<account>.*)")
+_GRANT = re.compile(r"GRANT (.*) TO (.*?)( WITH (?:GRANT|ADMIN) OPTION)?")
+_PARTIAL_REVOKE = re.compile(r"REVOKE (.*) FROM (.*)")
 _LOGIN_OPTIONS = re.compile(
     r" (?:IDENTIFIED|REQUIRE|WITH(?= MAX_)) .*?(?= WITH GRANT OPTION|$)|(?<= GRANT OPTION) MAX_.*"
 )
@@ -58,7 +56,7 @@ def read_accounts(
             continue
         # An account without a host is one of MariaDB's roles.
         if host:
-            entry, default_roles = _account_entry(
+            entry, default_roles = _user(
                 account, session.query(f"SHOW CREATE USER {account}")[0][0]
             )
             yield entry
@@ -70,10 +68,10 @@ def read_accounts(
         lines = [line for (line,) in session.query(f"SHOW GRANTS FOR {account}")]
         if default_roles:
             lines.append(f"SET{default_roles} TO {account}")
-        yield from filter(None, (_grant_entry(account, line, database) for line in lines))
+        yield from filter(None, (_right(account, line, database) for line in lines))
 
 
-def _account_entry(account: str, sql: str) -> tuple[Entry, str]:
+def _user(account: str, sql: str) -> tuple[Entry, str]:
     """Returns the account, and MySQL's DEFAULT ROLE clause, which has to follow the grants."""
     head = f"CREATE USER {account}"
     rest = sql[len(head) :]
@@ -82,35 +80,27 @@ def _account_entry(account: str, sql: str) -> tuple[Entry, str]:
     rest = _SECRET.sub(PASSWORD, rest, count=1).replace(roles, "", 1)
     options = match[1] if (match := _OPTIONS.search(rest)) else ""
     label = f"account {account}"
-    return Entry(
-        label, options, [head + rest], Phase.ROLE, role=account, kind="ACCOUNT", secret=secret
-    ), roles
+    # After the phase come `part_of`, `role`, `kind` and `secret`.
+    return Entry(label, options, [head + rest], Phase.ROLE, "", account, "ACCOUNT", secret), roles
 
 
-def _grant_entry(account: str, line: str, database: str) -> Entry | None:
+def _right(account: str, line: str, database: str) -> Entry | None:
     """Return the entry for a line of SHOW GRANTS, or None if it does not concern `database`."""
     sql = _LOGIN_OPTIONS.sub("", line)
     change = _GRANT.fullmatch(sql) or _PARTIAL_REVOKE.fullmatch(sql)
     if sql.startswith("SET DEFAULT ROLE "):
         label = f"default role of {account}"
-    elif (
-        change and change["account"] == account and _applies_to_database(change["rights"], database)
-    ):
+    elif change and change[2] == account and _concerns(change[1], database):
         is_grant = sql.startswith("GRANT")
-        label = (
-            f"grant of {change['rights']} to"
-            if is_grant
-            else f"revocation of {change['rights']} from"
-        )
+        label = f"grant of {change[1]} to" if is_grant else f"revocation of {change[1]} from"
         label += f" {account}"
     else:
         return None
-    return Entry(
-        label, sql, [sql], Phase.PRIVILEGE, part_of=f"account {account}", role=account, kind="GRANT"
-    )
+    # After the phase come `part_of`, `role` and `kind`.
+    return Entry(label, sql, [sql], Phase.PRIVILEGE, f"account {account}", account, "GRANT")
 
 
-def _applies_to_database(privileges: str, database: str) -> bool:
+def _concerns(privileges: str, database: str) -> bool:
     """Whether a grant applies to the database: a role, a global privilege, or one that names it.
 
     In a grant on a whole database, the name can have the wildcards of LIKE.
@@ -122,7 +112,6 @@ def _applies_to_database(privileges: str, database: str) -> bool:
     if not (target := re.search(rf" ON (?:[A-Z ]+ )?({_NAME})\.(\*$)?", privileges)):
         return False
     name = target[1][1:-1].replace("``", "`")
-    # Translate the LIKE pattern character by character. An escaped one keeps its backslash here.
     wildcards = {"%": ".*", "_": "."}
     pattern = "".join(wildcards.get(e) or re.escape(e[-1]) for e in re.findall(r"\\?.", name))
     return name == database or bool(target[2] and re.fullmatch(pattern, database))
@@ -130,14 +119,15 @@ def _applies_to_database(privileges: str, database: str) -> bool:
 
 def removal(entry: Entry) -> list[str]:
     """The statements that undo a grant, a partial revocation or a default role."""
+    # The groups are the privileges with their object, the account, and any WITH ... OPTION.
     if grant := _GRANT.fullmatch(entry.text):
-        revoke = [f"REVOKE {grant['rights']} FROM {grant['account']}"]
-        if grant["option"] and " ON " in grant["rights"]:
-            target = grant["rights"].rpartition(" ON ")[2]
-            revoke.insert(0, f"REVOKE GRANT OPTION ON {target} FROM {grant['account']}")
+        revoke = [f"REVOKE {grant[1]} FROM {grant[2]}"]
+        if grant[3] and " ON " in grant[1]:
+            target = grant[1].rpartition(" ON ")[2]
+            revoke.insert(0, f"REVOKE GRANT OPTION ON {target} FROM {grant[2]}")
         return revoke
     if revocation := _PARTIAL_REVOKE.fullmatch(entry.text):
-        return [f"GRANT {revocation['rights']} TO {revocation['account']}"]
+        return [f"GRANT {revocation[1]} TO {revocation[2]}"]
     # SET DEFAULT ROLE ends in `TO account` on MySQL, and in `FOR account` on MariaDB.
     preposition = entry.text.removesuffix(entry.role).split()[-1]
     return [f"SET DEFAULT ROLE NONE {preposition} {entry.role}"]

@@ -49,7 +49,7 @@ JOIN pg_constraint c ON c.oid = tgconstraint
 WHERE tgisinternal AND tgenabled <> 'O' GROUP BY 1, 2, 3 ORDER BY 1, 2, 3"""
 """pg_dump does not show that DISABLE TRIGGER ALL has turned a foreign key off."""
 _TRIGGER_MODES = {"O": "ENABLE", "D": "DISABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
-_PERMANENT_ERROR = re.compile("permission denied|version mismatch|authentication failed")
+_LASTING = re.compile("permission denied|version mismatch|authentication failed")
 """The errors of pg_dump that another attempt would not cure."""
 _INSTALL = "Put a pg_dump that is at least as new as the servers on PATH."
 
@@ -71,13 +71,13 @@ class PostgresDump(Dump):
         environment = dict(os.environ)  # noqa: TID251 - passed on, as psycopg sees it too.
         if "password" in options:
             environment["PGPASSWORD"] = options.pop("password")
-        command = [_find_pg_dump(), *_OPTIONS.split(), "--dbname", make_conninfo(**options)]
-        process = subprocess.run(command, env=environment, capture_output=True, check=False)
-        if not process.returncode:
-            return process.stdout.decode()
-        reason = " ".join(process.stderr.decode(errors="replace").splitlines()[:2])[:500]
+        command = [_program(), *_OPTIONS.split(), "--dbname", make_conninfo(**options)]
+        done = subprocess.run(command, env=environment, capture_output=True, check=False)
+        if not done.returncode:
+            return done.stdout.decode()
+        reason = " ".join(done.stderr.decode(errors="replace").splitlines()[:2])[:500]
         what = f"the catalog of {self.shard} cannot be read: {reason}"
-        if not _PERMANENT_ERROR.search(reason):
+        if not _LASTING.search(reason):
             raise Unavailable(what, hint="Try again.")
         hint = "The registered user must own every table, or be a member of the role that does."
         raise Rejected(what, hint=_INSTALL if "mismatch" in reason else hint)
@@ -88,15 +88,11 @@ class PostgresDump(Dump):
 
     def entries_for(self, other: Self) -> list[Entry]:
         """Return the entries that `other` must have, under its names for the user and database."""
-        user, other_names = self._globals.names.user, other._globals.names
+        user, theirs = self._globals.names.user, other._globals.names
         if other._globals.has_role(user):  # Then that role owns the objects there too.
-            other_names = Names(user, other_names.database)
-        roles = self._globals.entries(other_names, only_used=True)
-        return [
-            *postgresql_text.parse(self._text, user, other_names.user),
-            *self._key_triggers,
-            *roles,
-        ]
+            theirs = Names(user, theirs.database)
+        roles = self._globals.entries(theirs, only_used=True)
+        return [*postgresql_text.parse(self._text, user, theirs.user), *self._key_triggers, *roles]
 
     def is_equivalent(self, wanted: Entry, actual: Entry) -> bool:
         """Whether two different texts can come from the same definition."""
@@ -189,7 +185,7 @@ def _set_trigger_mode(table: str, constraint: str, mode: str) -> str:
     )
 
 
-def _find_pg_dump() -> str:
+def _program() -> str:
     from primacy.engines.postgresql.programs import find_bin_dir
 
     try:

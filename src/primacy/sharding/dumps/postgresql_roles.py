@@ -8,8 +8,9 @@ shard's URL. Its name and that of the database can differ between shards, so `en
 names to use. A role is *used* if it is an ordinary role that may connect to the database, if an
 object there refers to it, or if a used role is a member of it.
 
-The first arguments of an `Entry` are its label, the text by which shards are compared, its
-statements, and the phase in which they run.
+The arguments of an `Entry` are its label, the text by which shards are compared, its statements,
+and the phase in which they run. Those that follow say to which role it belongs and of what kind it
+is.
 """
 
 import json
@@ -103,9 +104,7 @@ class Globals:
             _PROPERTIES
         )
         self._roles = query(_ROLES)
-        self.names = Names(
-            user or next(name for name, _, is_current, _ in self._roles if is_current), database
-        )
+        self.names = Names(user or next(row[0] for row in self._roles if row[2]), database)
         self._members = query(_MEMBERS)
         self._settings = query(_SETTINGS)
         self._privileges = query(_PRIVILEGES.format(_PARAMETERS if version >= 150_000 else ""))
@@ -115,14 +114,12 @@ class Globals:
             self._passwords = {row[0]: row[1] for row in rows}
 
     def has_role(self, name: str) -> bool:
-        return any(role == name for role, *_ in self._roles)
+        return any(row[0] == name for row in self._roles)
 
     def entries(self, names: Names, *, only_used: bool) -> list[Entry]:
         """The entries as a shard with `names` would have them."""
         user = self.names.user
-        roles = {
-            name for name, is_used, *_ in self._roles if is_used or name == user or not only_used
-        }
+        roles = {row[0] for row in self._roles if row[1] or row[0] == user or not only_used}
 
         def renamed(rows: Iterable[Sequence[Any]], index: int) -> Iterator[list[Any]]:
             """Keep the rows of `roles` or of no role, and rename the user in column `index`."""
@@ -131,18 +128,14 @@ class Globals:
                     yield [names.user if n == index and e == user else e for n, e in enumerate(row)]
 
         return [
-            *(
-                self._role(name, attributes, names)
-                for name, _, _, attributes in renamed(self._roles, 0)
-            ),
+            *(self._role(row[0], row[3], names) for row in renamed(self._roles, 0)),
             *self._database(names),
             *filter(None, (_member(names, user, *row) for row in renamed(self._members, 0))),
             *(_setting(names, *row) for row in renamed(self._settings, 0)),
             *(
-                _privilege(names, kind, name, grantee, *grant)
-                for kind, name, grantee, *grant in renamed(self._privileges, 2)
-                # A move asks for the privileges on settings that the registered user needs.
-                if (kind, grantee) != ("PARAMETER", names.user)
+                _privilege(names, *row)
+                for row in renamed(self._privileges, 2)
+                if (row[0], row[2]) != ("PARAMETER", names.user)  # A move asks for what it needs.
             ),
         ]
 
@@ -186,7 +179,6 @@ def alter_role(wanted: Entry, actual: Entry) -> str:
 
 
 def _options(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> str:
-    """Write the role options that turn the attributes `actual` into `wanted`."""
     changed = {key for key in (*wanted, *actual) if wanted.get(key) != actual.get(key)}
     options = [
         word if wanted[key] else f"NO{word}"
@@ -221,9 +213,7 @@ def _member(names: Names, first_user: str, member: str, *grant: Any) -> Entry | 
     if options:
         sql += " WITH " + ", ".join(options)
     label = f"membership of {member} in {role}"
-    return Entry(
-        label, sql, [sql], Phase.ROLE_PROPERTY, part_of=f"role {member}", role=member, kind="ACL"
-    )
+    return Entry(label, sql, [sql], Phase.ROLE_PROPERTY, f"role {member}", member, "ACL")
 
 
 def _setting(names: Names, role: str, is_local: bool, assignment: str) -> Entry:  # noqa: FBT001 - a row.
@@ -244,9 +234,7 @@ def _setting(names: Names, role: str, is_local: bool, assignment: str) -> Entry:
         target = f"{target} IN {database}" if role else database
         label += " in the database"
     sql = f"ALTER {target} SET {_name(name)} TO {', '.join(map(postgresql_literal, items))}"
-    return Entry(
-        label, sql, [sql], Phase.ROLE_PROPERTY, part_of=f"role {role}", role=role, kind="SETTING"
-    )
+    return Entry(label, sql, [sql], Phase.ROLE_PROPERTY, f"role {role}", role, "SETTING")
 
 
 def _privilege(names: Names, kind: str, name: str, role: str, *grant: Any) -> Entry:
@@ -258,7 +246,7 @@ def _privilege(names: Names, kind: str, name: str, role: str, *grant: Any) -> En
         sql += " WITH GRANT OPTION"
     label = f"privilege {privilege} of {role or 'PUBLIC'} on {name or 'the database'}"
     phase = Phase.PRIVILEGE if kind == "TABLE" else Phase.ROLE_PROPERTY
-    return Entry(label, sql, [sql], phase, part_of=f"role {role}", role=role, kind="ACL")
+    return Entry(label, sql, [sql], phase, f"role {role}", role, "ACL")
 
 
 def _name(name: str) -> str:
@@ -267,7 +255,7 @@ def _name(name: str) -> str:
 
 def missing_roles(first: Query, new: Query, user: str) -> list[Entry]:
     """The roles that a new server lacks, with their memberships and settings."""
-    new_globals = Globals(new, user)
-    present = {each.label for each in new_globals.entries(new_globals.names, only_used=False)}
-    wanted = Globals(first, user).entries(new_globals.names, only_used=True)
+    theirs = Globals(new, user)
+    present = {each.label for each in theirs.entries(theirs.names, only_used=False)}
+    wanted = Globals(first, user).entries(theirs.names, only_used=True)
     return [e for e in wanted if e.phase <= Phase.ROLE_PROPERTY and e.label not in present]

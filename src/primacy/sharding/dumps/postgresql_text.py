@@ -64,29 +64,28 @@ def parse(text: str, user: str = "", new_user: str = "") -> Iterator[Entry]:
     """The entries of a plain dump, with the role `user` renamed."""
     text = _LAST_LINE.sub("", text)
     comments = (each for each in enclosed_tokens(text, ENGINE) if each.kind == "comment")
-    # A header looks like `-- Name: orders; Type: TABLE; Schema: public; Owner: app`.
     headers = [(match, each) for each in comments if (match := _HEADER.fullmatch(each.text))]
     ends = [*(token.start for _, token in headers[1:]), len(text)]
     # pg_dump sets the table access method once for all the tables that follow.
-    access_method = "heap"
+    method = "heap"
     for (header, token), end in zip(headers, ends, strict=False):
         name, kind, schema, owner = header.groups()
         parts = [sql for _, sql in statements(text[token.end : end], ENGINE)]
         definition = [each for each in parts if not each.startswith("SET default_table")]
         if user != new_user:
             definition = [_renamed(each, user, new_user) for each in definition]
-        if kind == "TABLE" and access_method != "heap":
-            definition = [f"SET LOCAL default_table_access_method = {access_method}", *definition]
-        if not _belongs_to_primacy(name, kind, schema):
+        if kind == "TABLE" and method != "heap":
+            definition = [f"SET LOCAL default_table_access_method = {method}", *definition]
+        if not _is_own(name, kind, schema):
             yield from _entries(
                 name, kind, schema, new_user if owner == user else owner, definition
             )
         for each in parts:  # It applies to the tables that follow.
             if each.startswith("SET default_table_access_method"):
-                access_method = each.rpartition(" = ")[2]
+                method = each.rpartition(" = ")[2]
 
 
-def _belongs_to_primacy(name: str, kind: str, schema: str) -> bool:
+def _is_own(name: str, kind: str, schema: str) -> bool:
     """Whether the object is one of primacy's, which are not compared."""
     is_ours = is_internal(name.rpartition(" ")[2]) and kind in ("TRIGGER", "STATISTICS")
     return is_ours or schema in ("primacy", "primacy_shard")
@@ -115,21 +114,15 @@ def _entries(name: str, kind: str, schema: str, owner: str, parts: list[str]) ->
     if kind.endswith(_ATTACHED):
         name = name.replace(" ", ".", 1)
     label = f"{kind.lower().replace('row security', 'row security of table')} {prefix}{name}"
-    owner_statements = [each for each in parts if _OWNER.fullmatch(each)]
-    forced_row_security = [each for each in parts if _FORCED.fullmatch(each)]
-    body = [
-        each for each in parts if each not in owner_statements and each not in forced_row_security
-    ]
+    owners = [each for each in parts if _OWNER.fullmatch(each)]
+    forced = [each for each in parts if _FORCED.fullmatch(each)]
+    body = [each for each in parts if each not in owners and each not in forced]
     # Only its owner's statement has the signature by which a routine can be dropped.
-    signature = (
-        _OWNER.sub(r"\1", owner_statements[0])
-        if owner_statements and kind in ("FUNCTION", "PROCEDURE")
-        else ""
-    )
+    signature = _OWNER.sub(r"\1", owners[0]) if owners and kind in ("FUNCTION", "PROCEDURE") else ""
     yield Entry(label, ";\n".join(body), body, kind=signature or kind)
-    for sql in forced_row_security:
+    for sql in forced:
         yield Entry(f"forced row security of {label}", sql, [sql], Phase.PRIVILEGE, label)
-    for sql in owner_statements:
+    for sql in owners:
         yield Entry(f"owner of {label}", sql, [sql], Phase.OWNER, label, kind="OWNER")
 
 
@@ -182,18 +175,16 @@ def removal(entry: Entry) -> list[str]:
 def _inverse_grant(sql: str) -> str:
     """Turn a GRANT into its REVOKE or the reverse, to be run under the same role."""
     if sql.startswith("SET ROLE"):
-        set_role, grant, reset_role = (each for _, each in statements(sql, ENGINE))
-        return f"{set_role}; {_inverse_grant(grant)}; {reset_role}"
+        switch, grant, back = (each for _, each in statements(sql, ENGINE))
+        return f"{switch}; {_inverse_grant(grant)}; {back}"
     parts = top_level(sql, ENGINE)
     verb = parts[find(parts, "GRANT", "REVOKE")]
     index = find(parts, "TO", "FROM")
-    head, privileges = sql[: verb.start], sql[verb.end : parts[index].start]
+    head, what = sql[: verb.start], sql[verb.end : parts[index].start]
     role = parts[index + 1].text
     if verb.keyword == "REVOKE":
-        return f"{head}GRANT{privileges}TO {role}"
-    return f"{head}REVOKE{privileges}FROM {role}" + (
-        " CASCADE" if sql.endswith(" GRANT OPTION") else ""
-    )
+        return f"{head}GRANT{what}TO {role}"
+    return f"{head}REVOKE{what}FROM {role}" + (" CASCADE" if sql.endswith(" GRANT OPTION") else "")
 
 
 def canonical(sql: str) -> str:

@@ -77,11 +77,11 @@ def _update(
 ) -> None:
     """Give one shard a guard for each of the unsharded `tables`, and drop its other guards."""
     guards = _guards(control, shard)
-    needed = {(each.name, guard_name(each)): each for each in tables}
+    wanted = {(each.name, guard_name(each)): each for each in tables}
     existing = guards.existing()
-    for key in existing.keys() - needed.keys():
+    for key in existing.keys() - wanted.keys():
         _run(control, shard, existing[key])
-    for key, relation in needed.items():
+    for key, relation in wanted.items():
         # A table with misplaced rows stays readable, so that they can be recovered. The planner
         # alone protects a table that this user does not own.
         if may_create and key not in existing:
@@ -89,10 +89,8 @@ def _update(
                 if not guards.has_rows(relation):
                     _run(control, shard, guards.create(relation))
     with suppress(Rejected):
-        first_session = control.session(control.map.first_shard)
-        guards.update_routines(
-            first_session, catalog, {t.name for t in tables}, may_create=may_create
-        )
+        first = control.session(control.map.first_shard)
+        guards.update_routines(first, catalog, {t.name for t in tables}, may_create=may_create)
 
 
 def _run(control: Control, shard: str, sql: str) -> None:

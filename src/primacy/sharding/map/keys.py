@@ -145,8 +145,8 @@ def key_type(engine: str, declared: str, collation: str) -> KeyType:
 def encode_digits(numbers: Iterable[bytes]) -> list[bytes]:
     """What `encode` gives for positive integers of up to 19 digits without leading zeros."""
     # For each number of digits, the sign and exponent with which the encoding starts.
-    prefixes = [_ordered(b"1", count - 1, is_negative=False)[:-1] for count in range(20)]
-    return [prefixes[len(each)] + each.rstrip(b"0") for each in numbers]
+    heads = [_ordered(b"1", count - 1, is_negative=False)[:-1] for count in range(20)]
+    return [heads[len(each)] + each.rstrip(b"0") for each in numbers]
 
 
 def _ordered(digits: bytes, exponent: int, *, is_negative: bool) -> bytes:
@@ -171,8 +171,7 @@ def _number(value: object, scale: int | None) -> bytes:
         raise ValueError("a float of this size is not exact")
     number = Decimal(text)
     digits = "".join(map(str, number.as_tuple().digits)).rstrip("0").encode()
-    fractional_digits = len(digits) - 1 - number.adjusted()
-    if scale is not None and digits and fractional_digits > scale:
+    if scale is not None and digits and len(digits) - 1 - number.adjusted() > scale:
         raise ValueError(f"the column keeps {scale} fractional digits")
     return _ordered(digits, number.adjusted(), is_negative=number < 0)
 

@@ -87,13 +87,11 @@ async def reopen(store: Store, version: int) -> ShardMap:
 async def watch_map(store: Store) -> AsyncIterator[ShardMap]:
     """Yield the current map, if there is one, and then each new version."""
     while True:
-        listing = await store.range(MAP_KEY)
-        for item in listing.items:
+        found = await store.range(MAP_KEY)
+        for item in found.items:
             yield decode_map(item.value)
         try:
-            async with store.watch(
-                MAP_KEY, from_revision=Revision(listing.revision + 1)
-            ) as batches:
+            async with store.watch(MAP_KEY, from_revision=Revision(found.revision + 1)) as batches:
                 async for batch in batches:
                     if batch.changes and (latest := batch.changes[-1].after):
                         yield decode_map(latest.value)

@@ -107,21 +107,19 @@ class ShardedUrl:
 
     def new_shard(self, name: str, url: str, password: str | None = None) -> Shard:
         """Describe the cluster at `url` for the map, with its password encrypted."""
-        scheme, user, url_password, place, options = _split(url)
-        password = options.pop("password", url_password) or password
+        scheme, user, given, place, options = _split(url)
+        password = options.pop("password", given) or password
         self._check_address(name, scheme, place, options)
         for key, path in options.items():  # Agents and applications run in other directories.
             if _FILE_OPTION.fullmatch(key) and Path(path).is_file():
                 options[key] = os.path.abspath(path)  # noqa: PTH100 - links stay unresolved.
-        url_without_password = _join(DIALECTS[self.engine].url_schemes[0], user, "", place, options)
+        public = _join(DIALECTS[self.engine].url_schemes[0], user, "", place, options)
         sealed = b""
         if password:
             # The URL is authenticated too, so the password cannot be used with another address.
             nonce = secrets.token_bytes(_NONCE_BYTES)
-            sealed = nonce + self._cipher().encrypt(
-                nonce, password.encode(), url_without_password.encode()
-            )
-        return Shard(name=name, url=url_without_password, sealed_password=sealed)
+            sealed = nonce + self._cipher().encrypt(nonce, password.encode(), public.encode())
+        return Shard(name=name, url=public, sealed_password=sealed)
 
     def _check_address(self, name: str, scheme: str, place: str, options: dict[str, str]) -> None:
         """Refuse another engine's URL, and a PostgreSQL URL that could borrow the agent's login.
@@ -176,10 +174,10 @@ def map_key(cluster_secret: bytes) -> str:
 
 def _split(url: str) -> tuple[str, str, str, str, dict[str, str]]:
     """Return the scheme, the user, the password, the hosts with the path, and the options."""
-    match = _URL.fullmatch(url.strip()) if len(url) <= URL_CHARACTERS_MAX else None
-    if match is None or _QUESTION_MARK_IN_PASSWORD.match(url):
+    found = _URL.fullmatch(url.strip()) if len(url) <= URL_CHARACTERS_MAX else None
+    if found is None or _QUESTION_MARK_IN_PASSWORD.match(url):
         raise Rejected("the URL is malformed", hint="Percent-encode special characters.")
-    scheme, user, password, place, query = match.groups("")
+    scheme, user, password, place, query = found.groups("")
     return scheme, unquote(user), unquote(password), place, dict(parse_qsl(query))
 
 

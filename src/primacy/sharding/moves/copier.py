@@ -1,10 +1,5 @@
 """Makes the moving rows on the targets equal to those on the source.
 
-A *move* gives some rows of the *source* shard to one or more *targets*. At the *cutover*, the
-source is closed briefly and the shard map changes. Until then, a *key list* on each target has the
-shard keys of the copies that clients must not see. The source has a list of the same keys, for the
-rows that it will hide afterwards.
-
 A row's *identity* is its primary key, or its shard key if it has none. Clients change rows during
 the copy, and the source's *log* records the identities that they touch.
 
@@ -18,6 +13,11 @@ Copying, following changes and repairing are one operation:
 A change that step 1 misses leaves a later entry, so the copies are equal once the source is closed
 and its log has been applied. The order of changes does not matter, and the operation can be
 repeated at any time before the cutover.
+
+A *move* gives some rows of the *source* shard to one or more *targets*. At the *cutover*, the
+source is closed briefly and the shard map changes. Until then, a *key list* on each target has the
+shard keys of the copies that clients must not see. The source has a list of the same keys, for the
+rows that it will hide afterwards. `space.rows(shard)` reads and writes one shard's rows.
 """
 
 import math
@@ -86,20 +86,18 @@ class Copier:
     def copy(self, table: Table, *, only_differences: bool = False) -> None:
         """Copy the table's moving rows, or compare them and repair those that differ."""
         source = self._space.rows(self._source)
-        rows_done = 0
+        done = 0
         total = source.count(table)
         for page in source.scan(table):
             routed = self._route({table.name: page})
             for target, identities in routed.items():
-                row_ids = identities[table.name]
-                if not only_differences or (row_ids := self._differing(target, table, row_ids)):
-                    self._send(target, {table.name: row_ids}, read_back=only_differences)
+                wanted = identities[table.name]
+                if not only_differences or (wanted := self._differing(target, table, wanted)):
+                    self._send(target, {table.name: wanted}, read_back=only_differences)
             if only_differences:  # The source needs its key list only from the cutover on.
                 self._record(list(routed.values()), [])
-            rows_done += len(page)
-            self._advance(
-                f"{table.name}: {rows_done:,} of {total:,} rows", rows_done / max(rows_done, total)
-            )
+            done += len(page)
+            self._advance(f"{table.name}: {done:,} of {total:,} rows", done / max(done, total))
 
     def remove_extra(self, table: Table) -> None:
         """Delete copies of rows that the source does not have."""
@@ -161,13 +159,10 @@ class Copier:
 
     def _new_owner(self, table: Table, key: object) -> str:
         """Return the key's shard after the move. Refuses a key that the source should not have."""
-        map_before = self._control.map
+        before = self._control.map
         position = table.position(key)
-        old_table = map_before.tables[table.name]
-        if (
-            old_table == table
-            and map_before.keyspaces[old_table.keyspace].owner(position) != self._source
-        ):
+        old = before.tables[table.name]
+        if old == table and before.keyspaces[old.keyspace].owner(position) != self._source:
             raise unmovable(
                 table.name,
                 f"{self._source} has a row with the key {key!r}, which belongs to another shard",
@@ -180,13 +175,12 @@ class Copier:
         routed = self._route(batch.identities)
         for target, identities in routed.items():
             self._send(target, identities)
-        # Clients wait during the pause, so its last batch avoids a commit on the source if the keys
-        # are already listed: entries left in the log would only be applied again. An earlier batch
-        # must remove its entries, or `_delete_outdated` could delete their rows for good.
-        if not (is_paused and batch.is_last and all(map(self._are_keys_listed, routed.values()))):
+        # During the pause, save a commit if possible: changes left in the log are only repeated.
+        # Before another batch they must go, or `_delete_outdated` would delete their rows for good.
+        if not (is_paused and batch.is_last and all(map(self._are_listed, routed.values()))):
             self._record(list(routed.values()), batch.deletions)
 
-    def _are_keys_listed(self, identities: Identities) -> bool:
+    def _are_listed(self, identities: Identities) -> bool:
         """Whether the source's key lists already have the keys of all these rows."""
         source = self._space.rows(self._source)
         return all(source.has_keys(*each) for each in self._keys(identities))
@@ -211,19 +205,19 @@ class Copier:
 
     def _replace(self, shard: str, identities: Identities, *, read_back: bool) -> None:
         """Do steps 1 and 2. With `read_back`, also check what the target has stored."""
-        for table, row_ids in self._slices(identities):
+        for table, wanted in self._slices(identities):
             name = table.name
-            written_checksums = Counter[Row]()
-            chunks = _chunks(self._read(self._source, table, row_ids))
-            first_chunk = list(islice(chunks, 1))  # Read before the target is locked.
+            written = Counter[Row]()
+            chunks = _chunks(self._read(self._source, table, wanted))
+            first = list(islice(chunks, 1))  # Read before the target is locked.
             with self._space.writing(shard) as target:
-                self._list_keys(shard, {name: row_ids})
-                target.delete(table, row_ids)
-                for chunk in chain(first_chunk, chunks):
+                self._list_keys(shard, {name: wanted})
+                target.delete(table, wanted)
+                for chunk in chain(first, chunks):
                     target.insert(table, chunk)
                     if read_back:
-                        written_checksums.update(_checksums(table, chunk))
-                if read_back and written_checksums != self._read_checksums(shard, table, row_ids):
+                        written.update(_checksums(table, chunk))
+                if read_back and written != self._read_checksums(shard, table, wanted):
                     raise Corrupt(
                         f"rows of {name} change when they are written to {shard}",
                         hint="Compare the settings and triggers of the two shards.",
@@ -247,31 +241,31 @@ class Copier:
                     target.delete(self.tables[name], outdated)
         self._log.close()
 
-    def _differing(self, shard: str, table: Table, row_ids: list[Row]) -> list[Row]:
-        """Return those of the identities `row_ids` whose rows differ between source and target."""
+    def _differing(self, shard: str, table: Table, wanted: list[Row]) -> list[Row]:
+        """Return those of the identities `wanted` whose rows differ between source and target."""
         differing: set[Row] = set()
-        for _, slice_ids in self._slices({table.name: row_ids}):
-            on_target = self._read_checksums(shard, table, slice_ids)
-            on_source = self._read_checksums(self._source, table, slice_ids)
+        for _, some in self._slices({table.name: wanted}):
+            on_target = self._read_checksums(shard, table, some)
+            on_source = self._read_checksums(self._source, table, some)
             differing.update(row for row, _ in on_source.items() ^ on_target.items())
         return list(differing)
 
-    def _read_checksums(self, shard: str, table: Table, row_ids: list[Row]) -> Counter[Row]:
-        return _checksums(table, self._read(shard, table, row_ids))
+    def _read_checksums(self, shard: str, table: Table, wanted: list[Row]) -> Counter[Row]:
+        return _checksums(table, self._read(shard, table, wanted))
 
     def _slices(self, identities: Identities) -> Iterator[tuple[Table, list[Row]]]:
         """Cut identities into lists of about `BATCH_BYTES`, going by the last rows read."""
-        for name, row_ids in identities.items():
+        for name, wanted in identities.items():
             start = 0
-            while start < len(row_ids):
+            while start < len(wanted):
                 width = self._row_bytes.get(name)
                 count = max(1, BATCH_BYTES // width) if width else FIRST_BATCH_ROWS
-                yield self.tables[name], row_ids[start : start + count]
+                yield self.tables[name], wanted[start : start + count]
                 start += count
 
-    def _read(self, shard: str, table: Table, row_ids: list[Row]) -> Iterator[Row]:
+    def _read(self, shard: str, table: Table, wanted: list[Row]) -> Iterator[Row]:
         size = 0
-        for count, row in enumerate(self._space.rows(shard).read(table, row_ids, stored(table)), 1):
+        for count, row in enumerate(self._space.rows(shard).read(table, wanted, stored(table)), 1):
             size += _size(row)
             self._row_bytes[table.name] = size // count
             yield row

@@ -109,8 +109,8 @@ class Mover:
         for shard in (source, *copier.targets):
             rows = self.space.rows(shard)
             rows.create_token(self.space.name(shard, "token"))
-            for table_name, list_name in copier.key_lists.items():
-                rows.create_key_list(list_name, copier.tables[table_name])
+            for key, name in copier.key_lists.items():
+                rows.create_key_list(name, copier.tables[key])
         if isinstance(rows := self.space.rows(source), TriggerRows):
             self.space.take_tokens([source])
             catalog = self._control.catalog(source)
@@ -155,7 +155,6 @@ class Mover:
         budget_s: float = self._run.job.params["max_pause_s"]
 
         def finish(old: ShardMap) -> ShardMap:
-            """With the source closed, apply the last changes and return the next map."""
             copier.follow(deadline_s)
             hidden = {source: copier.key_lists} if copier.key_lists else {}
             return replace(self._move.apply(old), hidden=hidden, cutovers=self._index + 1)
@@ -170,8 +169,8 @@ class Mover:
             copier.checkpoint()
             backlog = copier.follow()
             for _ in range(CATCH_UP_ROUNDS):
-                previous_backlog, backlog = backlog, copier.follow()
-                if backlog >= previous_backlog:
+                # Stop when a round has no fewer changes than the one before.
+                if backlog <= (backlog := copier.follow()):
                     break
             deadline_s = control.clock.now_s() + budget_s
             pause_s = control.switch([source], finish, budget_s / 2)
@@ -206,17 +205,17 @@ class Mover:
             self.space.take_tokens([source])
         self.space.sweep(source, only_triggers=True)
         if has_started:
-            with self._ignoring_unreachable_new_shard():
+            with self._unless_candidate_is_down():
                 self._purge(current)
             self._save(started=None)
         members = [each for each in (source, *targets) if each in current.shards]
         control.publish(lambda old: replace(old, hidden={}), members)
         self.space.sweep(source)
-        with self._ignoring_unreachable_new_shard():
+        with self._unless_candidate_is_down():
             for shard in targets:
                 self.space.sweep(shard)
 
-    def _ignoring_unreachable_new_shard(self) -> AbstractContextManager[None]:
+    def _unless_candidate_is_down(self) -> AbstractContextManager[None]:
         """Ignore that a cluster is unreachable if it was to be added but never became a shard.
 
         Otherwise it would keep its job from being cancelled.
@@ -229,18 +228,18 @@ class Mover:
     def _purge(self, current: ShardMap) -> None:
         """Delete the originals on the source after the cutover, or else the targets' copies."""
         if current.cutovers > self._index:
-            key_lists = current.hidden.get(self._move.source, {})
+            lists = current.hidden.get(self._move.source, {})
             shards = [self._move.source]
-            tables = [current.tables[name] for name in key_lists]
+            tables = [current.tables[name] for name in lists]
         else:
             copier = Copier(self.space, self._move)
             shards = copier.targets
             tables = list(copier.tables.values())
-            key_lists = copier.key_lists
+            lists = copier.key_lists
         self.space.claim(shards, tables)
         for shard in shards:
             for table in tables:
-                self.space.purge(shard, table, key_lists.get(table.name))
+                self.space.purge(shard, table, lists.get(table.name))
 
     def finish_job(self) -> None:
         """Clean up, and take the job out of the map, which allows schema changes again."""

@@ -8,8 +8,9 @@ Every operation ends in `_give`, which records that a span changes its shard. It
 planner's own copy of the keyspace, so that later choices see the earlier ones. The result has one
 move for each shard that loses rows.
 
-A `label` is the key as the user sees it, for a sample or for the start of a span. A span that
-`is_single_key` holds one region or tenant that was placed individually.
+The parameter `name` is always that of a keyspace. A `label` is the key as the user sees it, for a
+sample or for the start of a span. A span that `is_single_key` holds one region or tenant that was
+placed individually.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -53,9 +54,9 @@ class Planner:
         self._sample = cache(sample)
         self._keyspaces = dict(current.keyspaces)
         self._moves: dict[str, Reassignment] = {}
-        tables = current.tables.values() if table is None else [current.table(table)]
+        wanted = current.tables.values() if table is None else [current.table(table)]
         # One table stands for each keyspace. A table that exists sorts last, and so is preferred.
-        by_existence = sorted(filter(None, tables), key=lambda each: bool(each.columns))
+        by_existence = sorted(filter(None, wanted), key=lambda each: bool(each.columns))
         self._tables = {each.keyspace: each for each in by_existence if each.is_sharded}
         if not self._tables:
             raise NotFound(
@@ -84,10 +85,8 @@ class Planner:
         loads = self._loads(self._tables)
         shard = self._map.shard(shard or max(self._map.shards, key=loads.__getitem__)).name
         target = target or self._emptiest({shard})
-        for keyspace_name in self._tables:
-            self._give_upper_rows(
-                keyspace_name, shard, target, self._loads([keyspace_name])[shard] / 2
-            )
+        for name in self._tables:
+            self._shed(name, shard, target, self._loads([name])[shard] / 2)
         if not self._moves:
             hint = "For a range or time table, give the boundary with --at."
             raise Rejected(f"{shard} has too few keys to be split", hint=hint)
@@ -97,11 +96,7 @@ class Planner:
         if (key is not None and number is not None) or (shard, key, number) == (None, None, None):
             raise Rejected("it is unclear what to move", hint="Give a shard, --key or --range.")
         self._map.shard(target)
-        chosen = [
-            (keyspace_name, span)
-            for keyspace_name in self._tables
-            for span in spans(self._keyspaces[keyspace_name])
-        ]
+        chosen = [(name, span) for name in self._tables for span in spans(self._keyspaces[name])]
         if key is not None:
             table = self._table_that_places(key) or self._only_table()
             span = self._span_at(table, key, shard)
@@ -116,10 +111,11 @@ class Planner:
                     f"there is no such range {number}", hint="See `primacy shard status`."
                 )
             chosen = [chosen[number - 1]]
-        for keyspace_name, span in chosen:
-            source = self._map.shard(shard or span.shard).name
-            if span.shard == source and source != target:
-                self._give(keyspace_name, span, target)
+        for name, span in chosen:
+            # Move the spans that are on `shard`, or all if none is named, unless already on
+            # `target`.
+            if span.shard == self._map.shard(shard or span.shard).name != target:
+                self._give(name, span, target)
 
     def merge(self, shard: str, target: str | None) -> None:
         """Move all ranges of a shard, and join them with their new neighbors."""
@@ -131,16 +127,16 @@ class Planner:
     def rebalance(self) -> None:
         """Even out the rows. Keys that were placed individually stay where they are."""
         shards = [each for each in self._map.shards if each not in dedicated_shards(self._map)]
-        for keyspace_name in self._tables:
-            loads = self._loads([keyspace_name])
+        for name in self._tables:
+            loads = self._loads([name])
             mean = sum(loads[each] for each in shards) / len(shards)
             if all(abs(loads[each] - mean) <= TOLERANCE * mean for each in shards):
                 continue
-            overloaded = [each for each in shards if loads[each] > mean]
-            for giver in overloaded:
-                for taker in sorted(set(shards) - set(overloaded), key=lambda s: (loads[s], s)):
-                    rows_to_move = min(loads[giver] - mean, mean - loads[taker])
-                    moved = self._give_upper_rows(keyspace_name, giver, taker, rows_to_move)
+            givers = [each for each in shards if loads[each] > mean]
+            for giver in givers:
+                for taker in sorted(set(shards) - set(givers), key=lambda s: (loads[s], s)):
+                    wanted = min(loads[giver] - mean, mean - loads[taker])
+                    moved = self._shed(name, giver, taker, wanted)
                     loads[giver] -= moved
                     loads[taker] += moved
         self._join_ranges()
@@ -152,21 +148,19 @@ class Planner:
         ranges leave its shard.
         """
         table = self._only_table(("tenant",))
-        keyspace_name = table.keyspace
+        name = table.keyspace
         source = self._map.shard_for(table, tenant)
         tenant_span = single_key(table.position(tenant), source, tenant)
-        all_spans = spans(assign(self._keyspaces[keyspace_name], tenant_span))
-        neighbors = [each for each in all_spans if each.shard == source and each != tenant_span]
+        rest = spans(assign(self._keyspaces[name], tenant_span))
+        neighbors = [each for each in rest if each.shard == source and each != tenant_span]
         if target is None and not neighbors:
             return
-        used_shards = {shard for each in self._keyspaces.values() for shard in each.shards}
-        target = target or next(
-            (each for each in self._map.shards if each not in used_shards), None
-        )
-        self._give(keyspace_name, tenant_span, target or source)
+        used = {shard for each in self._keyspaces.values() for shard in each.shards}
+        target = target or next((each for each in self._map.shards if each not in used), None)
+        self._give(name, tenant_span, target or source)
         if target is None:
             for span in neighbors:
-                self._give(keyspace_name, span, self._emptiest({source}))
+                self._give(name, span, self._emptiest({source}))
 
     def _only_table(self, preferred: Collection[str] = ()) -> Table:
         """Return a table of the only keyspace, or of the only one with a `preferred` scheme."""
@@ -181,10 +175,8 @@ class Planner:
         """The table with a range of its own for this region or tenant, if there is just one."""
         tables = [
             table
-            for keyspace_name, table in self._tables.items()
-            if any(
-                s.is_single_key and s.label == key for s in spans(self._keyspaces[keyspace_name])
-            )
+            for name, table in self._tables.items()
+            if any(s.is_single_key and s.label == key for s in spans(self._keyspaces[name]))
         ]
         return tables[0] if len(tables) == 1 else None
 
@@ -195,15 +187,15 @@ class Planner:
             raise Rejected(f"the key {key} is on {span.shard}", hint=f"Leave {shard} out.")
         return span
 
-    def _samples(self, keyspace_name: str) -> list[Sample]:
-        is_ordered = self._tables[keyspace_name].scheme in ORDERED_SCHEMES
-        return self._sample(keyspace_name) + ([] if is_ordered else _FUTURE_ROWS)
+    def _samples(self, name: str) -> list[Sample]:
+        is_ordered = self._tables[name].scheme in ORDERED_SCHEMES
+        return self._sample(name) + ([] if is_ordered else _FUTURE_ROWS)
 
     def _loads(self, keyspaces: Iterable[str]) -> dict[str, float]:
         loads = dict.fromkeys(self._map.shards, 0.0)
-        for keyspace_name in keyspaces:
-            for each in self._samples(keyspace_name):
-                loads[self._keyspaces[keyspace_name].owner(each.position)] += each.rows
+        for name in keyspaces:
+            for each in self._samples(name):
+                loads[self._keyspaces[name].owner(each.position)] += each.rows
         return loads
 
     def _emptiest(self, excluded: set[str]) -> str:
@@ -213,53 +205,43 @@ class Planner:
             raise Rejected("no other shard can take rows", hint="Add one with `primacy shard add`.")
         return min(others, key=loads.__getitem__)
 
-    def _give_upper_rows(self, keyspace_name: str, shard: str, target: str, rows: float) -> float:
+    def _shed(self, name: str, shard: str, target: str, rows: float) -> float:
         """Give about `rows` rows, those of the shard's highest positions, to `target`.
 
         Returns the estimated number of rows that were given.
         """
-        keyspace = self._keyspaces[keyspace_name]
-        lowest_moved = None
-        moved_rows = 0.0
+        keyspace = self._keyspaces[name]
+        cut = None
+        moved = 0.0
         movable = {
             n: s for n, s in enumerate(spans(keyspace)) if s.shard == shard and not s.is_single_key
         }
-        samples = [
-            each
-            for each in self._samples(keyspace_name)
-            if keyspace.index(each.position) in movable
-        ]
+        samples = [each for each in self._samples(name) if keyspace.index(each.position) in movable]
         for _, group in groupby(sorted(samples, reverse=True), key=lambda each: each.position):
-            samples_of_key = list(group)
-            weight = sum(each.rows for each in samples_of_key)
+            same = list(group)
+            weight = sum(each.rows for each in same)
             # Stop if taking this key would not bring the total closer to `rows`.
-            if moved_rows + weight / 2 >= rows:
+            if moved + weight / 2 >= rows:
                 break
-            lowest_moved = samples_of_key[0]
-            moved_rows = moved_rows + weight
-        if lowest_moved is not None:
+            cut = same[0]
+            moved = moved + weight
+        if cut is not None:
             for span in movable.values():
-                if span.start >= lowest_moved.position:
-                    self._give(keyspace_name, span, target)
-                elif lowest_moved.position in span:
-                    self._give(
-                        keyspace_name,
-                        replace(span, start=lowest_moved.position, label=lowest_moved.label),
-                        target,
-                    )
-        return moved_rows
+                if span.start >= cut.position:
+                    self._give(name, span, target)
+                elif cut.position in span:
+                    self._give(name, replace(span, start=cut.position, label=cut.label), target)
+        return moved
 
-    def _give(self, keyspace_name: str, span: Span, target: str) -> None:
+    def _give(self, name: str, span: Span, target: str) -> None:
         # Pending keys were declared before the table existed, and have no position yet.
-        if self._keyspaces[keyspace_name].pending:
-            table = self._tables[keyspace_name].name
+        if self._keyspaces[name].pending:
+            table = self._tables[name].name
             raise Rejected(f"the table {table} has not been created", hint="Create it first.")
         moved = replace(span, shard=self._map.shard(target).name)
         move = self._moves.setdefault(span.shard, Reassignment(span.shard, {}))
-        move.spans.setdefault(keyspace_name, []).append(moved)
-        self._keyspaces[keyspace_name] = assign(self._keyspaces[keyspace_name], moved)
+        move.spans.setdefault(name, []).append(moved)
+        self._keyspaces[name] = assign(self._keyspaces[name], moved)
 
     def _join_ranges(self) -> None:
-        self._moves = {
-            source: replace(move, joins_ranges=True) for source, move in self._moves.items()
-        }
+        self._moves = {name: replace(move, joins_ranges=True) for name, move in self._moves.items()}

@@ -152,16 +152,12 @@ class Context:
             (r.name.rpartition(".")[2].lower(), r) for r in self.catalog.relations.values()
         ]
         code = self.catalog.routines | {name: each.view for name, each in relations if each.view}
-        seen_names: set[str] = set()
+        seen: set[str] = set()
         pending = words(text, self.engine)
         while pending:
-            seen_names |= pending
-            pending = {
-                w for name in pending for w in words(code.get(name, ""), self.engine)
-            } - seen_names
-        return [
-            self.table_of(each) for name, each in relations if name in seen_names and not each.view
-        ]
+            seen |= pending
+            pending = {w for name in pending for w in words(code.get(name, ""), self.engine)} - seen
+        return [self.table_of(each) for name, each in relations if name in seen and not each.view]
 
 
 class Run:

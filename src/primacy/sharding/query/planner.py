@@ -181,34 +181,32 @@ def _check_not_blocked(context: Context, text: str) -> None:
             )
 
 
-def _check_single(tokens: list[Token]) -> None:
+def _check_single(found: list[Token]) -> None:
     """Refuse a second statement. Semicolons are allowed within CREATE ... BEGIN ... END."""
-    semicolons = [index for index, each in enumerate(tokens) if each.text == ";"]
-    if semicolons and not (
-        tokens[0].keyword == "CREATE"
-        and find(tokens, "BEGIN") < semicolons[0]
-        and find(tokens[-2:], "END") < 2
+    ends = [index for index, each in enumerate(found) if each.text == ";"]
+    if ends and not (
+        found[0].keyword == "CREATE"
+        and find(found, "BEGIN") < ends[0]
+        and find(found[-2:], "END") < 2
     ):
         raise ProgrammingError(
             "the text has more than one statement", hint="Execute them one at a time."
         )
 
 
-def _plan_postgresql_command(context: Context, text: str, tokens: list[Token]) -> Plan:
+def _plan_postgresql_command(context: Context, text: str, found: list[Token]) -> Plan:
     """Plan DO, REFRESH, NOTIFY, TRUNCATE or LOCK.
 
     A DO block with schema statements, a LOCK, and a TRUNCATE of a declared table go to every shard.
     The others go to the first shard.
     """
-    verb = tokens[0].keyword
+    verb = found[0].keyword
     if verb == "DO":
-        body = block_body(tokens)
+        body = block_body(found)
         if statements := schema_statements(context, body):
             starts = (" ".join(each.upper().split()[:6]) for each in statements)
             changes = [
-                statement
-                for statement, start in zip(statements, starts, strict=True)
-                if not _MAINTENANCE.match(start)
+                s for s, x in zip(statements, starts, strict=True) if not _MAINTENANCE.match(x)
             ]
             return SchemaChange(text, changes) if changes else Maintenance(text)
         check_block(context, body, "the DO block")
@@ -228,22 +226,22 @@ def _plan_postgresql_command(context: Context, text: str, tokens: list[Token]) -
     return FirstShard(context, writes=True)
 
 
-def _plan_data_access(context: Context, text: str, tokens: list[Token], verb: str) -> Plan:
+def _plan_data_access(context: Context, text: str, found: list[Token], verb: str) -> Plan:
     """Plan a query or a write, and note what its routines and views require when it runs."""
     catalog = context.catalog
     uses = scan(catalog, text)
-    if session_functions := uses.calls & _SESSION_FUNCTIONS:
+    if used := uses.calls & _SESSION_FUNCTIONS:
         raise refused(
-            f"{min(session_functions)}() knows only about one shard",
+            f"{min(used)}() knows only about one shard",
             "Use RETURNING, cursor.lastrowid or cursor.rowcount.",
         )
     # These are the routines that the user has declared to run on the shard of an argument.
-    keyed_routines = check_statement(context, uses)
-    plan, names = _route(context, text, tokens, verb, uses)
-    if keyed_routines:
-        plan = KeyedCalls(context, text, plan, names, keyed_routines)
+    keyed = check_statement(context, uses)
+    plan, names = _route(context, text, found, verb, uses)
+    if keyed:
+        plan = KeyedCalls(context, text, plan, names, keyed)
     plan.names_unknown_table |= any(_may_be_new(context, *each) for each in _missing_tables(names))
-    if not plan.writes and (keyed_routines or uses.calls & catalog.routines.keys()):
+    if not plan.writes and (keyed or uses.calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
     # `is_checked` makes a server first judge the statement as it was sent. That is done for INSERT
@@ -264,13 +262,13 @@ def _plan_data_access(context: Context, text: str, tokens: list[Token], verb: st
 
 
 def _route(
-    context: Context, text: str, tokens: list[Token], verb: str, uses: Uses
+    context: Context, text: str, found: list[Token], verb: str, uses: Uses
 ) -> tuple[Plan, Names | None]:
     """Return the plan, and the parsed statement if there is one. This is step 3."""
     is_query = verb in ("SELECT", "VALUES")
     try:
         if verb in ("INSERT", "REPLACE"):
-            return _plan_insert(context, text, tokens), None
+            return _plan_insert(context, text, found), None
         if not is_query and verb not in ("UPDATE", "DELETE"):
             raise Unparsable(f"{verb} is not a supported command")
         if len(text) > PARSED_CHARS_MAX:
@@ -280,7 +278,6 @@ def _route(
         plan = _plan_parsed(names)
         return (PassThrough(plan, loss) if loss else plan), names
     except (Unparsable, RecursionError) as error:
-        # The first shard can still run it, provided that it uses only unsharded tables.
         tables = context.mentioned(text)
         if verb == "CALL":  # The procedure has been checked, and only its arguments are left.
             tables = [context.table_of(each) for each in uses.reads.values()]
@@ -288,16 +285,10 @@ def _route(
             # Drivers' catalog queries use many aliases, and any of them may be a table's name.
             reached = reach(context.catalog, text)
             tables = tables if reached.unknown else [*map(context.table_of, reached.reads.values())]
-        creates_table = (
-            is_query and context.engine == "postgresql" and find(tokens, "INTO") < len(tokens)
-        )
-        is_known_command = verb in _DML or _FIRST_SHARD_COMMANDS.fullmatch(verb)
-        if (
-            is_known_command
-            and not creates_table
-            and all(each.scheme == "unsharded" for each in tables)
-        ):
-            return FirstShard(context, writes=not is_query or tokens[0].keyword == "WITH"), None
+        creates = is_query and context.engine == "postgresql" and find(found, "INTO") < len(found)
+        is_known = verb in _DML or _FIRST_SHARD_COMMANDS.fullmatch(verb)
+        if is_known and not creates and all(each.scheme == "unsharded" for each in tables):
+            return FirstShard(context, writes=not is_query or found[0].keyword == "WITH"), None
         is_deep = isinstance(error, RecursionError)
         reason = "it is nested too deeply" if is_deep else displayed(str(error))
         reason = _unknown_clause(text, context.engine) or reason
@@ -335,14 +326,18 @@ def _may_be_new(context: Context, schema: str, name: str) -> bool:
 def _check_is_known(context: Context, schema: str, name: str) -> None:
     """Refuse a declared table that the map has but the catalog lacks, and reload the catalog."""
     table = context.map.table(f"{schema}.{name}") or context.map.table(name)
-    exists_in_map = table and table.columns and table.scheme != "unsharded"
-    if exists_in_map and not context.catalog.candidates("", name):
+    if (
+        table
+        and table.columns
+        and table.scheme != "unsharded"
+        and not context.catalog.candidates("", name)
+    ):
         context.is_outdated = True
         raise StatementRefused(f"no such table: {name}", hint="It is being created. Try again.")
 
 
-def _plan_insert(context: Context, text: str, tokens: list[Token]) -> Plan:
-    insert = parse_insert(text, tokens, context.engine)
+def _plan_insert(context: Context, text: str, found: list[Token]) -> Plan:
+    insert = parse_insert(text, found, context.engine)
     relation = context.catalog.find(insert.schema, insert.table)
     if relation is None:
         _check_is_known(context, insert.schema, insert.table)
@@ -374,17 +369,15 @@ def _plan_parsed(names: Names) -> Plan:
         if isinstance(node, exp.In) and isinstance(node.args.get("field"), exp.Column):
             raise Unparsable("IN is followed by a table and not by a subquery")
     # The reference tables that FOR UPDATE applies to, which need a lock on every shard.
-    locked_references = list(locked_copies(names))
+    copies = list(locked_copies(names))
     writes_in_with = any(each is not names.tree for each in names.tree.find_all(exp.DML))
     if not (writes_in_with or isinstance(names.tree, exp.DML)):
-        return CopyLocks(names) if locked_references else ReadPlan(names)
+        return CopyLocks(names) if copies else ReadPlan(names)
     query = None if writes_in_with else locking_subquery(names)
-    for lock, source in locked_references:
+    for lock, source in copies:
         if query is None or not is_within(lock, query):
             raise unlockable(source)
     if writes_in_with:
         return OneShard(names)
     plan = ModifyPlan(with_explicit_types(names) if names.tree.find(exp.Select) else names)
-    return (
-        LockThenWrite(names, query, plan, locks_copies=bool(locked_references)) if query else plan
-    )
+    return LockThenWrite(names, query, plan, locks_copies=bool(copies)) if query else plan

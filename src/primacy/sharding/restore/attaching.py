@@ -64,8 +64,8 @@ async def attach_shard(store: Store, url: ShardedUrl, shard: Shard, report: Repo
 
 async def is_waiting(store: Store) -> bool:
     """Whether the store has a restored map that is not in use yet."""
-    notes = await store.range(RESTORED + NOTES_KEY)
-    return bool(notes.items) and not (await store.range(MAP_KEY)).items
+    found = await store.range(RESTORED + NOTES_KEY)
+    return bool(found.items) and not (await store.range(MAP_KEY)).items
 
 
 async def _restored_map(store: Store) -> tuple[ShardMap, Revision]:
@@ -139,13 +139,13 @@ def _end_move(declaring: list[str], report: Report, control: Control) -> None:
         for sql in leftovers:
             if "DROP TABLE" not in sql:
                 rows.session.execute(sql, ())
-        for table, key_list in _foreign_rows(control, name, declaring, leftovers):
+        for table, keys in _foreign_rows(control, name, declaring, leftovers):
             report(f"{name}: deleting the rows of {table.name} that a move had left there")
             rows.bypass_checks(control.catalog(name), [table])
-            if key_list is None:
+            if keys is None:
                 rows.session.execute(f"DELETE FROM {rows.name(table)}", ())
                 continue
-            for page in rows.scan(table, key_list):
+            for page in rows.scan(table, keys):
                 control.check_running()
                 rows.delete(table, page)
         for sql in rows.leftovers():
@@ -159,12 +159,10 @@ def _foreign_rows(
     current = control.map
     tables: list[tuple[Table, str | None]] = []
     for table in current.tables.values():
-        key_list = current.hidden_keys(shard, table)
+        keys = current.hidden_keys(shard, table)
         if table.scheme == "unsharded":
             if table.name in declaring and shard != current.first_shard:
                 tables.append((table, None))
-        elif key_list and any(key_list.rpartition(".")[2] in sql for sql in leftovers):
-            tables.append(
-                (table, key_list)
-            )  # Without its list, an earlier attempt has deleted them.
+        elif keys and any(keys.rpartition(".")[2] in sql for sql in leftovers):
+            tables.append((table, keys))  # Without its list, an earlier attempt has deleted them.
     return tables

@@ -52,9 +52,7 @@ def take_point(control: Control) -> RestorePoint:
         map=replace(current, shards={name: Shard(name=name, url="") for name in current.shards}),
         # Keys with a lease belong to running processes, and are not restored.
         keys=[(e.key, e.value) for e in items if e.lease == NO_LEASE and e.key != MAP_KEY],
-        notes=Notes(
-            {name: _advance_serial(control.session(name)) for name in positions}, declaring
-        ),
+        notes=Notes({name: _count_point(control.session(name)) for name in positions}, declaring),
     )
 
 
@@ -81,7 +79,7 @@ def _positions(control: Control) -> dict[str, int]:
     return dict(zip(names, positions, strict=True))
 
 
-def _advance_serial(session: ShardSession) -> int:
+def _count_point(session: ShardSession) -> int:
     """Return the shard's serial and raise it, which tells the shard from its restored copies."""
     table = session.decisions_table
     if serial := read_serial(session):

@@ -112,9 +112,9 @@ class DatabaseRestore:
         if not names:
             oldest = f"The oldest is from {format_time(min(times.values()))}." if times else ""
             raise NotFound("there is no restore point at or before that time", hint=oldest)
-        interrupted_point = self._started(time_s)
+        started = self._started(time_s)
         obstacles = []
-        for name in [interrupted_point] if interrupted_point in names else reversed(names):
+        for name in [started] if started in names else reversed(names):
             self._report(f"checking the restore point of {format_time(times[name])}")
             try:
                 point = load_point(self._points, name)
@@ -181,19 +181,15 @@ class DatabaseRestore:
     def _restore_shard(self, shard: str, sequence: int) -> None:
         source = self._source(shard)
         companion(self._output / shard).unlink(missing_ok=True)  # It is renamed before the data.
-        restored = restoring.restore_target(
+        done = restoring.restore_target(
             source.archive,
             source.catalog,
             Target(sequence),
-            _RollingBackRestorer(source.engine),
+            _Settling(source.engine),
             self._output / shard,
             lambda text: self._report(f"{shard}: {text}"),
         )
-        warnings = [
-            *restored.point.warnings,
-            *source.catalog.restore_warnings,
-            *restored.keys.warnings,
-        ]
+        warnings = [*done.point.warnings, *source.catalog.restore_warnings, *done.keys.warnings]
         self.warnings += [f"{shard}: {each}" for each in warnings]
 
 
@@ -204,11 +200,7 @@ def _write_keys(data: Path, point: RestorePoint | None) -> None:
     """
     if (copy := read_companion(data)) is None:
         raise Corrupt(f"{companion(data)} is missing", hint=f"Remove {data} and restore again.")
-    keys = [
-        (key, value)
-        for key, value in copy.keys
-        if not key.removeprefix("restored/").startswith(PREFIX)
-    ]
+    keys = [each for each in copy.keys if not each[0].removeprefix("restored/").startswith(PREFIX)]
     if point is not None:
         keys += point.keys
         keys.append((NOTES_KEY, msgspec.json.encode(point.notes)))
@@ -216,7 +208,7 @@ def _write_keys(data: Path, point: RestorePoint | None) -> None:
     replace_file(companion(data), [msgspec.json.encode(msgspec.structs.replace(copy, keys=keys))])
 
 
-class _RollingBackRestorer:
+class _Settling:
     """A `Restorer` that also rolls back what is prepared at a restore point, and so undecided."""
 
     def __init__(self, engine: Restorer) -> None:

@@ -1,15 +1,17 @@
-"""A shard session on MariaDB or MySQL, through PyMySQL. `base.py` describes the methods.
+"""A shard session on MariaDB or MySQL, through PyMySQL.
 
-Two rows make the shard refuse a statement that was routed with an outdated map. The *fence* (row 1)
-is the lowest map version that the shard serves, and raising it waits for open transactions. Raising
-the *schema fence* (row 2) waits for nothing, because it is read without a lock and before a
-transaction begins. A `version` argument is the statement's map version, or 0 for no check.
+The fence is a row. Its check is a statement that overflows if the map is outdated. It travels in
+the same packet as the client's statement, and the server stops at the first error. A write checks
+first and keeps a shared lock on the row. A query checks afterwards and needs no lock.
+The schema fence is a second row, which is read without a lock and before the transaction begins.
 
-The check is a statement that overflows if the map is outdated: `~0` is the largest unsigned
-integer, so adding a true comparison to it is an error. It travels in the same packet as the
-client's statement, and the server stops at the first error. A write checks first and keeps a shared
-lock on the row. A query checks afterwards and needs no lock. Outside a transaction, a write or a
-streamed query is *wrapped* in one, which holds the lock until it ends.
+`base.py` explains the two fences. In the check, `~0` is the largest unsigned integer, so adding a
+true comparison to it is an error. Outside a transaction, a write or a streamed query is *wrapped*
+in one, which holds the lock until it ends.
+
+The *fence* (row 1) is the lowest map version that the shard serves, and raising it waits for open
+transactions. Raising the *schema fence* (row 2) waits for nothing. A `version` argument is the map
+version by which a statement was routed, or 0 for no check.
 
 A `Branch` is this shard's part of a two-phase commit, and runs as an XA transaction.
 `in_transaction` means that the caller has opened a transaction, and `has_begun` that the server has
@@ -187,11 +189,11 @@ class MySqlSession(ServerSession):
         accept_any_text(self._connection, is_on=sql.startswith("SHOW CREATE "))
         text = without_terminator(cursor.mogrify(sql, parameters))
         is_wrapped = bool(version) and (write or stream) and not self.in_transaction
-        preamble = self._preamble(version, begins=is_wrapped or self.in_transaction)
+        before = self._preamble(version, begins=is_wrapped or self.in_transaction)
         if version and not self.in_transaction:
             text += f"\n;{'COMMIT' if is_wrapped else self._check(version)}"
         try:
-            self._send(cursor, preamble, text)
+            self._send(cursor, before, text)
             description = cursor.description
             count = cursor.rowcount
             rowid = cursor.lastrowid
@@ -373,14 +375,12 @@ class MySqlSession(ServerSession):
             if _code(error.__cause__) in _TIMED_OUT:
                 raise LockTimeout(error.what) from error
             raise
-        still_prepared = set(
-            self.prepared()
-        )  # These can lose their shared locks, as in a failover.
-        while still_prepared:
+        waiting = set(self.prepared())  # These can lose their shared locks, as in a failover.
+        while waiting:
             if monotonic_s() > deadline_s:
                 raise LockTimeout("a transaction is prepared")
             pause(0.002)
-            still_prepared &= set(self.prepared())
+            waiting &= set(self.prepared())
 
     def _evict(self) -> None:
         """Disconnect the sharded clients that have been in one state for `EVICT_AFTER_S`.
@@ -427,9 +427,8 @@ class MySqlSession(ServerSession):
         return any(value == "ON" for _, value in rows)
 
     def prepared(self) -> list[Branch]:
-        names = [
-            name for format_id, _, _, name in self.query("XA RECOVER") if format_id == self._format
-        ]
+        # A row has the format number, two lengths and the text of the id.
+        names = [row[3] for row in self.query("XA RECOVER") if row[0] == self._format]
         texts = (each if isinstance(each, str) else each.decode("latin-1") for each in names)
         matches = (re.fullmatch(rf"primacy:({ID_PATTERN}):([\w-]+)", each) for each in texts)
         return [Branch(*each.groups()) for each in matches if each]
@@ -484,8 +483,8 @@ def _code(error: BaseException | None) -> object:
 
 
 def _socket(connection: Any) -> socket.socket:
-    connected: socket.socket = connection._sock  # noqa: SLF001 - PyMySQL has no accessor.
-    return connected
+    found: socket.socket = connection._sock  # noqa: SLF001 - PyMySQL has no accessor.
+    return found
 
 
 def _parse(url: str) -> tuple[list[tuple[str, int]], dict[str, Any]]:

@@ -112,12 +112,12 @@ class Coordinator:
         self.name = secrets.token_hex(6)
         """Part of each transaction's id, by which this connection's commits can be recognized."""
         self._numbers = itertools.count()
-        self._branch = Branch("", "")  # `enlist` replaces it when the first shard joins.
+        self._branch = Branch("", "")
         self._steps: list[Step] = []
         self._receipt = ""
         self._contended: set[str] = set()
         """On SQLite, the shards of a recent deadlock. See `_lock_contended_before`."""
-        self._ordered_transactions_left = 0
+        self._ordered_left = 0
         """How many more transactions will lock the shards in `_contended` in order."""
 
     def begin(self) -> None:
@@ -207,13 +207,11 @@ class Coordinator:
         """Return the error for a wait that was cut short. On SQLite, also remember the shards."""
         if DIALECTS[self._sessions.url.engine].locks_whole_shard:
             self._contended.update(self.participants)
-            self._ordered_transactions_left = ORDERED_TRANSACTIONS
-        holdings = (
-            "the commit barrier" if self.holds_barrier else f"locks on {max(self.participants)}"
-        )
+            self._ordered_left = ORDERED_TRANSACTIONS
+        held = "the commit barrier" if self.holds_barrier else f"locks on {max(self.participants)}"
         return Deadlock(
             "the transaction was rolled back to break a possible deadlock: it waited for a lock on"
-            f" shard {shard} while holding {holdings}"
+            f" shard {shard} while holding {held}"
         )
 
     def _lock_contended_before(self, shard: str) -> None:
@@ -225,8 +223,8 @@ class Coordinator:
         for name in sorted(contended & self._sessions.map.shards.keys()):
             if name < shard:
                 self._join_now(name)
-        self._ordered_transactions_left -= 1
-        if self._ordered_transactions_left:
+        self._ordered_left -= 1
+        if self._ordered_left:
             self._contended = contended
 
     def _join_now(self, shard: str) -> None:
@@ -247,7 +245,7 @@ class Coordinator:
 
     def release(self, name: str) -> None:
         """Release a savepoint and all later ones. The settings among those steps remain."""
-        index = self._send_savepoint_command("RELEASE", name)
+        index = self._send_to_holders("RELEASE", name)
         steps = self._steps
         is_kept = [place < index or step.savepoint is None for place, step in enumerate(steps)]
         for each in self.participants.values():
@@ -255,7 +253,7 @@ class Coordinator:
         self._steps = list(itertools.compress(steps, is_kept))
 
     def roll_back_to(self, name: str) -> None:
-        del self._steps[self._send_savepoint_command("ROLLBACK TO", name) + 1 :]
+        del self._steps[self._send_to_holders("ROLLBACK TO", name) + 1 :]
         for each in self.participants.values():
             each.steps_run = min(each.steps_run, len(self._steps))
         if self.schema_changes:
@@ -269,7 +267,7 @@ class Coordinator:
     def has_savepoints(self) -> bool:
         return any(step.savepoint is not None for step in self._steps)
 
-    def _send_savepoint_command(self, verb: str, name: str) -> int:
+    def _send_to_holders(self, verb: str, name: str) -> int:
         """Send a command to the shards that have the savepoint, and return its index."""
         self.check_not_aborted()
         places = [place for place, step in enumerate(self._steps) if step.savepoint == name]
@@ -384,10 +382,9 @@ class Coordinator:
         notifications = self._send_notifications()
         voters = [name for name, p in participants.items() if p.has_written and p.session.has_begun]
         if len(voters) > 1:
-            voters = self._choose_voters(voters)
+            voters = self._ready_to_vote(voters)
         for name, each in participants.items():
-            # A reader commits before the voters, which confirms that it has kept its locks so far.
-            if name not in voters:
+            if name not in voters:  # First, which confirms that it has kept its locks until now.
                 _end_reader(each.session)
         if len(voters) > 1 or (voters and self._receipt):
             is_slow = self.schema_changes is not None
@@ -412,7 +409,7 @@ class Coordinator:
                     explain(error, needs_decisions(self._sessions[shard].decisions_table))
                 raise
 
-    def _choose_voters(self, writers: list[str]) -> list[str]:
+    def _ready_to_vote(self, writers: list[str]) -> list[str]:
         """Return the shards of a two-phase commit, starting with the one that decides."""
         notifying = (name for name in writers if self.participants[name].may_notify)
         decider = min(notifying, default=self._branch.decider)

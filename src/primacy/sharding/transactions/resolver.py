@@ -84,7 +84,7 @@ class Resolver:
         self._first_seen_s: dict[Branch, float] = {}
         self._reported: set[Branch] = set()
         """The transactions whose delay has been reported, so that it is reported only once."""
-        self._clock_offsets: dict[str, tuple[float, float]] = {}
+        self._steady: dict[str, tuple[float, float]] = {}
         """For each shard, its clock's offset from the monotonic one, and since when it has held."""
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class Resolver:
 
     def report(self) -> InDoubtReport:
         prepared, unreachable = self._survey()
-        transactions = []
+        found = []
         for branch, shards in sorted(prepared.items()):
             decision = "unknown"
             with suppress(PrimacyError):
@@ -116,10 +116,8 @@ class Resolver:
                     committed = self.sessions[branch.decider].decision(branch.id)
                     decision = {True: "commit", False: "abort", None: "undecided"}[committed]
             age_s = round(max(0, _clock.wall_s() - branch.started_s), 1)
-            transactions.append(
-                InDoubtTransaction(branch.id, shards, branch.decider, age_s, decision)
-            )
-        return InDoubtReport(transactions, unreachable)
+            found.append(InDoubtTransaction(branch.id, shards, branch.decider, age_s, decision))
+        return InDoubtReport(found, unreachable)
 
     def resolve(self, grace_s: float = GRACE_S) -> None:
         """Finish the transactions that this resolver has seen prepared for `grace_s`.
@@ -168,9 +166,9 @@ class Resolver:
     def _is_steady(self, name: str) -> bool:
         """Whether the shard's clock has run without a step for `COMMIT_ROWS_KEPT_S`."""
         time_s, now_s = self.sessions[name].time_s(), _clock.now_s()
-        offset_s, since_s = self._clock_offsets.setdefault(name, (time_s - now_s, now_s))
+        offset_s, since_s = self._steady.setdefault(name, (time_s - now_s, now_s))
         if abs(time_s - now_s - offset_s) > CLOCK_STEP_MIN_S:
-            self._clock_offsets[name] = (time_s - now_s, now_s)
+            self._steady[name] = (time_s - now_s, now_s)
             return False
         return now_s - since_s >= COMMIT_ROWS_KEPT_S
 

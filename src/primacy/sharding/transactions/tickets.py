@@ -35,11 +35,7 @@ def ticket_requests(
     takes every ticket, so a transaction for one tenant needs only to read them.
     """
     # The shards that it had to use. It could have read the reference tables on any.
-    required_shards = {*rows, *written}
-    used_shards = sorted({*required_shards, *copies})
-    takes_tickets = bool(written) and len(required_shards) > 1
-    return [
-        (shard, _TAKE if takes_tickets else _READ, takes_tickets)
-        for shard in used_shards
-        if len(used_shards) > 1
-    ]
+    homes = {*rows, *written}
+    used = sorted({*homes, *copies})
+    takes = bool(written) and len(homes) > 1
+    return [(shard, _TAKE if takes else _READ, takes) for shard in used if len(used) > 1]

@@ -57,9 +57,9 @@ class Ledger:
         self._is_degraded_lossy = policy.degrade_failover == "lossy"
         self._policy = policy
         self._primaries: dict[Epoch, NodeId] = {}
-        self._writable_epochs: set[Epoch] = set()
+        self._opened: set[Epoch] = set()
         self._seals: dict[NodeId, SealNote] = {}
-        self._uids_at_epoch_row: dict[Epoch, frozenset[int]] = {}
+        self._begun: dict[Epoch, frozenset[int]] = {}
         """The writes that each epoch's primary had when it wrote its epoch row."""
         self._committed: set[int] = set()
         self._unprotected: dict[int, Record] = {}
@@ -67,9 +67,9 @@ class Ledger:
         self._is_loss_in_force = False
         self.is_upgrading = False
         """While the data is being converted, a single disk may be the only way back."""
-        self._former_logs: dict[tuple[NodeId, Incarnation], list[Record]] = {}
+        self._former: dict[tuple[NodeId, Incarnation], list[Record]] = {}
         """The durable logs of earlier incarnations."""
-        self._last_comparison: dict[NodeId, tuple[Epoch, int]] = {}
+        self._welcomed: dict[NodeId, tuple[Epoch, int]] = {}
         """For each node, the source's epoch and its own start count at its last log comparison."""
 
     # ---- the store's records
@@ -84,8 +84,8 @@ class Ledger:
         `Restores` checks that they are archived, or with `is_continued` that the new history has
         them.
         """
-        protected_writes = () if self._is_loss_in_force else self.acknowledged.values()
-        self.restores.switched(first_epoch, protected_writes, is_continued=is_continued)
+        kept = () if self._is_loss_in_force else self.acknowledged.values()
+        self.restores.switched(first_epoch, kept, is_continued=is_continued)
         self.acknowledged.clear()
         self._unprotected.clear()
 
@@ -128,8 +128,8 @@ class Ledger:
             self._forget_lost(frozenset(record.uid for record in engine.files.log))
         self._is_loss_in_force = is_in_force
 
-    def _forget_lost(self, primary_uids: frozenset[int]) -> None:
-        lost = [uid for uid in self.acknowledged if uid not in primary_uids]
+    def _forget_lost(self, held: frozenset[int]) -> None:
+        lost = [uid for uid in self.acknowledged if uid not in held]
         for uid in lost:
             del self.acknowledged[uid]
         self.lost_count += len(lost)
@@ -140,7 +140,7 @@ class Ledger:
         """Remember a node's durable log. Call this before its data is replaced."""
         files = engine.files
         if files.incarnation is not None:
-            self._former_logs[engine.node, files.incarnation] = files.log[: files.synced]
+            self._former[engine.node, files.incarnation] = files.log[: files.synced]
 
     def may_be_lost(self, node: NodeId) -> bool:
         """Return whether the cluster must survive the loss of this node's disk.
@@ -148,33 +148,33 @@ class Ledger:
         Every acknowledged write must also be on another disk, and promotion rule 5 must be able to
         find it from the newest durability record.
         """
-        if self.is_upgrading or not self._can_promote_without(node):
+        if self.is_upgrading or not self._is_found_without(node):
             return False
         files = self.engines[node].files
-        other_disks = [
+        others = [
             {record.uid for record in each.files.log[: each.files.synced]}
             for name, each in self.engines.items()
             if name != node
         ]
         return all(
-            any(record.uid in uids for uids in other_disks)
+            any(record.uid in held for held in others)
             for record in files.log[: files.synced]
             if record.uid in self.acknowledged
         )
 
-    def _can_promote_without(self, node: NodeId) -> bool:
+    def _is_found_without(self, node: NodeId) -> bool:
         """Return whether rule 5(a), (b) or (c) can still promote a node without `node`."""
         if not self.durability:
             return True
         record = self.durability[max(self.durability)]
         # After a restore in place, some other node that can be promoted needs the new history.
-        history_start = self.restores.first_epoch
-        if history_start and not any(
-            min(each.files.history, each.files.sealed_epoch) >= history_start
+        first = self.restores.first_epoch
+        if first and not any(
+            min(each.files.history, each.files.sealed_epoch) >= first
             for name, each in self.engines.items()
             if name not in (node, *self._policy.never_promote)
         ):
-            return record.epoch < history_start  # Only the job can restore the data again.
+            return record.epoch < first  # Only the job can restore the data again.
 
         def is_intact(member: Member) -> bool:
             files = self.engines[member.node].files
@@ -184,9 +184,9 @@ class Ledger:
         for holder in (record.primary, *record.heirs):
             if is_intact(holder) and not self.engines[holder.node].files.is_cut:
                 return True
-        intact_count = sum(is_intact(member) for member in record.members)
-        needed_count = seals_needed(len(record.members), record.acks)
-        return record.is_lossy or (record.acks > 0 and intact_count >= needed_count)
+        intact = sum(is_intact(member) for member in record.members)
+        needed = seals_needed(len(record.members), record.acks)
+        return record.is_lossy or (record.acks > 0 and intact >= needed)
 
     def is_settled(self, primary: NodeId) -> bool:
         """Return whether the primary accepts writes under its own record and a full sync set."""
@@ -202,7 +202,7 @@ class Ledger:
         files: Files = self.engines[node].files
         log, end = files.log, files.synced
         if files.incarnation != incarnation:
-            log = self._former_logs.get((node, incarnation), [])
+            log = self._former.get((node, incarnation), [])
             end = len(log)
         is_there = record.sequence <= end and log[record.sequence - 1] == record
         if self.ack_on == "applied" and files.incarnation == incarnation:
@@ -230,7 +230,7 @@ class Ledger:
         """Check that a primary which enables writes has stored its own durability record."""
         record = self.durability.get(engine.epoch)
         self._world.note(engine.node, "doors-open", f"epoch {engine.epoch}")
-        self._writable_epochs.add(engine.epoch)
+        self._opened.add(engine.epoch)
         if record is None or record.primary.node != engine.node:
             self._fail(
                 "acks-come-from-the-recorded-set",
@@ -260,18 +260,18 @@ class Ledger:
 
     def on_welcomed(self, source: ObservedServer, engine: ObservedServer) -> None:
         """Note that `source` has compared its log with that of `engine`, and accepted it."""
-        self._last_comparison[engine.node] = _current_epoch(source), engine.starts
+        self._welcomed[engine.node] = _history_of(source), engine.starts
 
     def on_reported(self, source: ObservedServer, node: NodeId, epoch: Epoch) -> None:
         """Check that a replica's report comes from a session of the source's current epoch.
 
         A source between two roles is exempt: it still receives reports, but counts none.
         """
-        own_epoch = _current_epoch(source)
-        if own_epoch and epoch != own_epoch:
+        served = _history_of(source)
+        if served and epoch != served:
             self._fail(
                 "a-session-has-one-epoch",
-                f"{source.node} in epoch {own_epoch} accepted a report from {node}, which follows"
+                f"{source.node} in epoch {served} accepted a report from {node}, which follows"
                 f" epoch {epoch}",
             )
 
@@ -281,17 +281,17 @@ class Ledger:
         Either its source has compared the logs since the server started, or the node has won a
         later epoch.
         """
-        last_won_epoch = max(
+        won = max(
             (each for each, node in self._primaries.items() if node == engine.node), default=0
         )
-        if engine.epoch or last_won_epoch > engine.files.last_epoch:
+        if engine.epoch or won > engine.files.last_epoch:
             return
-        if self._last_comparison.get(engine.node) != (engine.following_epoch, engine.starts):
+        if self._welcomed.get(engine.node) != (engine.following_epoch, engine.starts):
             self._fail(
                 "tail-waits-for-its-role",
                 f"{engine.node} applied up to {engine.files.applied} in epoch"
                 f" {engine.following_epoch}, but its last log comparison was at (epoch, start)"
-                f" {self._last_comparison.get(engine.node)}",
+                f" {self._welcomed.get(engine.node)}",
             )
 
     def on_cut(self, engine: ObservedServer) -> None:
@@ -315,15 +315,15 @@ class Ledger:
     ) -> None:
         """Check that the replica's log agrees with its source's just before the new records."""
         del records
-        source_log = source.files.log
-        if first > len(source_log) + 1:
+        theirs = source.files.log
+        if first > len(theirs) + 1:
             return  # The source's disk was replaced after it sent these records.
         # `first` is the sequence of the first new record, so the one before it is at `first - 2`.
-        if first > 1 and engine.files.log[first - 2] != source_log[first - 2]:
+        if first > 1 and engine.files.log[first - 2] != theirs[first - 2]:
             self._fail(
                 "replica-is-a-prefix",
                 f"{engine.node} has {engine.files.log[first - 2]},"
-                f" {source.node} has {source_log[first - 2]}",
+                f" {source.node} has {theirs[first - 2]}",
             )
 
     def on_acknowledge(
@@ -352,31 +352,28 @@ class Ledger:
         """
         if self._primaries.get(epoch) != engine.node:
             self._fail("one-primary-per-epoch", f"{engine.node} began epoch {epoch} unelected")
-        logged_uids = frozenset(record.uid for record in engine.files.log)
-        self._world.note(engine.node, "epoch-row", f"epoch {epoch}, {len(logged_uids)} records")
+        held = frozenset(record.uid for record in engine.files.log)
+        self._world.note(engine.node, "epoch-row", f"epoch {epoch}, {len(held)} records")
         if not self._is_loss_in_force:
-            self._check_has_acknowledged(logged_uids, epoch, f"epoch {epoch} of {engine.node}")
+            self._check_held(held, epoch, f"epoch {epoch} of {engine.node}")
         lost = [
             uid
             for uid, record in self._unprotected.items()
-            if record.epoch < epoch and uid not in logged_uids
+            if record.epoch < epoch and uid not in held
         ]
         for uid in lost:
             del self._unprotected[uid]
         self.lost_count += len(lost)
         if lost:
             self._world.trace.sometimes("unprotected write lost")
-        self._uids_at_epoch_row[epoch] = logged_uids
+        self._begun[epoch] = held
         self._moments.has_come(Trigger.ROW, engine.node)
 
-    def _check_has_acknowledged(
-        self, logged_uids: frozenset[int], below: Epoch, where: str
-    ) -> None:
-        """Check that a log has every acknowledged write of the epochs before `below`."""
+    def _check_held(self, held: frozenset[int], below: Epoch, where: str) -> None:
         missing = [
             record
             for uid, record in self.acknowledged.items()
-            if uid not in logged_uids and record.epoch < below
+            if uid not in held and record.epoch < below
         ]
         if missing:
             self._fail(
@@ -402,7 +399,7 @@ class Ledger:
                 f"{record} was committed without a durability record",
             )
             return
-        if engine.epoch not in self._writable_epochs:
+        if engine.epoch not in self._opened:
             self._fail(
                 "acks-come-from-the-recorded-set",
                 f"{record} was left waiting, and {engine.node} committed it in epoch"
@@ -411,24 +408,24 @@ class Ledger:
         if durability.acks == 0 and (durability.is_lossy or self._is_degraded_lossy):
             self._unprotected[record.uid] = record
             return
-        members_on_disk = [
+        holding = [
             each.node
             for each in durability.members
             if self._is_on_disk(each.node, each.incarnation, record)
         ]
-        counted = [node for node in holders if node in members_on_disk]
+        counted = [node for node in holders if node in holding]
         if len(counted) < durability.acks or record.sequence > engine.files.synced:
             self._fail(
                 "acks-come-from-the-recorded-set",
                 f"{record} of {engine.node} was acknowledged by {holders} but is on the disks of"
-                f" {members_on_disk}; the durability record is {durability}",
+                f" {holding}; the durability record is {durability}",
             )
         self.acknowledged[record.uid] = record
-        for epoch, logged_uids in self._uids_at_epoch_row.items():
+        for epoch, held in self._begun.items():
             if epoch > engine.epoch:
                 self.late_count += 1
                 self._world.trace.sometimes("late acknowledgement")
-                if record.uid not in logged_uids and not self._is_loss_in_force:
+                if record.uid not in held and not self._is_loss_in_force:
                     self._fail(
                         "no-acknowledged-write-lost",
                         f"{record} acknowledged late by {engine.node}; epoch {epoch} lacks it",
@@ -446,12 +443,10 @@ class Ledger:
 
     def check_end(self, primary: ObservedServer) -> None:
         """Check that the last primary has every acknowledged write, once all faults are healed."""
-        logged_uids = frozenset(record.uid for record in primary.files.log)
-        self._check_has_acknowledged(
-            logged_uids, Epoch(primary.epoch + 1), f"the final primary {primary.node}"
-        )
+        held = frozenset(record.uid for record in primary.files.log)
+        self._check_held(held, Epoch(primary.epoch + 1), f"the final primary {primary.node}")
 
 
-def _current_epoch(source: ObservedServer) -> Epoch:
+def _history_of(source: ObservedServer) -> Epoch:
     """Return the epoch that a server leads or follows."""
     return source.epoch or source.following_epoch

@@ -62,8 +62,8 @@ class StoreState(msgspec.Struct, frozen=True):
     """Sorted by key."""
 
     def __str__(self) -> str:
-        entries = ", ".join(f"{key} = {shown(each)}" for key, each in self.items)
-        return f"{entries or 'nothing'}, at revision {self.floor} or later"
+        held = ", ".join(f"{key} = {shown(each)}" for key, each in self.items)
+        return f"{held or 'nothing'}, at revision {self.floor} or later"
 
 
 class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
@@ -77,16 +77,16 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
         """Return the state after an answered request, or nothing if the answer is impossible."""
         match request, answer:
             case Range(), RangeResult():
-                items = _items_after_read(dict(state.items), request, answer)
+                items = _read(dict(state.items), request, answer)
                 if items is None or answer.revision < state.floor:
                     return ()
                 return (_state(answer.revision, items),)
             case Txn(), TxnResult():
-                comparison = _evaluate_all(dict(state.items), request.compares)
+                comparison = _holds(dict(state.items), request.compares)
                 if comparison is not None and comparison != answer.is_success:
                     return ()
                 ops = request.then if answer.is_success else request.otherwise
-                return _after_response(state, ops, answer)
+                return _answered(state, ops, answer)
             case _:
                 return ()
 
@@ -94,10 +94,10 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
         """Return the changed states to which a request with a lost response may have led."""
         if isinstance(request, Range):
             return ()
-        comparison = _evaluate_all(dict(state.items), request.compares)
+        comparison = _holds(dict(state.items), request.compares)
         branches = [request.then] if comparison is not False else []
         branches += [request.otherwise] if comparison is not True else []
-        return [after for ops in branches if (after := _after_lost_response(state, ops)) != state]
+        return [after for ops in branches if (after := _unheard(state, ops)) != state]
 
     def is_read(self, request: StoreRequest) -> bool:
         if isinstance(request, Range):
@@ -125,22 +125,20 @@ def check_store(
     operations: Iterable[Operation[StoreRequest, StoreAnswer]], *, steps_max: int = STEPS_MAX
 ) -> list[Finding[StoreRequest, StoreAnswer]]:
     """Check each independent group of keys. Transactions and prefixes join keys into groups."""
-    history = list(operations)
-    exact_keys = {
-        key for each in history for key, is_prefix in _named_keys(each.request) if not is_prefix
-    }
+    listed = list(operations)
+    known = {key for each in listed for key, is_prefix in _touched(each.request) if not is_prefix}
 
     def keys_of(request: StoreRequest) -> list[str]:
         keys: list[str] = []
-        for key, is_prefix in _named_keys(request):
-            keys += _matching(exact_keys, key, is_prefix=True) if is_prefix else [key]
-        return keys or [key for key, _ in _named_keys(request)]
+        for key, is_prefix in _touched(request):
+            keys += _matching(known, key, is_prefix=True) if is_prefix else [key]
+        return keys or [key for key, _ in _touched(request)]
 
-    parts = components(history, keys_of)
+    parts = components(listed, keys_of)
     return [check(part, StoreModel(), steps_max=steps_max) for part in parts]
 
 
-def _named_keys(request: StoreRequest) -> list[tuple[str, bool]]:
+def _touched(request: StoreRequest) -> list[tuple[str, bool]]:
     """Return each key that the request names, and whether it is a prefix."""
     if isinstance(request, Range):
         return [(request.key, request.is_prefix)]
@@ -153,16 +151,13 @@ def _named_keys(request: StoreRequest) -> list[tuple[str, bool]]:
 # ---- transactions
 
 
-def _after_response(
-    state: StoreState, ops: Sequence[Op], answer: TxnResult
-) -> Sequence[StoreState]:
+def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequence[StoreState]:
     """Return the state after a transaction's branch, or nothing if `answer` contradicts it."""
     items = dict(state.items)
     revision = answer.revision
-    is_changing = _changes_any_key(items, ops)
+    is_changing = _changes(items, ops)
     # A transaction that changes something takes a new revision.
-    lowest_revision = state.floor + 1 if is_changing else state.floor
-    if revision < lowest_revision or len(answer.results) != len(ops):
+    if revision < state.floor + is_changing or len(answer.results) != len(ops):
         return ()
     is_changed = False
     for op, result in zip(ops, answer.results, strict=True):
@@ -171,17 +166,17 @@ def _after_response(
                 items[op.key] = _put(items.get(op.key), op, revision)
                 is_changed = True
             case Delete(), Done(count):
-                deleted_keys = _matching(items, op.key, is_prefix=op.is_prefix)
-                if count != len(deleted_keys):
+                gone = _matching(items, op.key, is_prefix=op.is_prefix)
+                if count != len(gone):
                     return ()
-                for key in deleted_keys:
+                for key in gone:
                     del items[key]
-                is_changed = is_changed or bool(deleted_keys)
+                is_changed = is_changed or bool(gone)
             case Range(), RangeResult():
-                seen = _items_after_read(items, op, result)
+                seen = _read(items, op, result)
                 # A read before the transaction's first change shows the previous revision.
                 is_before = is_changing and not is_changed
-                if seen is None or result.revision != (revision - 1 if is_before else revision):
+                if seen is None or result.revision != revision - is_before:
                     return ()
                 items = seen
             case _:
@@ -189,10 +184,10 @@ def _after_response(
     return (_state(revision, items),)
 
 
-def _after_lost_response(state: StoreState, ops: Sequence[Op]) -> StoreState:
+def _unheard(state: StoreState, ops: Sequence[Op]) -> StoreState:
     """Apply a transaction whose response was lost, at an unknown revision above the floor."""
     items = dict(state.items)
-    if not _changes_any_key(items, ops):
+    if not _changes(items, ops):
         return state
     for op in ops:
         match op:
@@ -208,7 +203,7 @@ def _after_lost_response(state: StoreState, ops: Sequence[Op]) -> StoreState:
     return _state(state.floor + 1, items)
 
 
-def _changes_any_key(items: dict[str, Held], ops: Sequence[Op]) -> bool:
+def _changes(items: dict[str, Held], ops: Sequence[Op]) -> bool:
     """Return whether the operations include a put or delete an existing key.
 
     The initial state decides this, because no key is created before the first put.
@@ -237,21 +232,21 @@ def _state(floor: int, items: dict[str, Held]) -> StoreState:
 # ---- comparisons
 
 
-def _evaluate_all(items: dict[str, Held], compares: Sequence[Compare]) -> bool | None:
+def _holds(items: dict[str, Held], compares: Sequence[Compare]) -> bool | None:
     """Evaluate the comparisons. Return None if the result depends on an unknown revision."""
-    outcomes = [_evaluate(items.get(each.key), each) for each in compares]
+    outcomes = [_one_holds(items.get(each.key), each) for each in compares]
     if any(each is False for each in outcomes):
         return False
     return None if None in outcomes else True
 
 
-def _evaluate(entry: Held | None, compare: Compare) -> bool | None:
+def _one_holds(held: Held | None, compare: Compare) -> bool | None:
     operand = compare.operand
     if isinstance(operand, bytes):
-        if entry is None:
+        if held is None:
             return compare.test is Test.NOT_EQUAL
-        return _test(entry.value, compare.test, operand)
-    number = _field_value(entry, compare.field)
+        return _test(held.value, compare.test, operand)
+    number = _number(held, compare.field)
     if number >= 0:
         return _test(number, compare.test, operand)
     # The revision is unknown but at least `-number`, which can still decide the comparison.
@@ -260,18 +255,18 @@ def _evaluate(entry: Held | None, compare: Compare) -> bool | None:
     return None
 
 
-def _field_value(entry: Held | None, field: Field) -> int:
-    if entry is None:
+def _number(held: Held | None, field: Field) -> int:
+    if held is None:
         return 0
     match field:
         case Field.CREATE:
-            return entry.create
+            return held.create
         case Field.MOD:
-            return entry.mod
+            return held.mod
         case Field.VERSION:
-            return entry.version
+            return held.version
         case Field.LEASE:
-            return entry.lease
+            return held.lease
         case Field.VALUE:
             raise ValueError("a value is compared with bytes")
         case _:
@@ -295,9 +290,7 @@ def _test(value: int | bytes, test: Test, operand: int | bytes) -> bool:
 # ---- reading
 
 
-def _items_after_read(
-    items: dict[str, Held], op: Range, answer: RangeResult
-) -> dict[str, Held] | None:
+def _read(items: dict[str, Held], op: Range, answer: RangeResult) -> dict[str, Held] | None:
     """Return `items` with the revisions that `answer` reveals, or None if it contradicts them."""
     keys = _matching(items, op.key, is_prefix=op.is_prefix)
     shown_keys = [each.key for each in answer.items]
@@ -308,13 +301,13 @@ def _items_after_read(
         keys = keys[: len(shown_keys)]
     if shown_keys != keys:
         return None
-    updated_items = dict(items)
+    known = dict(items)
     for each in answer.items:
-        entry = _reconciled(items[each.key], each)
-        if entry is None or each.mod > answer.revision:
+        held = _reconciled(items[each.key], each)
+        if held is None or each.mod > answer.revision:
             return None
-        updated_items[each.key] = entry
-    return updated_items
+        known[each.key] = held
+    return known
 
 
 def _reconciled(held: Held, item: KeyValue) -> Held | None:
@@ -327,21 +320,17 @@ def _reconciled(held: Held, item: KeyValue) -> Held | None:
     return Held(held.value, item.create, item.mod, held.version, held.lease)
 
 
-def _fits(model_revision: int, shown_revision: int) -> bool:
+def _fits(known: int, shown_revision: int) -> bool:
     """Whether a response's revision agrees with a known one, or with a negated lower bound."""
-    return (
-        model_revision == shown_revision
-        if model_revision >= 0
-        else shown_revision >= -model_revision
-    )
+    return known == shown_revision if known >= 0 else shown_revision >= -known
 
 
-def _is_gone(entry: Held | None, item: KeyValue, floor: int) -> bool:
+def _is_gone(held: Held | None, item: KeyValue, floor: int) -> bool:
     """Whether `item` can never be read again, because it was overwritten or never written.
 
     It is not the key's present value, and any later write gets a revision above `floor`.
     """
-    if entry is not None and _fits(entry.mod, item.mod):
+    if held is not None and _fits(held.mod, item.mod):
         return False
     return item.mod <= floor
 
@@ -350,5 +339,5 @@ def _is_gone(entry: Held | None, item: KeyValue, floor: int) -> bool:
 
 
 def shown(held: Held) -> str:
-    revision = str(held.mod) if held.mod >= 0 else f"{-held.mod} or later"
-    return f"{held.value.decode(errors='replace')!r} (version {held.version}, revision {revision})"
+    known = str(held.mod) if held.mod >= 0 else f"{-held.mod} or later"
+    return f"{held.value.decode(errors='replace')!r} (version {held.version}, revision {known})"

@@ -54,7 +54,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._process = process
         self._generation = process.generation
         """The instance of the process to which this loop belongs. A kill or a start changes it."""
-        self._tasks_count = 0
+        self._numbers = 0
         self.tasks: list[asyncio.Task[Any]] = []  # Any: the result types differ.
         """Keeps a dead process's tasks from being collected, which would run `finally` blocks."""
 
@@ -106,10 +106,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         name: str | None = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        self._tasks_count += 1
-        task = SimTask(
-            coro, number=self._tasks_count, loop=self, name=name or "task", context=context
-        )
+        self._numbers += 1
+        task = SimTask(coro, number=self._numbers, loop=self, name=name or "task", context=context)
         # Drop the finished tasks now and then, so that the list stays short.
         if len(self.tasks) > 64:
             self.tasks = [each for each in self.tasks if not each.done()]

@@ -124,8 +124,8 @@ class Files:
         return bool(self.flip) or self.has_bad_page
 
     def new_record(self, epoch: Epoch, kind: Kind, uid: int) -> Record:
-        changes_the_row = kind is Kind.WRITE and uid % ROW_WRITTEN_EVERY == 0
-        return Record(epoch, len(self.log) + 1, kind, uid, self.flip if changes_the_row else None)
+        is_of_row = kind is Kind.WRITE and uid % ROW_WRITTEN_EVERY == 0
+        return Record(epoch, len(self.log) + 1, kind, uid, self.flip if is_of_row else None)
 
     def find_mismatch(self) -> None:
         """Stop the applier before the first record that was based on another version of the row."""
@@ -212,23 +212,19 @@ class Files:
         if as_primary or not self.led_epoch:
             self.committed = len(self.log)
             return 0
-        truncated_count = len(self.log) - self.committed
-        if truncated_count:
+        gone = len(self.log) - self.committed
+        if gone:
             del self.log[self.committed :]
             self.synced = min(self.synced, self.committed)
             self.applied = min(self.applied, self.committed)
             self.is_cut = True
-        return truncated_count
+        return gone
 
     def diverged(self, branches: Sequence[Branch]) -> Diverged:
         """Return the part of this log that is not in the history given by `branches`."""
-        epoch_rows = {
-            (each.epoch, each.sequence) for each in self.log if each.kind is Kind.EPOCH_ROW
-        }
-        shared_branches = [
-            each for each in branches if (each.epoch, each.first_sequence) in epoch_rows
-        ]
-        branch = parting(branches, shared_branches, len(self.log))
+        rows = {(each.epoch, each.sequence) for each in self.log if each.kind is Kind.EPOCH_ROW}
+        held = [each for each in branches if (each.epoch, each.first_sequence) in rows]
+        branch = parting(branches, held, len(self.log))
         if branch is None:
             return Diverged()
         first = branch.first_sequence
@@ -247,11 +243,9 @@ class Files:
         epoch that it led, and only those. The end of its log then takes that place.
         """
         end = self.position(self.synced)
-        has_cut_led_epoch = (
-            self.is_cut and self.led_from > 0 and self.published.epoch == self.led_epoch
-        )
-        keeps_earlier_epochs = has_cut_led_epoch and end.sequence >= self.led_from - 1
-        return min(end, self.published) if keeps_earlier_epochs else self.published
+        is_own = self.is_cut and self.led_from > 0 and self.published.epoch == self.led_epoch
+        is_void = is_own and end.sequence >= self.led_from - 1
+        return min(end, self.published) if is_void else self.published
 
     def cut_from(self, first: int) -> None:
         """Remove the records from `first` on. The caller must have set `is_cut`."""

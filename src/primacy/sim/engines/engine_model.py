@@ -70,10 +70,10 @@ class ModelEngine(ModelServer):
         if self.guard is not None and self.process.is_up:
             self.guard.greet()
         else:
-            self._close_dead_guards_page()
+            self._see_off_guard()
         return self.process.is_up
 
-    def _close_dead_guards_page(self) -> None:
+    def _see_off_guard(self) -> None:
         """Close the page of a dead guard, which only the agent can do."""
         guard = self.guard
         if guard is not None and not guard.process.is_up and guard.page.state != "closed":
@@ -123,8 +123,9 @@ class ModelEngine(ModelServer):
         await self._pass(self._copying.uniform(CLONE_MIN_S, CLONE_MAX_S))
         while source.holds_up_copies():
             await self._pass(CLONE_MIN_S)
-        links = [(self.node, source.node), (source.node, self.node)]
-        is_reachable = not any(self.network.is_cut(one, other, "log") for one, other in links)
+        is_reachable = not self.network.is_cut(
+            self.node, source.node, "log"
+        ) and not self.network.is_cut(source.node, self.node, "log")
         if not source.can_be_copied() or not is_reachable or self.disk.is_full:
             raise Unavailable(f"{donor} does not answer", hint="Try another donor.")
         copy = self.files_type()
@@ -183,7 +184,7 @@ class ModelEngine(ModelServer):
     async def kill(self) -> None:
         """Kill the server immediately, even if it is paused, and only then wait."""
         self.crash()
-        self._close_dead_guards_page()
+        self._see_off_guard()
         await self._pass(POLL_S)
         while self.is_unkillable:
             await self._pass(START_S)
@@ -275,14 +276,12 @@ class ModelEngine(ModelServer):
         """Forget the led epoch, and limit the published position to the primary's history."""
         files = self.files
         published = self.files.still_published()
-        primary_files = primary.files
+        theirs = primary.files
         # Where the next epoch begins in the primary's log, or 0 if there is none.
-        next_epoch_start = next(
-            (each.sequence for each in primary_files.log if each.epoch > published.epoch), 0
-        )
-        if next_epoch_start:
-            end = min(published.sequence, next_epoch_start - 1)
-            published = min(published, primary_files.position(end))
+        later = next((each.sequence for each in theirs.log if each.epoch > published.epoch), 0)
+        if later:
+            end = min(published.sequence, later - 1)
+            published = min(published, theirs.position(end))
         files.led_epoch = Epoch(0)
         files.led_from = 0
         files.published = published
@@ -464,8 +463,8 @@ class ModelEngine(ModelServer):
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._calls = [call for call in self._calls if not call.done()]
         self._calls.append(answer)
-        timeout_error = Unavailable("the server does not answer", hint="Observe it again.")
-        self.world.after(CALL_WITHIN_S, self.agent, fail, answer, timeout_error)
+        late = Unavailable("the server does not answer", hint="Observe it again.")
+        self.world.after(CALL_WITHIN_S, self.agent, fail, answer, late)
         self.disk.write(lambda: None, lambda: resolve(answer))
         await answer
 

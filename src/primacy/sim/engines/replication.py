@@ -240,16 +240,15 @@ class Receiver:
 
     def observed(self) -> Replication:
         files = self._engine.files
-        applier_error = APPLIER_ERROR if files.is_applier_broken else None
+        broken = APPLIER_ERROR if files.is_applier_broken else None
         return Replication(
             upstream=self.upstream,
             is_receiving=self.is_connected,
-            is_applying=self.upstream is not None and self.error is None and applier_error is None,
+            is_applying=self.upstream is not None and self.error is None and broken is None,
             acknowledges=self.is_acknowledging and self.upstream is not None,
-            error=self.error or applier_error,
+            error=self.error or broken,
             mismatch="" if self.error else files.mismatch,
-            is_diverged=self.error is not None
-            or (applier_error is not None and files.is_row_in_the_way),
+            is_diverged=self.error is not None or (broken is not None and files.is_row_in_the_way),
         )
 
     def start(self, upstream: NodeId, epoch: Epoch, *, acknowledge: bool) -> None:
@@ -379,11 +378,9 @@ class Receiver:
             engine.node,
             self._connection,
         )
-        engine.world.after(
-            CONNECT_EVERY_S, engine.process, self._check_connection, self._connection
-        )
+        engine.world.after(CONNECT_EVERY_S, engine.process, self._watch, self._connection)
 
-    def _check_connection(self, connection: int) -> None:
+    def _watch(self, connection: int) -> None:
         """Reconnect if the source has not answered or has been silent for too long."""
         if connection != self._connection or self.error is not None:
             return
@@ -392,5 +389,5 @@ class Receiver:
             self._connect()
         else:
             self._engine.world.after(
-                SILENCE_MAX_S / 2, self._engine.process, self._check_connection, connection
+                SILENCE_MAX_S / 2, self._engine.process, self._watch, connection
             )

@@ -114,9 +114,7 @@ class SqliteFiles(Files):
 
         They can be undone only if the log still has the first of them, which is `parts_at`.
         """
-        divergence = super().diverged(branches)
-        if divergence.count and divergence.parts_at <= self.first:
-            return replace(
-                divergence, obstacle="the log does not reach back to the point of divergence"
-            )
-        return divergence
+        found = super().diverged(branches)
+        if found.count and found.parts_at <= self.first:
+            return replace(found, obstacle="the log does not reach back to the point of divergence")
+        return found

@@ -97,7 +97,7 @@ class SqliteModel(ModelEngine):
         is_open = not self.is_read_only and self.process.is_up and self.pipeline is not None
         if not is_open or self.disk.is_full or self.refuses_writes or not self.is_permitted():
             return False
-        self._require_pipeline().put(Job(Kind.WRITE, uid, reply))
+        self._run_primary().put(Job(Kind.WRITE, uid, reply))
         return True
 
     def is_permitted(self) -> bool:
@@ -133,25 +133,23 @@ class SqliteModel(ModelEngine):
 
     def observation(self) -> Observation:
         """For a stopped or hung server, report only the persisted state."""
-        observed = super().observation()
+        seen = super().observation()
         files = self.data
-        if observed.state is ServerState.ABSENT:
-            return observed
-        sending = replace(observed.sending, repeats_acks=True)
-        observed = replace(
-            observed, sending=sending, is_disk_full=self.disk.is_full, is_torn=files.is_torn
-        )
-        if observed.state is ServerState.RUNNING:
-            return observed
+        if seen.state is ServerState.ABSENT:
+            return seen
+        sending = replace(seen.sending, repeats_acks=True)
+        seen = replace(seen, sending=sending, is_disk_full=self.disk.is_full, is_torn=files.is_torn)
+        if seen.state is ServerState.RUNNING:
+            return seen
         return Observation(
-            state=observed.state,
+            state=seen.state,
             incarnation=files.incarnation,
             received=files.published,
             sealed_epoch=files.sealed_epoch,
             following_epoch=self.following_epoch,
             is_cut=files.is_cut,
             is_torn=files.is_torn,
-            is_disk_full=observed.is_disk_full,
+            is_disk_full=seen.is_disk_full,
             has_old_data=files.has_old_data,
             replication=Replication(error=files.unfit, mismatch=files.mismatch),
         )
@@ -160,7 +158,7 @@ class SqliteModel(ModelEngine):
         """The server answers even while its writer waits. It counts as hung only when in doubt."""
         return self.is_in_doubt
 
-    def _require_pipeline(self) -> Pipeline:
+    def _run_primary(self) -> Pipeline:
         """Return the write pipeline, or raise `Conflict` if this server is not the primary."""
         if self.pipeline is None:
             raise Conflict(f"{self.node} is not the primary", hint="Win an epoch.")
@@ -206,18 +204,18 @@ class SqliteModel(ModelEngine):
 
     async def _cut_what_was_saved(self) -> None:
         """Truncate a saved tail if none of it is applied. Otherwise a rewind or clone follows."""
-        divergence, files = self.found, self.data
+        found, files = self.found, self.data
         self.found = None  # It is valid only for the log in its current state.
-        if divergence is None or not divergence.count:
+        if found is None or not found.count:
             return
         await self._note_cut()
         # Time has passed, in which the server may have been started or its data replaced.
-        is_unchanged = not self.process.is_up and files is self.files
-        if not is_unchanged or files.applied >= divergence.parts_at:
+        is_same = not self.process.is_up and files is self.files
+        if not is_same or files.applied >= found.parts_at:
             return
         self.witnesses.on_cut(self)
         self.world.trace.sometimes("unacknowledged tail cut")
-        files.cut_from(divergence.parts_at)
+        files.cut_from(found.parts_at)
 
     async def _note_cut(self) -> None:
         """Durably note that the log will be cut, so that it no longer counts as intact.
@@ -230,12 +228,12 @@ class SqliteModel(ModelEngine):
         self.files.is_cut = True
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
-        divergence = await super().save_diverged(branches)
-        is_applied = divergence.count > 0 and self.files.applied >= divergence.parts_at
-        if is_applied and not divergence.obstacle and self._rng.random() < NO_INVERSE:
-            divergence = replace(divergence, obstacle="a statement has no inverse")
-        self.found = divergence
-        return divergence
+        found = await super().save_diverged(branches)
+        is_applied = found.count > 0 and self.files.applied >= found.parts_at
+        if is_applied and not found.obstacle and self._rng.random() < NO_INVERSE:
+            found = replace(found, obstacle="a statement has no inverse")
+        self.found = found
+        return found
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         """Undo and truncate the tail. Verifying the tables then needs a reachable primary."""
@@ -270,8 +268,8 @@ class SqliteModel(ModelEngine):
 
     def can_be_copied(self) -> bool:
         """Only a primary or a replica serves a copy, and not an idle server."""
-        has_role = self.pipeline is not None or self.receiver.upstream is not None
-        return self.process.is_running and has_role
+        is_at_work = self.pipeline is not None or self.receiver.upstream is not None
+        return self.process.is_running and is_at_work
 
     # ---- as a replica
 
@@ -351,8 +349,8 @@ class SqliteModel(ModelEngine):
             self.is_begun = True
             self.witnesses.on_epoch(self, epoch)
         # Sequences count from 1.
-        kinds_and_epochs = [(each.kind, each.epoch) for each in self.files.log]
-        return 1 + kinds_and_epochs.index((Kind.EPOCH_ROW, epoch))
+        is_row = ((each.kind, each.epoch) == (Kind.EPOCH_ROW, epoch) for each in self.files.log)
+        return 1 + list(is_row).index(True)
 
     def _begin_primary_role(self, epoch: Epoch) -> None:
         files = self.files
@@ -367,20 +365,20 @@ class SqliteModel(ModelEngine):
         self.pipeline.append(Kind.EPOCH_ROW, -epoch)
 
     async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
-        self._require_pipeline()
+        self._run_primary()
         await super().set_acks(acks, may_release=may_release)
 
     async def enable_writes(self) -> None:
-        self._require_pipeline()
+        self._run_primary()
         await super().enable_writes()
         if self.pipeline is None:  # The primary role ended meanwhile.
             self.is_read_only = True
-        pipeline = self._require_pipeline()
+        pipeline = self._run_primary()
         pipeline.is_open = True
         pipeline.go_on()
 
     async def disable_writes(self) -> int:
-        pipeline = self._require_pipeline()
+        pipeline = self._run_primary()
         was_open, pipeline.is_open = pipeline.is_open, False
         try:
             last = await super().disable_writes()
@@ -395,7 +393,7 @@ class SqliteModel(ModelEngine):
         self._require_running()
         await self._pass(POLL_S)
         self._require_running()
-        pipeline = self._require_pipeline()
+        pipeline = self._run_primary()
         # Commits that are waiting would block a marker, so the log's end takes its place.
         if self.commits:
             return len(self.files.log)
@@ -413,9 +411,9 @@ class SqliteModel(ModelEngine):
         """Queue a heartbeat, unless one is queued already or it could not be committed now."""
         self._require_running()
         self._check_heartbeat()
-        pipeline = self._require_pipeline()
+        pipeline = self._run_primary()
         if self.is_read_only:
             raise Conflict("writes are disabled", hint="Enable them first.")
-        can_commit = self.is_permitted() and not self.disk.is_full
-        if can_commit and not pipeline.has(Kind.BEAT):
+        is_taken = self.is_permitted() and not self.disk.is_full
+        if is_taken and not pipeline.has(Kind.BEAT):
             pipeline.put(Job(Kind.BEAT, 0))

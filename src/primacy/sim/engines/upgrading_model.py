@@ -83,7 +83,7 @@ class UpgradingModel(StoppingModel):
 
     async def install(self, attempt: str, epoch: Epoch) -> None:
         """Make the converted data current. A crash can use it up without installing it."""
-        if not self._is_installed(attempt, epoch):
+        if not self._has(attempt, epoch):
             if self._converted != attempt:
                 raise NotFound("the converted data is gone", hint="Go back.")
             self._converted = ""
@@ -99,30 +99,29 @@ class UpgradingModel(StoppingModel):
     async def revert(self, attempt: str, epoch: Epoch, *, is_first: bool) -> None:
         """Go back to the old data, unless the new version has already written to it."""
         del is_first
-        _, old_files = self._stopped or (None, None)
-        is_old = old_files is self.files
+        is_old = self._stopped is not None and self._stopped[1] is self.files
         if not is_old and any(record.kind is not Kind.EPOCH_ROW for record in self.files.log):
             raise Conflict("the new version has changed the old files", hint="Clone the node.")
         await self._replace(attempt, epoch)
 
     async def carry_on(self, attempt: str, epoch: Epoch) -> None:
         """Begin a new history from the present data, because a rollback has been given up."""
-        if not self._is_installed(attempt, epoch):
+        if not self._has(attempt, epoch):
             await self.kill()
             self._stopped = attempt, self.files
         await self._replace(attempt, epoch)
 
-    def _is_installed(self, attempt: str, epoch: Epoch) -> bool:
+    def _has(self, attempt: str, epoch: Epoch) -> bool:
         """Whether the present data is already the result of this attempt for this epoch."""
         return self._replaced == (attempt, epoch, self.files)
 
     async def _replace(self, attempt: str, epoch: Epoch) -> None:
         """Start a new history from the data with which the server stopped for this attempt."""
         await self.kill()
-        if not self._is_installed(attempt, epoch):
-            stopped_for, old = self._stopped or (None, None)
-            if old is None or stopped_for != attempt:
+        if not self._has(attempt, epoch):
+            if self._stopped is None or self._stopped[0] != attempt:
                 raise NotFound("the old data is gone", hint="Clone the node.")
+            old = self._stopped[1]
             await self._pass(START_S)
             self._install_empty(epoch)
             self.files.inherited = old.inherited | {record.uid for record in old.log}

@@ -42,35 +42,33 @@ class DamageFaults:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
-        # Whether the comparing client runs, and whether a power cut is scheduled or in progress.
         self._is_started = self._is_striking = False
-        # Counts the bit flips, so that each gives its copy a different wrong value.
         self._flips = 0
-        self._equal_copies: set[Member] = set()
+        self._compared: set[Member] = set()
         """The copies that the last comparison found equal and unmarked."""
         faults: Mapping[str, Callable[[NodeId], None]] = {
             "bit-flip": self._bit_flip,
             "bad-page": self._bad_page,
-            "stale-data": lambda name: self._roll_back_disks(name, data=True, store=False),
+            "stale-data": lambda name: self._go_back(name, data=True, store=False),
             "short-log": self._short_log,
-            "stale-store": lambda name: self._roll_back_disks(name, data=False, store=True),
-            "stale-node": lambda name: self._roll_back_disks(name, data=True, store=True),
+            "stale-store": lambda name: self._go_back(name, data=False, store=True),
+            "stale-node": lambda name: self._go_back(name, data=True, store=True),
         }
-        self.kinds = {kind: self._when_all_sound(fault) for kind, fault in faults.items()}
+        self.kinds = {kind: self._alone(fault) for kind, fault in faults.items()}
 
-    def _when_all_sound(self, fault: Callable[[NodeId], None]) -> Callable[[NodeId], None]:
+    def _alone(self, fault: Callable[[NodeId], None]) -> Callable[[NodeId], None]:
         """Wrap a fault so that it is skipped unless all copies are known to be sound and equal."""
 
         def strike(name: NodeId) -> None:
             context = self._context
             if not self._is_started:
                 self._is_started = True
-                context.spawn(self._compare_periodically)
+                context.spawn(self._watch)
             primary = context.primary()
             is_settled = primary is not None and context.ledger.is_settled(primary)
-            are_all_equal = len(self._equal_copies & self._current_copies()) == len(context.data)
-            if is_settled and are_all_equal and not self._is_striking and not self.unrepaired():
-                self._equal_copies.clear()
+            is_whole = len(self._compared & self._members()) == len(context.data)
+            if is_settled and is_whole and not self._is_striking and not self.unrepaired():
+                self._compared.clear()
                 context.world.trace.sometimes("disk damaged")
                 fault(name)
 
@@ -84,9 +82,9 @@ class DamageFaults:
     def _files(self, name: NodeId) -> Files:
         return self._context.nodes[name].engine.files
 
-    def _current_copies(self) -> set[Member]:
-        incarnations = ((name, self._files(name).incarnation) for name in self._context.data)
-        return {Member(name, incarnation) for name, incarnation in incarnations if incarnation}
+    def _members(self) -> set[Member]:
+        named = ((name, self._files(name).incarnation) for name in self._context.data)
+        return {Member(name, incarnation) for name, incarnation in named if incarnation}
 
     # ---- damage
 
@@ -95,14 +93,14 @@ class DamageFaults:
         self._flips += 1
         self._files(name).flip = self._flips
         self._files(name).find_mismatch()
-        self._add_random_event(name)
+        self._disturb(name)
 
     def _bad_page(self, name: NodeId) -> None:
         """Give the node damage that its own check finds."""
         self._files(name).has_bad_page = True
-        self._add_random_event(name)
+        self._disturb(name)
 
-    def _add_random_event(self, name: NodeId) -> None:
+    def _disturb(self, name: NodeId) -> None:
         """Sometimes promote the damaged node, crash a server, or have another node copied."""
         context = self._context
         draw = context.rng.random()
@@ -112,13 +110,11 @@ class DamageFaults:
             context.later(0.0, 3.0, context.crash_engine, context.rng.choice(context.data))
         elif draw < 0.75 and self._files(name).has_bad_page:
             other = context.other_than(name)
-            context.write(
-                _reinit(next(each for each in self._current_copies() if each.node == other))
-            )
+            context.write(_reinit(next(each for each in self._members() if each.node == other)))
 
     # ---- older copies
 
-    def _roll_back_disks(self, name: NodeId, *, data: bool, store: bool) -> None:
+    def _go_back(self, name: NodeId, *, data: bool, store: bool) -> None:
         """Take a snapshot of a node's disks now, and put it back a little later."""
         node = self._context.nodes[name]
         files = copy.copy(node.engine.files)
@@ -133,57 +129,57 @@ class DamageFaults:
             if store:
                 node.member.give_back(member)
 
-        self._change_while_down(name, put_back)
+        self._while_down(name, put_back)
 
     def _short_log(self, name: NodeId) -> None:
         """Remove the last few records of a node's log while its host is down."""
-        lost_count = self._context.rng.choice([1, 3, 30])
+        lost = self._context.rng.choice([1, 3, 30])
 
         def shorten() -> None:
             files = self._files(name)
             files.is_older = True
             # The first record always stays.
-            files.cut_from(max(2, len(files.log) - lost_count + 1))
+            files.cut_from(max(2, len(files.log) - lost + 1))
 
-        self._change_while_down(name, shorten)
+        self._while_down(name, shorten)
 
-    def _change_while_down(self, name: NodeId, change: Callable[[], None]) -> None:
+    def _while_down(self, name: NodeId, change: Callable[[], None]) -> None:
         """Cut the power of one host or of all, often while only two nodes have the last writes."""
         context = self._context
         self._is_striking = True
         after_s = context.rng.uniform(0.05, 2.0)
-        hosts = context.names if context.rng.random() < 0.6 else [name]
+        down = context.names if context.rng.random() < 0.6 else [name]
         if context.rng.random() < 0.7:
             links = context.both_ways(context.other_than(name))
             flows = ("log", "raft") if context.rng.random() < 0.5 else ("log",)
             context.after(
                 max(0.0, after_s - context.rng.uniform(0.05, 0.4)), self._lag, links, flows
             )
-        context.after(after_s, self._crash, hosts, change)
+        context.after(after_s, self._crash, down, change)
 
     def _lag(self, links: list[tuple[str, str]], flows: tuple[str, ...]) -> None:
         """Block these flows for 0.4 s, so that one node misses the last writes before the crash."""
         self._context.cut_flows(links, flows, low_s=0.4, high_s=0.4)
 
-    def _crash(self, hosts: list[NodeId], change: Callable[[], None]) -> None:
-        for each in hosts:
+    def _crash(self, down: list[NodeId], change: Callable[[], None]) -> None:
+        for each in down:
             self._context.nodes[each].crash()
-        self._context.after(DOWN_S + 0.2, self._boot, hosts, change)
+        self._context.after(DOWN_S + 0.2, self._boot, down, change)
 
-    def _boot(self, hosts: list[NodeId], change: Callable[[], None]) -> None:
+    def _boot(self, down: list[NodeId], change: Callable[[], None]) -> None:
         """Make the change to the disks while the hosts are down, and start them again."""
         context = self._context
-        if not any(context.nodes[each].is_up for each in hosts):  # The run may have been healed.
+        if not any(context.nodes[each].is_up for each in down):  # The run may have been healed.
             change()
-        for each in hosts:
+        for each in down:
             context.revive(each)
             context.revive(each)  # The agent starts at once, so that no node counts as down.
-        self._equal_copies.clear()
+        self._compared.clear()
         self._is_striking = False
 
     # ---- comparisons, queries and the operator
 
-    async def _compare_periodically(self, store: Store, clock: Clock) -> None:
+    async def _watch(self, store: Store, clock: Clock) -> None:
         """Compare the copies periodically, and decide a dispute that has lasted too long."""
         disputed_rounds = 0
         while True:
@@ -202,7 +198,7 @@ class DamageFaults:
         """Compare the copies of the running servers, and return whether a dispute remains."""
         # The copies by their wrong value, `flip`, which is 0 for a correct copy.
         groups: dict[int, list[Member]] = {}
-        for each in sorted(self._current_copies(), key=str):
+        for each in sorted(self._members(), key=str):
             engine = self._context.nodes[each.node].engine
             if engine.files.has_bad_page:
                 engine.damage.request_check("a query failed")
@@ -217,12 +213,12 @@ class DamageFaults:
         elif sides:
             await suspects.record_agreement(store, sides[0])
         marks = await suspects.read_suspects(store)
-        self._equal_copies = set(sides[0]) if len(sides) == 1 and not marks else set()
+        self._compared = set(sides[0]) if len(sides) == 1 and not marks else set()
         return any(not each.is_wrong for each in marks.values())
 
     async def _decide(self, store: Store) -> None:
         """As an operator, request a new copy for each node whose data is really damaged."""
-        for each in sorted(self._current_copies(), key=str):
+        for each in sorted(self._members(), key=str):
             if self._files(each.node).is_damaged:
                 self._context.world.trace.sometimes("dispute decided by an operator")
                 await store.txn(Txn(then=(_reinit(each),)))

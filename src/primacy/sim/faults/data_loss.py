@@ -58,11 +58,11 @@ class DataLossFaults:
         flights: DelayedRequests,
     ) -> None:
         self._context = context
-        self._delays = flights
+        self._flights = flights
         self._cuts = cuts
         self._damage = damage
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
-            "wiped-primary": context.when_settled(self._wipe_unless_last),
+            "wiped-primary": context.when_settled(self._lose),
             "sealed-and-gone": context.when_settled(self._sealed_and_gone),
             "late-taker": context.when_settled(self._late_taker),
             "slow-record": context.when_settled(self._slow_record),
@@ -88,23 +88,21 @@ class DataLossFaults:
         others = [each for each in context.replicas() if each != holder]
         self._cuts.receive_nothing(others, of=name)
         context.at_next(Trigger.SEALED, partial(self._lose_once_sealed, holder), within_s=0.0)
-        context.after(AHEAD_S, self._wipe_unless_last, name)
+        context.after(AHEAD_S, self._lose, name)
 
     def _lose_once_sealed(self, holder: NodeId, name: NodeId) -> None:
         """Wipe `holder` if it is the node that has just sealed, and otherwise wait for the next."""
         if name == holder:
-            self._wipe_unless_last(holder)
+            self._lose(holder)
         else:
             again = partial(self._lose_once_sealed, holder)
             self._context.at_next(Trigger.SEALED, again, within_s=0.0)
 
-    def _wipe_unless_last(self, name: NodeId) -> None:
+    def _lose(self, name: NodeId) -> None:
         """Wipe a node's data unless it is the last copy, which can happen with `acks = 0`."""
         context = self._context
-        nodes_with_data = [
-            each for each in context.data if not context.nodes[each].engine.files.is_absent
-        ]
-        if len(nodes_with_data) > 1:
+        left = [each for each in context.data if not context.nodes[each].engine.files.is_absent]
+        if len(left) > 1:
             self._damage.wipe_data(name)
 
     def _late_taker(self, name: NodeId) -> None:
@@ -114,10 +112,10 @@ class DataLossFaults:
         context = self._context
         target = self._context.a_replica()
         if target is not None:
-            context.at_next(Trigger.OFFERED, partial(self._delay_acceptance, name), within_s=0.0)
+            context.at_next(Trigger.OFFERED, partial(self._take_late, name), within_s=0.0)
             context.ask_switchover(target)
 
-    def _delay_acceptance(self, primary: NodeId, name: NodeId) -> None:
+    def _take_late(self, primary: NodeId, name: NodeId) -> None:
         """Pause the target `name` past the offer's timeout, and cut the primary off just before."""
         context, offer_s = self._context, self._context.offer_s
         agent = context.nodes[name].agent_process
@@ -134,14 +132,14 @@ class DataLossFaults:
         running under the previous one.
         """
         context = self._context
-        context.at_next(Trigger.RECORDED, partial(self._pause_at_records, 3), within_s=0.0)
+        context.at_next(Trigger.RECORDED, partial(self._stand_still, 3), within_s=0.0)
         context.cut_flows(context.both_ways(name), LOG_FLOWS, low_s=3.5, high_s=4.0)
 
-    def _pause_at_records(self, times_left: int, name: NodeId) -> None:
+    def _stand_still(self, times_left: int, name: NodeId) -> None:
         """Pause the agent briefly, and do so again at the next `times_left` durability records."""
         context = self._context
         if times_left:
-            again = partial(self._pause_at_records, times_left - 1)
+            again = partial(self._stand_still, times_left - 1)
             context.at_next(Trigger.RECORDED, again, within_s=0.0)
         context.pause(name, [context.nodes[name].agent_process], 0.5, low_s=0.3)
 
@@ -151,28 +149,26 @@ class DataLossFaults:
         The crashed node restarts as a replica, which may truncate more than that row. It receives
         nothing before the old primary fails again, and must then seal.
         """
-        self._context.at_next(Trigger.ROW, partial(self._crash_both_primaries, name), within_s=0.0)
+        self._context.at_next(Trigger.ROW, partial(self._end_lead, name), within_s=0.0)
         self._context.crash_engine(name)
 
-    def _crash_both_primaries(self, old_primary: NodeId, name: NodeId) -> None:
+    def _end_lead(self, old: NodeId, name: NodeId) -> None:
         """Crash the new primary `name`, and later the old one, which has returned by then."""
-        if name == old_primary:
+        if name == old:
             return
         context = self._context
-        return_s = self._context.ttl_s + RETURNS_AFTER_S
-        context.crash_host(name, return_s + 1.0, return_s)
+        again_s = self._context.ttl_s + RETURNS_AFTER_S
+        context.crash_host(name, again_s + 1.0, again_s)
         context.cut_flows(
-            context.both_ways(old_primary), LOG_FLOWS, low_s=return_s + 3.0, high_s=return_s + 4.0
+            context.both_ways(old), LOG_FLOWS, low_s=again_s + 3.0, high_s=again_s + 4.0
         )
-        context.after(return_s + 2.5, context.crash_host, old_primary, 6 * context.ttl_s)
+        context.after(again_s + 2.5, context.crash_host, old, 6 * context.ttl_s)
 
     def _guard_asleep(self, name: NodeId) -> None:
         """Pause the primary's agent and guard, so that its database runs past the deadline."""
         node = self._context.nodes[name]
-        processes = [node.agent_process, node.guard_process]
-        self._context.pause(
-            name, processes, 3 * self._context.ttl_s, low_s=1.5 * self._context.ttl_s
-        )
+        asleep = [node.agent_process, node.guard_process]
+        self._context.pause(name, asleep, 3 * self._context.ttl_s, low_s=1.5 * self._context.ttl_s)
 
     def _full_primary(self, name: NodeId) -> None:
         """Fill the primary's disk, and pause its agent as soon as it has stepped down."""
@@ -180,11 +176,9 @@ class DataLossFaults:
         disk = self._context.nodes[name].engine.disk
         disk.is_full = True
         context.after(context.ttl_s, disk.make_space)
-        processes = [context.nodes[name].agent_process]
+        asleep = [context.nodes[name].agent_process]
         context.at_next(
-            Trigger.VACANT,
-            lambda _: context.pause(name, processes, low_s=context.ttl_s),
-            within_s=0.0,
+            Trigger.VACANT, lambda _: context.pause(name, asleep, low_s=context.ttl_s), within_s=0.0
         )
 
     def _parted_once(self, name: NodeId) -> None:
@@ -197,15 +191,15 @@ class DataLossFaults:
         context = self._context
         self._cuts.receive_nothing(context.replicas(), of=name)
         context.nodes[name].engine.slowness = STALLED
-        context.at_next(Trigger.COUNTED, partial(self._make_only_receiver, name), within_s=0.0)
+        context.at_next(Trigger.COUNTED, partial(self._count_alone, name), within_s=0.0)
         context.after(0.5 * AHEAD_S, context.crash_engine, name)
 
-    def _make_only_receiver(self, old: NodeId, name: NodeId) -> None:
+    def _count_alone(self, old: NodeId, name: NodeId) -> None:
         """Once the old primary acknowledges for its successor, make it the only one to receive."""
         context = self._context
         primary = self._context.primary()
         if name != old or primary is None or primary == old:
-            context.at_next(Trigger.COUNTED, partial(self._make_only_receiver, old), within_s=0.0)
+            context.at_next(Trigger.COUNTED, partial(self._count_alone, old), within_s=0.0)
             return
         self._cuts.receive_nothing([each for each in context.replicas() if each != old], of=primary)
         context.after(AHEAD_S, context.crash_engine, old)
@@ -225,9 +219,9 @@ class DataLossFaults:
             return
         if context.rng.random() < 0.6:
             self._damage.slow_applier(holder)
-        context.after(BEHIND_S, self._feed_holder_then_crash, name, holder)
+        context.after(BEHIND_S, self._receive_alone, name, holder)
 
-    def _feed_holder_then_crash(self, name: NodeId, holder: NodeId) -> None:
+    def _receive_alone(self, name: NodeId, holder: NodeId) -> None:
         context = self._context
         self._cuts.receive_nothing([each for each in context.replicas() if each != holder], of=name)
         context.after(context.rng.uniform(*FRESH_S), context.crash_engine, name)
@@ -263,7 +257,7 @@ class DataLossFaults:
         link = (name, target, "log")
         context.network.lags_s[link] = context.rng.uniform(0.1, 0.4)
         context.after(2 * context.ttl_s, self._cuts.end_lag, link)
-        context.at_once(Trigger.OFFER_SENT, self._delays.outlive)
+        context.at_once(Trigger.OFFER_SENT, self._flights.outlive)
         context.ask_switchover(target)
 
     def _late_proof(self, name: NodeId) -> None:

@@ -71,9 +71,9 @@ class DelayedRequests:
     def outlive(self, name: NodeId) -> None:
         """Delay a node's current request until just after the node has given up on it."""
         context = self._context
-        give_up_after_s = ATTEMPT_S * math.ceil(context.timeout_s / ATTEMPT_S)
-        self._delay_requests(name, give_up_after_s + context.rng.uniform(*AFTERWARDS_S))
-        context.after(give_up_after_s, self._connect_anew, name)
+        given_up_s = ATTEMPT_S * math.ceil(context.timeout_s / ATTEMPT_S)
+        self._delay_requests(name, given_up_s + context.rng.uniform(*AFTERWARDS_S))
+        context.after(given_up_s, self._connect_anew, name)
 
     def _delay_requests(self, name: NodeId, lag_s: float) -> None:
         links = [(name, each, "store") for each in self._context.names if each != name]
@@ -84,7 +84,7 @@ class DelayedRequests:
         self._context.network.end_lags(name)
         self._context.network.forget_flows(name, ("store",))
 
-    def _maybe_crash_sender(self, name: NodeId) -> None:
+    def _forget_or_die(self, name: NodeId) -> None:
         """Randomly restart the agent before its request arrives, or crash its database so that it
         no longer wants the request, or do nothing.
         """
@@ -122,16 +122,16 @@ class DelayedRequests:
         context.network.flow_cuts.update(cut)
         context.later(3.0, 5.0, context.network.flow_cuts.difference_update, cut)
         staying = [each for each in replicas if each not in leaving]
-        on_swap_sent = partial(self._reverse_cause, cut, staying)
+        turn = partial(self._turn_round, cut, staying)
         if staying and context.rng.random() < 0.5:
-            on_swap_sent = partial(self._swap_places, cut, leaving, staying)
-        context.at_once(Trigger.SWAP_SENT, on_swap_sent)
+            turn = partial(self._swap_places, cut, leaving, staying)
+        context.at_once(Trigger.SWAP_SENT, turn)
 
-    def _reverse_cause(self, cut: Cut, staying: list[NodeId], name: NodeId) -> None:
+    def _turn_round(self, cut: Cut, staying: list[NodeId], name: NodeId) -> None:
         """Delay the swap, reconnect the replicas that it removes, and stop those that it keeps."""
         context = self._context
         self.late_requests(name)
-        self._maybe_crash_sender(name)
+        self._forget_or_die(name)
         context.after(0.05, context.network.flow_cuts.difference_update, cut)
         for each in staying:
             context.after(0.2 * context.rng.random(), self._stop_replica, each)
@@ -151,11 +151,9 @@ class DelayedRequests:
         context.after(0.0, context.network.flow_cuts.difference_update, cut)
         for each in staying:
             context.after(0.1 * context.rng.random(), self._outages.no_restart, each, context.ttl_s)
-        context.at_next(
-            Trigger.RECORDED, partial(self._stop_primary_and_returned, leaving), within_s=0.1
-        )
+        context.at_next(Trigger.RECORDED, partial(self._lose_who_came_back, leaving), within_s=0.1)
 
-    def _stop_primary_and_returned(self, leaving: list[NodeId], name: NodeId) -> None:
+    def _lose_who_came_back(self, leaving: list[NodeId], name: NodeId) -> None:
         """Stop the primary and the returned replicas, which alone have the latest writes."""
         for each in leaving:
             self._outages.no_restart(each, low_s=5.0 * self._context.ttl_s)
@@ -184,4 +182,4 @@ class DelayedRequests:
 
     def _stall(self, name: NodeId) -> None:
         self.late_requests(name)
-        self._maybe_crash_sender(name)
+        self._forget_or_die(name)

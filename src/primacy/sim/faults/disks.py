@@ -30,7 +30,7 @@ class DiskFaults:
         """With `are_disks_returned`, `heal` also returns disks whose writes exist elsewhere."""
         self._context = context
         self._are_disks_returned = are_disks_returned
-        self._removed_disks: dict[NodeId, Files] = {}
+        self._taken: dict[NodeId, Files] = {}
         """The contents of the data disks that were removed."""
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             "slow-disk": self.slow_disk,
@@ -56,12 +56,10 @@ class DiskFaults:
             node.member.disk.repair()
             node.engine.slowness = 1.0
             node.engine.cannot_start = None
-            is_removed = name in self._removed_disks and node.engine.files.is_absent
-            if is_removed and (
-                self._are_disks_returned or not self._context.ledger.may_be_lost(name)
-            ):
+            is_away = name in self._taken and node.engine.files.is_absent
+            if is_away and (self._are_disks_returned or not self._context.ledger.may_be_lost(name)):
                 node.crash()
-                node.engine.give_back(self._removed_disks[name])
+                node.engine.give_back(self._taken[name])
                 self._context.world.trace.sometimes("data disk given back")
             if node.member.is_refused:
                 self._replace_store_disk(name)
@@ -124,7 +122,7 @@ class DiskFaults:
         if engine.files.is_absent or not self._context.ledger.may_be_lost(name):
             return
         self._context.world.trace.sometimes("data disk wiped")
-        self._removed_disks[name] = engine.files
+        self._taken[name] = engine.files
         engine.wipe()
 
     def _power(self, name: NodeId) -> None:
@@ -144,10 +142,8 @@ class DiskFaults:
         its disks.
         """
         spoiled = self._context.spoiled | {name}
-        are_all_admitted = all(
-            each in self._hard_incarnations(each) for each in self._context.names
-        )
-        return are_all_admitted and 2 * len(spoiled) < len(self._context.names)
+        is_known = all(each in self._hard_incarnations(each) for each in self._context.names)
+        return is_known and 2 * len(spoiled) < len(self._context.names)
 
     def _hard_incarnations(self, name: NodeId) -> Mapping[NodeId, str]:
         """Return the disk of each voter, as the store member of `name` has durably recorded it."""

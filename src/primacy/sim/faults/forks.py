@@ -36,7 +36,7 @@ class ForkFaults:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
-        self._quiet_until_s = QUIET_S  # No fault begins before this time.
+        self._quiet_until_s = QUIET_S
         engines = (node.engine for node in context.nodes.values())
         self._engines = {each.node: each for each in engines if isinstance(each, ForkingModel)}
         failures: dict[str, Callable[[ForkingModel], None]] = {
@@ -54,8 +54,8 @@ class ForkFaults:
         """Begin a fault on the primary, but only if the cluster has been healthy for a while."""
         context = self._context
         primary, now_s = context.primary(), context.world.now_s
-        are_all_up = all(each.process.is_up for each in self._engines.values())
-        if primary not in self._engines or not are_all_up or not context.ledger.is_settled(primary):
+        is_whole = all(each.process.is_up for each in self._engines.values())
+        if primary not in self._engines or not is_whole or not context.ledger.is_settled(primary):
             self._quiet_until_s = max(self._quiet_until_s, now_s + QUIET_S)
         elif now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + RESUME_WITHIN_S
@@ -73,10 +73,10 @@ class ForkFaults:
 
     def _torn_record(self, primary: ForkingModel) -> None:
         """Crash the primary within a record, and check later that no node has been cloned."""
-        files_before = {node: each.files for node, each in self._engines.items()}
+        before = {node: each.files for node, each in self._engines.items()}
 
         def check() -> None:
-            for node, files in files_before.items():
+            for node, files in before.items():
                 if self._engines[node].files is not files:
                     raise InvariantBroken("intact-copy-survives", f"{node} was cloned needlessly")
 
@@ -92,9 +92,7 @@ class ForkFaults:
         crash = partial(context.crash_host, low_s=context.ttl_s * 2)
         context.at_next(Trigger.OPENED, crash, within_s=PANIC_AFTER_S)
 
-    def _diverge(
-        self, strike_successor: Callable[[ForkingModel], None], primary: ForkingModel
-    ) -> None:
+    def _diverge(self, then: Callable[[ForkingModel], None], primary: ForkingModel) -> None:
         """Crash with unsent records, and strike the successor while this node is being rewound."""
         context = self._context
         until_s = context.world.now_s + RESUME_WITHIN_S
@@ -102,14 +100,14 @@ class ForkFaults:
         def crash() -> None:
             primary.sender.held.clear()
             context.crash_host(primary.node, context.ttl_s * 3, low_s=context.ttl_s * 2)
-            await_rewind()
+            watch()
 
-        def await_rewind() -> None:
+        def watch() -> None:
             if primary.files.is_rewinding and (successor := context.primary()):
                 context.world.trace.sometimes("struck during a rewind")
-                strike_successor(self._engines[successor])
+                then(self._engines[successor])
             elif context.world.now_s < until_s:
-                context.after(RECOVERY_S / 2, await_rewind)
+                context.after(RECOVERY_S / 2, watch)
 
         # Keep the primary's records from all replicas until the crash.
         primary.sender.held.update(dict.fromkeys(context.replicas(), LinkView(is_busy=True)))

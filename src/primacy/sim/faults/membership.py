@@ -39,13 +39,11 @@ OPERATOR_LOOKS_AFTER_S = 30.0
 
 
 class MembershipFaults:
-    """The membership faults, by name."""
-
     def __init__(self, context: FaultContext) -> None:
         self._context = context
         # The number of targets written so far, and the encoded value of the latest.
         self._serial = 0
-        self._latest_target = b""
+        self._value = b""
         self._is_replacing = self._is_healed = False
         self.kinds: dict[str, Callable[[NodeId], None]] = {
             "change-voters": self._change_voters,
@@ -61,30 +59,26 @@ class MembershipFaults:
             if node.policy.passive:
                 self._set_passive(name, frozenset())
         if self._serial and not self._is_replacing:
-            self._write_target(self._context.names)
+            self._want(self._context.names)
         if self._serial:
-            self._context.after(OPERATOR_LOOKS_AFTER_S, self._wipe_stranded_members)
+            self._context.after(OPERATOR_LOOKS_AFTER_S, self._empty_unwilling_disks)
 
-    def _wipe_stranded_members(self) -> None:
+    def _empty_unwilling_disks(self) -> None:
         """Wipe the members that cannot join again, as an operator would.
 
         A founding member that was removed before it saw any change joins only with an empty disk.
         """
         context = self._context
         leader = context.leader()
-        leader_member = None if leader is None else context.nodes[leader].member.member
-        if leader_member is None or (membership := leader_member.kv.membership) is None:
+        member = None if leader is None else context.nodes[leader].member.member
+        if member is None or (group := member.kv.membership) is None:
             return
         for name, node in context.nodes.items():
-            node_member = node.member.member
-            if (
-                name in membership.members
-                or node_member is None
-                or not isinstance(node_member.raft, Raft)
-            ):
+            own = node.member.member
+            if name in group.members or own is None or not isinstance(own.raft, Raft):
                 continue
             # It still believes in the initial configuration, of which it was a member.
-            if node_member.raft.is_admitted and not node_member.raft.membership.is_stored:
+            if own.raft.is_admitted and not own.raft.membership.is_stored:
                 node.crash_agent()
                 node.member.wipe()
                 context.after(context.ttl_s, context.revive, name)
@@ -94,7 +88,7 @@ class MembershipFaults:
         names, rng = self._context.names, self._context.rng
         if not self._is_replacing:
             voters = rng.sample(names, rng.randint(1, len(names)))
-            self._write_target(voters, [n for n in names if n not in voters and rng.random() < 0.7])
+            self._want(voters, [n for n in names if n not in voters and rng.random() < 0.7])
 
     def _interrupt_change(self, name: NodeId) -> None:
         """Cut the leader off at about the moment when it appends a configuration."""
@@ -107,7 +101,7 @@ class MembershipFaults:
 
         self._change_voters(name)
         delay_s = context.rng.choice([0.0, context.ttl_s / 5 * context.rng.random()])
-        self._when_leader_has_target(lambda _: True, lambda: context.after(delay_s, cut))
+        self._when(lambda _: True, lambda: context.after(delay_s, cut))
 
     def _replace_voter(self, name: NodeId) -> None:
         """Wipe the disk of a voter, remove it, and add the empty disk under the same name.
@@ -118,7 +112,7 @@ class MembershipFaults:
         others = [each for each in context.names if each != name]
 
         def wipe() -> None:
-            # A voter that was never admitted counts as wiped already, so wipe no second one.
+            # A voter that was never admitted is as good as wiped, and two are too many.
             disks = {each: node.member.files for each, node in context.nodes.items()}
             if not self._is_healed and all(each in disks[each].hard.incarnations for each in disks):
                 context.nodes[name].crash_agent()
@@ -129,7 +123,7 @@ class MembershipFaults:
         def add_again() -> None:
             context.world.trace.sometimes("voter replaced")
             self._is_replacing = False
-            self._write_target(context.names)
+            self._want(context.names)
 
         if not self._is_replacing:
             self._is_replacing = True
@@ -147,12 +141,12 @@ class MembershipFaults:
         node = self._context.nodes[name]
         node.set_policy(replace(node.policy, passive=frozenset() if self._is_healed else passive))
 
-    def _write_target(self, voters: Collection[NodeId], learners: Collection[NodeId] = ()) -> None:
+    def _want(self, voters: Collection[NodeId], learners: Collection[NodeId] = ()) -> None:
         """Queue a write of the target with these voters and learners."""
         self._serial += 1  # Tells this write apart from earlier ones that are still queued.
         target = {"voters": sorted(voters), "learners": sorted(learners), "serial": self._serial}
-        self._latest_target = msgspec.msgpack.encode(target)
-        self._context.write(Put(TARGET_KEY, self._latest_target))
+        self._value = msgspec.msgpack.encode(target)
+        self._context.write(Put(TARGET_KEY, self._value))
 
     def _change_to(self, voters: list[NodeId], then: Callable[[], None]) -> None:
         """Ask for these voters, and call `then` once no other configuration is in effect.
@@ -162,34 +156,22 @@ class MembershipFaults:
         """
 
         def is_reached(member: StoreMember) -> bool:
-            membership = member.kv.membership
-            if (
-                membership is None
-                or not isinstance(member.raft, Raft)
-                or member.raft.membership != membership
-            ):
+            now = member.kv.membership
+            if now is None or not isinstance(member.raft, Raft) or member.raft.membership != now:
                 return False
             # `outgoing` has the old voters for as long as a change is in progress.
-            return (
-                not membership.outgoing
-                and not membership.learners
-                and list(membership.voters) == voters
-            )
+            return not now.outgoing and not now.learners and list(now.voters) == voters
 
-        self._write_target(voters)
-        self._when_leader_has_target(is_reached, then)
+        self._want(voters)
+        self._when(is_reached, then)
 
-    def _when_leader_has_target(
-        self, holds: Callable[[StoreMember], bool], then: Callable[[], None]
-    ) -> None:
+    def _when(self, holds: Callable[[StoreMember], bool], then: Callable[[], None]) -> None:
         """Wait until a leader has applied the latest target and its state satisfies `holds`."""
         context = self._context
         leader = self._context.leader()
         member = None if leader is None else context.nodes[leader].member.member
         item = None if member is None else member.kv.get(TARGET_KEY)
-        if member and item and item.value == self._latest_target and holds(member):
+        if member and item and item.value == self._value and holds(member):
             then()
         else:
-            context.after(
-                context.ttl_s / CHECKS_PER_LEASE, self._when_leader_has_target, holds, then
-            )
+            context.after(context.ttl_s / CHECKS_PER_LEASE, self._when, holds, then)

@@ -42,21 +42,19 @@ class RestoreFaults:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
-        self._rng = context.world.stream("restores")
+        self._lot = context.world.stream("restores")
         """The random numbers for the job's own decisions."""
         self._attempts = 0
         self.is_running = False
-        # These three describe the current restore: whether the old history has been archived,
-        # whether the job is to cancel it after that, and whether it rolls forward.
         self._is_archived = False
         self._is_cancelled = False
-        self._is_roll_forward = False
+        self._is_forward = False
         self._archived_epoch = 0
         self._staged: set[str] = set()
         """The attempts whose data has been staged."""
         self._waits_until_s = 0.0
         """Until then, a job that rolls forward waits for the cluster to lose its primary."""
-        self._node_seen_s = 0.0
+        self._seen_s = 0.0
         """When the restoring node was last running."""
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             "restore": self._restore,
@@ -69,7 +67,7 @@ class RestoreFaults:
         if self.is_running or not context.ledger.durability:
             return
         self._restore(name)
-        self._is_roll_forward = True
+        self._is_forward = True
         self._archived_epoch = max(context.ledger.durability) + rng.randint(0, ARCHIVE_AHEAD_MAX)
         self._waits_until_s = context.world.now_s + 2 * context.ttl_s
         if rng.random() < 0.5:
@@ -100,13 +98,13 @@ class RestoreFaults:
         if self.is_running or not context.ledger.durability:
             return
         self.is_running = True
-        self._is_archived = self._is_roll_forward = False
+        self._is_archived = self._is_forward = False
         self._is_cancelled = rng.random() < CANCELLED_SHARE
         context.spawn(self._job)
-        victim = context.a_replica() or name
+        absent = context.a_replica() or name
         ttl_s = context.ttl_s
         if rng.random() < 0.6:  # After the crash of an agent alone, its server keeps reconnecting.
-            rng.choice((context.crash_host, context.crash_agent))(victim, 10 * ttl_s, ttl_s)
+            rng.choice((context.crash_host, context.crash_agent))(absent, 10 * ttl_s, ttl_s)
         if rng.random() < 0.6:
             moment = rng.choice((Trigger.CLAIMED, Trigger.ROW, Trigger.CLONED, Trigger.OPENED))
             context.at_next(moment, context.crash_host, within_s=ttl_s)
@@ -125,7 +123,7 @@ class RestoreFaults:
                 elif has_begun:
                     self.is_running = False
                 elif view.primary is None:
-                    if self._is_roll_forward:
+                    if self._is_forward:
                         await self._begin(store, view, self._any_candidate())
                 elif self._context.world.now_s >= self._waits_until_s:
                     await self._begin(store, view, view.primary.node)
@@ -138,24 +136,22 @@ class RestoreFaults:
         context, trace = self._context, self._context.world.trace
         node = context.nodes[record.node]
         if node.agent_process.is_running:
-            self._node_seen_s = context.world.now_s
+            self._seen_s = context.world.now_s
         if protocol.is_complete(view):
             trace.sometimes("restore completed")
             await store.txn(protocol.end_txn(view))
-        elif not self._is_archived and self._is_roll_forward:
+        elif not self._is_archived and self._is_forward:
             self._give_up_writes(view, record)
         elif not self._is_archived:
             self._archive(view, record)
         elif self._is_cancelled:
             trace.sometimes("restore cancelled")
             await store.txn(protocol.end_txn(view))
-        elif (
-            record.failure or context.world.now_s - self._node_seen_s > SILENT_TTLS * context.ttl_s
-        ):
+        elif record.failure or context.world.now_s - self._seen_s > SILENT_TTLS * context.ttl_s:
             trace.sometimes("restore begun again")
             await self._begin(store, view, self._any_candidate())
         elif record.attempt not in self._staged:
-            await clock.sleep(self._rng.uniform(0.0, STAGING_MAX_S))
+            await clock.sleep(self._lot.uniform(0.0, STAGING_MAX_S))
             if node.is_up:
                 self._staged.add(record.attempt)
                 node.engine.seeds.add(record.attempt)
@@ -165,10 +161,8 @@ class RestoreFaults:
 
     def _any_candidate(self) -> NodeId:
         nodes = self._context.nodes
-        promotable = [
-            each for each in self._context.data if each not in nodes[each].policy.never_promote
-        ]
-        return self._rng.choice(promotable)
+        able = [each for each in self._context.data if each not in nodes[each].policy.never_promote]
+        return self._lot.choice(able)
 
     def _give_up_writes(self, view: StoreView, record: RestoreRecord) -> None:
         """In a roll forward, count all existing writes as archived once no primary can add any."""
@@ -194,5 +188,5 @@ class RestoreFaults:
 
     async def _begin(self, store: Store, view: StoreView, node: NodeId) -> None:
         self._attempts += 1
-        self._node_seen_s = self._context.world.now_s
+        self._seen_s = self._context.world.now_s
         await store.txn(protocol.begin_txn(view, f"r{self._attempts}", node))

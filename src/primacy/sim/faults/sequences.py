@@ -43,7 +43,7 @@ class FaultSequences:
         self._context = context
         self._outages = outages
         self._cuts = cuts
-        self._delays = flights
+        self._flights = flights
         self._damage = damage
         self._actions: list[Callable[[NodeId], None]] = [
             context.crash_host,
@@ -155,35 +155,29 @@ class FaultSequences:
         the primary and the slow replicas crash, which loses whatever they had not synced.
         """
         context = self._context
-        fast_replica = self._context.a_replica()
-        slow_replicas = [each for each in context.replicas() if each != fast_replica]
-        if fast_replica is None or not slow_replicas:
+        quick = self._context.a_replica()
+        heirs = [each for each in context.replicas() if each != quick]
+        if quick is None or not heirs:
             return
-        for each in slow_replicas:
+        for each in heirs:
             self._damage.slow_data_disk(each)
         if context.rng.random() < 0.5:
-            self._outages.no_restart(fast_replica, low_s=2.0 * context.ttl_s)
-            context.at_next(
-                Trigger.RECORDED,
-                partial(self._crash_with_replicas, slow_replicas),
-                within_s=AT_ONCE_S,
-            )
+            self._outages.no_restart(quick, low_s=2.0 * context.ttl_s)
+            context.at_next(Trigger.RECORDED, partial(self._die_with, heirs), within_s=AT_ONCE_S)
         else:
-            self._cuts.receive_nothing(slow_replicas, of=name)
-            context.after(AHEAD_S, self._crash_primary_then_successor, name, slow_replicas)
+            self._cuts.receive_nothing(heirs, of=name)
+            context.after(AHEAD_S, self._lead_and_die, name, heirs)
 
-    def _crash_primary_then_successor(self, name: NodeId, slow_replicas: list[NodeId]) -> None:
+    def _lead_and_die(self, name: NodeId, heirs: list[NodeId]) -> None:
         """Crash the primary, and then its successor and the slow replicas at the next record."""
         context = self._context
-        context.at_next(
-            Trigger.RECORDED, partial(self._crash_with_replicas, slow_replicas), within_s=AT_ONCE_S
-        )
+        context.at_next(Trigger.RECORDED, partial(self._die_with, heirs), within_s=AT_ONCE_S)
         context.crash_host(name, 6 * context.ttl_s)
 
-    def _crash_with_replicas(self, slow_replicas: list[NodeId], name: NodeId) -> None:
+    def _die_with(self, heirs: list[NodeId], name: NodeId) -> None:
         """Crash the host of the primary `name` together with the servers of the slow replicas."""
         self._crash_host_for_long(name)
-        for each in slow_replicas:
+        for each in heirs:
             self._context.crash_engine(each)
 
     def _late_adoption(self, name: NodeId) -> None:
@@ -234,19 +228,18 @@ class FaultSequences:
             return
         del name
         context = self._context
-        context.at_next(Trigger.MARKED, self._drop_store_responses, within_s=AT_ONCE_S)
+        context.at_next(Trigger.MARKED, self._go_dark, within_s=AT_ONCE_S)
         agent = context.nodes[replica].agent_process
         context.pause(replica, [agent], 4 * context.ttl_s, low_s=2 * context.ttl_s)
         links: list[tuple[str, str]] = [(primary, replica), (replica, primary)]
         self._context.cut_flows(links, LOG_FLOWS, low_s=1.0, high_s=2.0)
 
-    def _drop_store_responses(self, name: NodeId) -> None:
+    def _go_dark(self, name: NodeId) -> None:
         """Drop the store traffic to a node but not from it, and restore all replication."""
         links: list[tuple[str, str]] = [
             (each, name) for each in self._context.names if each != name
         ]
         self._context.cut_flows(links, ("store", "raft", "watch"), high_s=2 * self._context.ttl_s)
-        # A cut is a tuple of source, target and flow.
         self._context.network.flow_cuts.difference_update(
             {cut for cut in self._context.network.flow_cuts if cut[2] in LOG_FLOWS}
         )
@@ -260,7 +253,7 @@ class FaultSequences:
         context = self._context
         moment = context.rng.choice(list(Trigger))
         if moment in SENT and context.rng.random() < 0.5:
-            context.at_once(moment, self._delays.late_requests)
+            context.at_once(moment, self._flights.late_requests)
         context.at_next(moment, context.rng.choice(self._actions), within_s=AT_ONCE_S)
         if context.rng.random() < 0.4:
             action = context.rng.choice(self._actions)

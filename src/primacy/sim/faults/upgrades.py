@@ -48,8 +48,8 @@ class UpgradeFaults:
     def __init__(self, context: FaultContext) -> None:
         self._context = context
         # A random generator of its own, so that these draws do not change those of other faults.
-        self._rng = context.world.stream("upgrades")
-        self._major_version = 1
+        self._lot = context.world.stream("upgrades")
+        self._count = 1
         self.is_running = False
         self._is_rolled_back = False
         # When the agent of the node that starts the new history was last seen running.
@@ -65,12 +65,10 @@ class UpgradeFaults:
         if self.is_running or not context.ledger.durability:
             return
         self.is_running = True
-        self._major_version += 1
+        self._count += 1
         self._is_rolled_back = rng.random() < ROLLED_BACK_SHARE
-        version = f"{self._major_version}.0"
-        record = UpgradeRecord(
-            id=f"u{self._major_version}", phase=phase, bin_dir=version, version=version
-        )
+        version = f"{self._count}.0"
+        record = UpgradeRecord(id=f"u{self._count}", phase=phase, bin_dir=version, version=version)
         context.spawn(lambda store, clock: self._job(store, clock, record))
         if rng.random() < 0.4:
             moment = rng.choice((Trigger.CLAIMED, Trigger.ROW, Trigger.OPENED))
@@ -79,37 +77,35 @@ class UpgradeFaults:
             victim = rng.choice((context.primary() or name, name))
             context.later(0.0, 2.5, rng.choice((context.crash_host, context.crash_agent)), victim)
 
-    async def _job(self, store: Store, clock: Clock, initial_record: UpgradeRecord) -> None:
+    async def _job(self, store: Store, clock: Clock, wanted: UpgradeRecord) -> None:
         while self.is_running:
             with suppress(PrimacyError):
                 view = await restore.read_view(store)
                 record = view.upgrade
-                if record is None or record.id != initial_record.id:
-                    await store.txn(upgrade.put_txn(view, initial_record))
+                if record is None or record.id != wanted.id:
+                    await store.txn(upgrade.put_txn(view, wanted))
                 elif record.phase == "rolling":
-                    await self._rolling_step(store, view, record)
-                elif txn := await self._conversion_step(clock, view, record):
+                    await self._roll(store, view, record)
+                elif txn := await self._convert(clock, view, record):
                     await store.txn(txn)
             await clock.sleep(POLL_S)
 
-    async def _rolling_step(self, store: Store, view: StoreView, record: UpgradeRecord) -> None:
+    async def _roll(self, store: Store, view: StoreView, record: UpgradeRecord) -> None:
         """Request the next restart of a replica, or a switchover, or end the rolling upgrade."""
         nodes = await read_prefix(store, records.NODES_PREFIX, NodeStatus)
-        outdated = [n for n in nodes.values() if is_due(record, n.installed_version, n.bin_dir)]
+        due = [n for n in nodes.values() if is_due(record, n.installed_version, n.bin_dir)]
         tasks = await store.range(records.TASKS_PREFIX, is_prefix=True)
         if view.primary is None or tasks.items:
             return
-        request_id = f"{record.id}-{tasks.revision}"
-        for status in (each for each in outdated if each.node != view.primary.node):
+        ident = f"{record.id}-{tasks.revision}"
+        for status in (each for each in due if each.node != view.primary.node):
             # The task names the run of the server that it ends, so that it restarts only once.
-            server_start = str(status.server_start)
-            task = NodeTask(
-                request_id=request_id, node=status.node, kind="restart-database", of=server_start
-            )
+            of = str(status.server_start)
+            task = NodeTask(request_id=ident, node=status.node, kind="restart-database", of=of)
             await self._ask(store, records.TASKS_PREFIX + status.node, encoded(task))
             return
-        if outdated:
-            request = SwitchoverRequest(request_id=request_id)
+        if due:
+            request = SwitchoverRequest(request_id=ident)
             await self._ask(store, records.SWITCHOVER_KEY, encoded(request))
         else:
             self._context.world.trace.sometimes("rolling upgrade completed")
@@ -119,9 +115,7 @@ class UpgradeFaults:
         lease = (await store.grant(4 * self._context.ttl_s)).lease
         await store.txn(Txn((absent(key),), (Put(key, value, lease),)))
 
-    async def _conversion_step(
-        self, clock: Clock, view: StoreView, record: UpgradeRecord
-    ) -> Txn | None:
+    async def _convert(self, clock: Clock, view: StoreView, record: UpgradeRecord) -> Txn | None:
         """Return the next transaction of a conversion, or None if there is nothing to write now."""
         context, trace = self._context, self._context.world.trace
         if record.phase == "ended":
@@ -130,25 +124,23 @@ class UpgradeFaults:
         if record.phase == "preparing":
             context.ledger.is_upgrading = True
             policy = context.nodes[context.data[0]].policy.under(view.policy)
-            requested_record = upgrade.requested(view, record, policy, has_archive=False)
-            return upgrade.put_txn(view, requested_record) if requested_record is not None else None
+            asked = upgrade.requested(view, record, policy, has_archive=False)
+            return upgrade.put_txn(view, asked) if asked is not None else None
         if view.restore is not None and record.phase not in BEFORE_SWITCH:
-            return self._watch_new_history(view, record, view.restore)
+            return self._start(view, record, view.restore)
         if upgrade.live_attempt(view) is not None:
             return None
         # One replica still holds the old version. Roll back to it, or release it.
         if record.holds:
-            await clock.sleep(self._rng.uniform(0.0, HELD_MAX_S))
+            await clock.sleep(self._lot.uniform(0.0, HELD_MAX_S))
             if self._is_rolled_back and record.held is not None:
                 return restore.begin_txn(view, record.id, record.held)
             return upgrade.put_txn(view, replace(record, held=None))
-        await clock.sleep(self._rng.uniform(0.0, HELD_MAX_S))
+        await clock.sleep(self._lot.uniform(0.0, HELD_MAX_S))
         trace.sometimes(f"upgrade ended when {record.phase}")
         return upgrade.put_txn(view, replace(record, phase="ended"))
 
-    def _watch_new_history(
-        self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord
-    ) -> Txn | None:
+    def _start(self, view: StoreView, record: UpgradeRecord, attempt: RestoreRecord) -> Txn | None:
         """Watch a new history start, and go back to the old data if its node fails."""
         context = self._context
         if context.nodes[attempt.node].agent_process.is_running:
@@ -162,13 +154,9 @@ class UpgradeFaults:
         if not attempt.failure and not (is_silent and record.held):
             return None
         self._seen_s = context.world.now_s
-        never_promote = context.nodes[attempt.node].policy.never_promote
-        candidates = [each for each in (record.node, *record.replicas) if each not in never_promote]
-        node = (
-            record.held
-            if record.held and self._rng.random() < 0.7
-            else self._rng.choice(candidates)
-        )
+        never = context.nodes[attempt.node].policy.never_promote
+        others = [each for each in (record.node, *record.replicas) if each not in never]
+        node = record.held if record.held and self._lot.random() < 0.7 else self._lot.choice(others)
         return upgrade.go_back_txn(view, record, node, "it did not start")
 
     def _roll_back(

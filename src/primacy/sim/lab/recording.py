@@ -90,7 +90,7 @@ class _Recorder:
         self._actions_done = self._highest_token = 0
 
     def run(self) -> Recording:
-        self._add_frame("action", f"Started {self._script.nodes} nodes.")
+        self._add("action", f"Started {self._script.nodes} nodes.")
         for action in self._script.actions:
             # An action waits first for its frame, which orders it within an instant, and then for
             # its time.
@@ -109,17 +109,17 @@ class _Recorder:
         """Record a frame for each event until `until_s`, or until there are `frames_max` frames."""
         cluster, frames = self._cluster, self._recording.frames
         while len(frames) < frames_max and (event := cluster.step(until_s)) is not None:
-            sent_kinds = sorted({packet.kind for packet in cluster.sent[frames[-1].sent_count :]})
+            sent = sorted({packet.kind for packet in cluster.sent[frames[-1].sent_count :]})
             # An event is either a node whose timer has fired, or a message that has arrived or is
             # lost.
             if isinstance(event, Node):
-                sends = f" and sends {', '.join(sent_kinds)}" if sent_kinds else ""
+                sends = f" and sends {', '.join(sent)}" if sent else ""
                 text = f"Node {event.name} times out{sends}."
-                self._add_frame("routine" if ROUTINE.issuperset(sent_kinds) else "timer", text)
+                self._add("routine" if ROUTINE.issuperset(sent) else "timer", text)
             else:
                 outcome = "" if event.outcome == "delivered" else f" ({event.outcome})"
                 text = f"{event.sender} → {event.to}: {event.kind}{outcome}"
-                self._add_frame("routine" if event.kind in ROUTINE else "message", text, event)
+                self._add("routine" if event.kind in ROUTINE else "message", text, event)
 
     def _perform(self, action: Action) -> None:
         cluster = self._cluster
@@ -145,7 +145,7 @@ class _Recorder:
             f"node{'s' if len(nodes) > 1 else ''} {', '.join(sorted(node.name for node in nodes))}"
         )
         subject = "all nodes" if action.target == "all" else names
-        self._add_frame("action", _ACTION_TEXTS[action.kind].format(subject))
+        self._add("action", _ACTION_TEXTS[action.kind].format(subject))
 
     def _targets(self, action: Action) -> list[Node]:
         """Return the node that an action names, or the members of its group, leaders first."""
@@ -163,30 +163,26 @@ class _Recorder:
         cluster = self._cluster
         # Single-decree Paxos needs no leader, so any running node may propose.
         is_synod = self._script.algorithm == "synod"
-        eligible = cluster.running() if is_synod else cluster.claimants()
-        writers = [node for node in nodes if node in eligible]
+        able = cluster.running() if is_synod else cluster.claimants()
+        writers = [node for node in nodes if node in able]
         if not writers:
-            self._add_frame("action", "No leader is running, so nothing is written.")
+            self._add("action", "No leader is running, so nothing is written.")
         for node in writers:
             token = node.token
             value = f"v{node.name}"
             if is_synod:
                 cluster.handle(node, Propose((value.encode(),), 0))
-                self._add_frame("action", f"Node {node.name} proposes {value}.")
+                self._add("action", f"Node {node.name} proposes {value}.")
             elif token is None:
-                self._add_frame("accepted", f"Node {node.name} writes with no token: accepted.")
+                self._add("accepted", f"Node {node.name} writes with no token: accepted.")
             elif token < self._highest_token:
                 reason = f"rejected, because token {self._highest_token} has been seen"
-                self._add_frame(
-                    "rejected", f"Node {node.name} writes with token {token}: {reason}."
-                )
+                self._add("rejected", f"Node {node.name} writes with token {token}: {reason}.")
             else:
                 self._highest_token = token
-                self._add_frame(
-                    "accepted", f"Node {node.name} writes with token {token}: accepted."
-                )
+                self._add("accepted", f"Node {node.name} writes with token {token}: accepted.")
 
-    def _add_frame(self, kind: Kind, text: str, packet: Packet | None = None) -> None:
+    def _add(self, kind: Kind, text: str, packet: Packet | None = None) -> None:
         cluster, states = self._cluster, self._recording.states
         acting = cluster.acting_leaders()
         state = [
@@ -212,7 +208,7 @@ class _Recorder:
         self._recording.frames.append(frame)
 
 
-_LEASE_FIELDS = ("renewed", "noted_for_s", "renewal_ages_s")
+_OF_LEASES = ("renewed", "noted_for_s", "renewal_ages_s")
 """The fields of Raft's messages that only the store fills in."""
 
 
@@ -222,7 +218,7 @@ def _format(value: object) -> str:
             return f"{_format(value.data)}@{value.term}"
         case msgspec.Struct():
             fields = msgspec.structs.asdict(value).items()
-            shown = ((k, v) for k, v in fields if "incarnation" not in k and k not in _LEASE_FIELDS)
+            shown = ((k, v) for k, v in fields if "incarnation" not in k and k not in _OF_LEASES)
             return " ".join(f"{k}={_format(v)}" for k, v in shown)
         case tuple():
             return f"[{', '.join(map(_format, value))}]"

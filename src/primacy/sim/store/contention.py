@@ -62,8 +62,8 @@ class Contender:
         self._rng = rng
         self._store = store
         self._clock = clock
-        self._last_read: dict[str, KeyValue | None] = {}
-        self._writes_count = 0
+        self._seen: dict[str, KeyValue | None] = {}
+        self._number = 0
 
     async def run(self, start_s: float) -> None:
         await self._clock.sleep(start_s)
@@ -73,14 +73,14 @@ class Contender:
             for _ in range(BURST):
                 kind = self._rng.choice(["solo", "pair"])
                 group = self._contest.group(self._rng, kind)
-                await self._run_and_record(group, self._next_request(group, is_pair=kind == "pair"))
+                await self._ask(group, self._next_request(group, is_pair=kind == "pair"))
 
-    async def _run_and_record(self, group: str, request: StoreRequest) -> None:
+    async def _ask(self, group: str, request: StoreRequest) -> None:
         histories = self._contest.histories
         call = histories.call(group, self.name, request)
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                answer = await self._send(request)
+                answer = await self._answer(request)
         except (OutcomeUnknown, TimeoutError):
             histories.lose(call)
         except PrimacyError:
@@ -89,18 +89,18 @@ class Contender:
             self._remember(request, answer)
             histories.answer(call, answer)
 
-    async def _send(self, request: StoreRequest) -> StoreAnswer:
+    async def _answer(self, request: StoreRequest) -> StoreAnswer:
         if isinstance(request, Range):
             return await self._store.range(request.key, is_prefix=request.is_prefix)
         return await self._store.txn(request)
 
     def _remember(self, request: StoreRequest, answer: StoreAnswer) -> None:
         """Remember the results of reads. The client sees its own writes only by reading."""
-        ops = [request] if isinstance(request, Range) else request.otherwise
-        results = [answer] if isinstance(answer, RangeResult) else answer.results
-        for op, result in zip(ops, results, strict=False):
+        asked = [request] if isinstance(request, Range) else request.otherwise
+        shown = [answer] if isinstance(answer, RangeResult) else answer.results
+        for op, result in zip(asked, shown, strict=False):
             if isinstance(op, Range) and isinstance(result, RangeResult):
-                self._last_read |= {op.key: None} | {each.key: each for each in result.items}
+                self._seen |= {op.key: None} | {each.key: each for each in result.items}
 
     # ---- random requests
 
@@ -121,12 +121,11 @@ class Contender:
                 (2, lambda _: self._move(keys)),
             ]
         weights = [weight for weight, _ in requests]
-        [(_, make_request)] = self._rng.choices(requests, weights)
-        return make_request(key)
+        return self._rng.choices(requests, weights)[0][1](key)
 
     def _put(self, key: str) -> Put:
-        self._writes_count += 1
-        return Put(key, f"{self.name}/{self._writes_count}".encode())
+        self._number += 1
+        return Put(key, f"{self.name}/{self._number}".encode())
 
     def _swap(self, key: str) -> Txn:
         """Write the key if it is unchanged since the last read, and otherwise read it."""
@@ -134,7 +133,7 @@ class Contender:
 
     def _as_seen(self, key: str) -> Compare:
         """Return a comparison that holds if the key is as this client last read it."""
-        item = self._last_read.get(key)
+        item = self._seen.get(key)
         if item is None:
             return absent(key)
         return self._rng.choice(

@@ -41,10 +41,7 @@ from primacy.verification.mysql.session import Session, qualified, quoted
 Name = tuple[str, str, str]
 """The kind of an object, its schema or host, and its name."""
 Source = tuple[str, str, str]
-"""A view of `information_schema`, its two columns that name an object, and those that are hashed.
-
-The columns are separated by spaces.
-"""
+"""A view, its two columns that name an object, and the columns that are hashed."""
 Rows = list[list[object]]
 Parts = list[list[Any]]
 """The rows of each source that describe one object."""
@@ -140,10 +137,6 @@ _SOURCES: dict[str, tuple[Source, ...]] = {
     ),
 }
 """For each kind: a view, its columns that name an object, and those that replication keeps."""
-_TABLES_PART, _COLUMNS_PART = 0, 1
-"""Where a table's `Parts` have the rows from TABLES and from COLUMNS."""
-_NAME, _DEFAULT, _EXTRA = 0, 2, 6
-"""Where a row from COLUMNS has COLUMN_NAME, COLUMN_DEFAULT and EXTRA."""
 
 _CHECK = "CONSTRAINT_NAME CHECK_CLAUSE"
 _MARIADB_CHECKS = ("CHECK_CONSTRAINTS", _CONSTRAINT, _CHECK)
@@ -176,8 +169,8 @@ def names_in(session: Session, within: Range) -> list[Name]:
     if within.until is not None and within.after == within.until:
         kind, outer, inner = map(str, values_of(within.until))
         return [(kind, outer, inner)]
-    objects = [row for query in _OBJECTS for row in session.rows(query, LOCAL_SCHEMAS)]
-    names = {(kind, _text(a), _text(b)) for kind, a, b in (*objects, *session.rows(_ACCOUNTS))}
+    listed = [row for query in _OBJECTS for row in session.rows(query, LOCAL_SCHEMAS)]
+    names = {(kind, _text(a), _text(b)) for kind, a, b in (*listed, *session.rows(_ACCOUNTS))}
     after, until = (key and values_of(key) for key in (within.after, within.until))
     return sorted(
         name for name in names if (not after or name > after) and (not until or name <= until)
@@ -204,17 +197,17 @@ def hashes(session: Session, within: Range) -> list[tuple[str, str]]:
         names = [name for _, _, name in group]
         step = DESCRIBED_AT_ONCE if kind == "table" else 1
         for start in range(0, len(names), step):
-            batch = names[start : start + step]
-            described = _describe(session, kind, outer, batch, is_exact=within.table == DEFINITIONS)
-            for name, parts in zip(batch, described, strict=True):
+            some = names[start : start + step]
+            described = _described(session, kind, outer, some, is_exact=within.table == DEFINITIONS)
+            for name, parts in zip(some, described, strict=True):
                 if kind == "table" and within.table == EXACT_OBJECTS:
-                    _add_exact_defaults(session, TableName("", outer, name), parts)
+                    _complete(session, TableName("", outer, name), parts)
                 text = ascii([sorted(map(ascii, rows)) for rows in parts])
                 hashed.append((shown((kind, outer, name)), sha256(text.encode()).hexdigest()[:16]))
     return hashed
 
 
-def _describe(
+def _described(
     session: Session, kind: str, outer: str, names: Sequence[str], *, is_exact: bool
 ) -> list[Parts]:
     """Read the rows that describe each of the objects `names` of the schema or host `outer`.
@@ -222,15 +215,15 @@ def _describe(
     With `is_exact`, the result is what releases up to 0.6.0 hash, and must not change.
     """
     if kind == "account":
-        return [_describe_account(session, outer, name) for name in names]
+        return [_account(session, outer, name) for name in names]
     if kind == "table" and session.ignores_case:
         outer, names = outer.lower(), [name.lower() for name in names]
     checks = _MARIADB_CHECKS if session.is_mariadb else _MYSQL_CHECKS
     parts: dict[str, Parts] = {name: [] for name in names}
     for source in (*_SOURCES[kind], *([checks] if kind == "table" else [])):
         # MariaDB opens a view to list its columns, which can call the view's functions.
-        would_open_views = source[0] == "COLUMNS" and session.is_mariadb
-        read = _columns_of_tables if would_open_views else _read_source
+        is_opening = source[0] == "COLUMNS" and session.is_mariadb
+        read = _columns_of_tables if is_opening else _read
         for name, rows in read(session, source, outer, names).items():
             if not is_exact:
                 parts[name].append([_respelled(session, source, row) for row in rows])
@@ -238,14 +231,13 @@ def _describe(
                 parts[name].append([tuple(row) if source is checks else row for row in rows])
     if kind == "table" and not is_exact:
         for name in names:
-            if any(table_type == "SEQUENCE" for table_type, *_ in parts[name][_TABLES_PART]):
-                parts[name].append(_sequence_settings(session, TableName("", outer, name)))
+            # The first field of part 0 is TABLE_TYPE.
+            if ["SEQUENCE"] in (row[:1] for row in parts[name][0]):
+                parts[name].append(_sequence(session, TableName("", outer, name)))
     return list(parts.values())
 
 
-def _read_source(
-    session: Session, source: Source, outer: str, names: Sequence[str]
-) -> dict[str, Rows]:
+def _read(session: Session, source: Source, outer: str, names: Sequence[str]) -> dict[str, Rows]:
     """Return the rows of one source for each of the objects `names`.
 
     It asks only for the columns that are hashed. Others are slow, or would open a view.
@@ -271,19 +263,16 @@ def _read_source(
 def _columns_of_tables(
     session: Session, source: Source, schema: str, names: Sequence[str]
 ) -> dict[str, Rows]:
-    """Like `_read_source`, for MariaDB's `COLUMNS`, where views must not be opened.
-
-    It skips views, and locks the tables' names so that no view can take one meanwhile.
-    """
+    """Like `_read`, for MariaDB's `COLUMNS`: skip views, and let none take a table's name."""
     tables = session.base_tables(schema, names)
     if len(tables) > 1:
         with suppress(Corrupt, Unavailable), session.holding_all(schema, tables):
-            return _read_source(session, source, schema, tables)
+            return _read(session, source, schema, tables)
     rows_by_name: dict[str, Rows] = {}
     for name in tables:
         with session.freezing(TableName("", schema, name)):
             if session.base_tables(schema, [name]):
-                rows_by_name |= _read_source(session, source, schema, [name])
+                rows_by_name |= _read(session, source, schema, [name])
     return rows_by_name
 
 
@@ -293,7 +282,6 @@ def _respelled(session: Session, source: Source, row: list[object]) -> list[obje
     They arise after `CREATE TABLE ... SELECT`, where a replica parses the primary's text of the
     table.
     """
-    # The row's values by the names of the source's hashed columns.
     values = dict(zip(source[2].split(), row, strict=True))
     if session.is_mariadb and values.get("COLUMN_DEFAULT") == "NULL":
         values["COLUMN_DEFAULT"] = None
@@ -303,24 +291,24 @@ def _respelled(session: Session, source: Source, row: list[object]) -> list[obje
     return list(values.values())
 
 
-def _add_exact_defaults(session: Session, table: TableName, parts: Parts) -> None:
+def _complete(session: Session, table: TableName, parts: Parts) -> None:
     """Add what `information_schema` does not show of a table's columns.
 
     On MySQL, that includes a default which is an expression, if the table was created as a copy.
     Such defaults are therefore always taken from the text of the table.
     """
-    table_types = [table_type for table_type, *_ in parts[_TABLES_PART]]
-    columns = parts[_COLUMNS_PART] if table_types and table_types[0] != "VIEW" else []
+    # As in `_SOURCES`, part 0 is from TABLES and part 1 from COLUMNS, in whose rows field 0 is the
+    # name, 2 the default and 6 is EXTRA.
+    columns = parts[1] if parts[0] and parts[0][0][0] != "VIEW" else []
     parts.append(_literals(session, table, columns))
-    generated = (each for each in columns if "DEFAULT_GENERATED" in _text(each[_EXTRA]))
-    computed = [each for each in generated if not str(each[_DEFAULT]).startswith("CURRENT_TIME")]
-    if computed:
+    generated = (each for each in columns if "DEFAULT_GENERATED" in _text(each[6]))
+    if computed := [each for each in generated if not str(each[2]).startswith("CURRENT_TIME")]:
         with suppress(TableGone), session.holding(table):
             text = _text(session.rows(f"SHOW CREATE TABLE {qualified(table)}")[0][1])
             for column in computed:
-                name = re.escape(quoted(_text(column[_NAME])))
+                name = re.escape(quoted(_text(column[0])))
                 if default := re.search(rf"(?m)^  {name} .*? DEFAULT (\(.*\))", text):
-                    column[_DEFAULT] = _CONVERSIONS.sub("", default[1])
+                    column[2] = _CONVERSIONS.sub("", default[1])
 
 
 def _literals(session: Session, table: TableName, columns: Sequence[Sequence[Any]]) -> Rows:
@@ -344,14 +332,14 @@ def _literals(session: Session, table: TableName, columns: Sequence[Sequence[Any
     return literals
 
 
-def _sequence_settings(session: Session, sequence: TableName) -> list[object]:
+def _sequence(session: Session, sequence: TableName) -> list[object]:
     """Return a sequence's settings, but not its next value, which may be behind on a replica."""
     with suppress(TableGone), session.holding(sequence):
         return list(session.rows(f"SELECT {_SEQUENCE} FROM {qualified(sequence)}"))
     return []
 
 
-def _describe_account(session: Session, host: str, user: str) -> Parts:
+def _account(session: Session, host: str, user: str) -> Parts:
     by_owner = "WHERE Host = %s AND User = %s"
     sources = [f"{table} {by_owner}" for table in _GRANT_TABLES]
     if session.is_mariadb:

@@ -94,10 +94,7 @@ class MySqlReader:
         sizes = {}
         if is_mariadb := self._session.is_mariadb:
             with suppress(Corrupt, Unavailable):
-                sizes = {
-                    (schema, name): size
-                    for schema, name, size in self._session.rows(_SIZES_ON_MARIADB)
-                }
+                sizes = {row[:2]: row[2] for row in self._session.rows(_SIZES_ON_MARIADB)}
         listing = _TABLES.format(size="0" if is_mariadb else "DATA_LENGTH")
         for schema, name, engine, length in self._session.rows(listing, definitions.LOCAL_SCHEMAS):
             table = TableName("", schema, name)
@@ -145,7 +142,7 @@ class MySqlReader:
             count = len(definitions.names_in(self._session, Range(table)))
             return self.boundary(Range(table), 1 + int(fraction * count))
         with held_layout(self._session, table) as layout:
-            if len(layout.key) != 1 or any(kind not in INTEGERS for _, kind in layout.key):
+            if len(layout.key) != 1 or layout.key[0][1] not in INTEGERS:
                 return None
             ends = f"SELECT MIN({layout.order}) + 0, MAX({layout.order}) + 0 FROM {layout.table}"
             low, high = self._session.rows(ends)[0]
@@ -166,7 +163,7 @@ class MySqlReader:
     def rows(self, within: Range) -> RowHashes | None:
         """Return each row's key and hash, or None if there are too many or they have no key."""
         if within.table in ALL_DEFINITIONS:
-            row_hashes = definitions.hashes(self._session, within)
+            listed = definitions.hashes(self._session, within)
         else:
             with held_layout(self._session, within.table) as layout:
                 if not layout.key:
@@ -175,21 +172,20 @@ class MySqlReader:
                     f"SELECT {layout.key_values}, CAST({layout.row_hash} AS CHAR)"
                     f" {layout.source(within)} LIMIT {LISTED_ROWS_MAX + 1}"
                 )
-            row_hashes = [(show_key(row[:-1]), row[-1]) for row in rows]
-        return frozenset(row_hashes) if len(row_hashes) <= LISTED_ROWS_MAX else None
+            listed = [(show_key(row[:-1]), row[-1]) for row in rows]
+        return frozenset(listed) if len(listed) <= LISTED_ROWS_MAX else None
 
     def empty_tables(self, tables: Sequence[TableName]) -> dict[TableName, Digest]:
         """Return the digests of the tables that are found empty, asking about many at once."""
         empty: dict[TableName, Digest] = {}
         for schema, group in groupby(tables, key=lambda each: each.schema):
-            candidates = [each for each in group if each not in ALL_DEFINITIONS]
-            # A last batch of a single table is left out.
-            for start in range(0, len(candidates) - 1, TABLES_AT_ONCE):
-                batch = candidates[start : start + TABLES_AT_ONCE]
-                tests = ", ".join(f"EXISTS (SELECT 1 FROM {qualified(each)})" for each in batch)
-                holding = self._session.holding_all(schema, [each.name for each in batch])
+            listed = [each for each in group if each not in ALL_DEFINITIONS]
+            for start in range(0, len(listed) - 1, TABLES_AT_ONCE):
+                some = listed[start : start + TABLES_AT_ONCE]
+                tests = ", ".join(f"EXISTS (SELECT 1 FROM {qualified(each)})" for each in some)
+                holding = self._session.holding_all(schema, [each.name for each in some])
                 with suppress(Corrupt, Unavailable), holding as holder:
-                    answers = zip(batch, holder.rows(f"SELECT {tests}")[0], strict=True)
+                    answers = zip(some, holder.rows(f"SELECT {tests}")[0], strict=True)
                     empty |= {table: _EMPTY for table, has_rows in answers if not has_rows}
         return empty
 
@@ -216,11 +212,8 @@ class MySqlReader:
         if session.is_mariadb:
             self.begin(database)
             status = dict(session.rows("SHOW STATUS LIKE 'binlog_snapshot_%'"))
-            file_and_offset = (
-                status["Binlog_snapshot_file"],
-                int(status["Binlog_snapshot_position"]),
-            )
-            if position := session.value("SELECT BINLOG_GTID_POS(%s, %s)", *file_and_offset):
+            place = (status["Binlog_snapshot_file"], int(status["Binlog_snapshot_position"]))
+            if position := session.value("SELECT BINLOG_GTID_POS(%s, %s)", *place):
                 return str(position)
             raise Unavailable("the snapshot has no position in the log", hint="Try again.")
         for _ in attempts(IDLE_WITHIN_S):

@@ -113,27 +113,27 @@ class PostgresReader:
         A database that cannot be read appears as one table without a name, which has an obstacle.
         """
         tables: list[Table] = []
-        are_shared_listed = False
+        has_shared = False
         if not self._session.has_snapshot:
             self._session.close()  # A connection to a chosen database would convert the names.
-        for database, allows_connections in self._query(_DATABASES):
+        for database, is_open in self._query(_DATABASES):
             try:
-                if not allows_connections:
+                if not is_open:
                     raise Unavailable("the database does not allow connections", hint="")
-                rows = self._query(_TABLES, database=database)
+                listed = self._query(_TABLES, database=database)
             except TableGone:
                 continue
             except Unavailable as error:
                 tables.append(Table(TableName(database, "", ""), obstacle=error.what))
                 continue
-            for schema, name, is_unlogged, is_shared, size_bytes in rows:
-                if not (is_shared and are_shared_listed):
+            for schema, name, is_unlogged, is_shared, size_bytes in listed:
+                if not (is_shared and has_shared):
                     obstacle = "unlogged tables are not replicated" if is_unlogged else ""
                     is_volatile = schema == "pg_catalog" and name.startswith(_CHANGED_BY_RESTORES)
                     table = TableName(database, schema, name)
                     is_system = schema in _SYSTEM_SCHEMAS or table == _HEARTBEAT
                     tables.append(Table(table, size_bytes, obstacle, not is_volatile, is_system))
-            are_shared_listed = True
+            has_shared = True
         return sorted(tables, key=lambda each: each.name)
 
     def boundary(self, within: Range, units: int) -> Key | None:
@@ -182,9 +182,9 @@ class PostgresReader:
         described = self._query(_TABLE, _relation(table), database=table.database, is_frequent=True)
         if not described:
             raise TableGone(table)
-        [(oid, array_type, file_number, stored_columns, *owner)] = described
+        [(oid, array_type, file_number, stored, *owner)] = described
         ignored = _UPDATED_IN_PLACE.get(table.name, ()) if table.schema == "pg_catalog" else ()
-        names = ["xmin", *(name for name in stored_columns if name not in ignored)]
+        names = ["xmin", *(name for name in stored if name not in ignored)]
         columns = ", ".join(f"t.{_quoted(name)}" for name in names)
         first, end = _pages_of(within)
         pages = f"ctid >= '({first},0)'" + ("" if end is None else f" AND ctid < '({end},0)'")
@@ -218,7 +218,7 @@ class PostgresReader:
         """
         table = within.table
         described = self._query(_COLUMNS, _relation(table), database=table.database)
-        if not described or described[0][0] is None:  # The first field is the file's number.
+        if not described or described[0][0] is None:
             raise TableGone(table)
         return sha256(ascii(described).encode()).hexdigest()[:16]
 
@@ -241,22 +241,20 @@ class PostgresReader:
             raise Unavailable(what, hint="Use a replica.")
         self._owners.provide_roles(database)  # A copy restored to this position will need them.
         state = "pg_get_wal_replay_pause_state()"
-        state_after = ""
+        after = ""
         for _ in attempts(IDLE_WITHIN_S):
-            replayed, state_before = self._query(f"SELECT pg_last_wal_replay_lsn()::text, {state}")[
-                0
-            ]
-            received, state_after = self._query(
+            replayed, before = self._query(f"SELECT pg_last_wal_replay_lsn()::text, {state}")[0]
+            received, after = self._query(
                 f"{BEGIN}; SELECT CASE {state} WHEN 'paused' THEN pg_last_wal_replay_lsn()"
                 f" ELSE pg_last_wal_receive_lsn() END::text, {state}"
             )[0]
-            if (received, state_after) == (replayed, state_before):
+            if (received, after) == (replayed, before):
                 self._session.has_snapshot = True
                 return str(replayed)
             self._query("ROLLBACK")
-        if state_after == "not paused":
-            pause_state, replayed, _ = self._query(_BEGIN_PAUSED)[0]
-            if pause_state == "paused":
+        if after == "not paused":
+            paused, replayed, _ = self._query(_BEGIN_PAUSED)[0]
+            if paused == "paused":
                 self._session.has_snapshot = True
                 return str(replayed)
         self.close()
@@ -306,14 +304,13 @@ def _end_of_record(inserted: int) -> str:
     At the start of a page, that position is past the page's header, where no record ends. The
     header has 24 bytes, or 40 at the start of a segment.
     """
-    # Pages have 8 kB, and segments a multiple of 1 MB.
     if (offset := inserted % 8192) == 24 or inserted % (1 << 20) == 40:
         inserted -= offset
     return f"{inserted >> 32:X}/{inserted & 0xFFFFFFFF:X}"
 
 
 def _pages_of(within: Range) -> tuple[int, int | None]:
-    """Return the range's first page, and the page after its last or None for an open end."""
+    """Return the first page, and the page after the last."""
     first, end = (key and int(values_of(key)[0]) + 1 for key in (within.after, within.until))
     return first or 0, end or None
 

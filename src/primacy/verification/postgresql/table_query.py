@@ -58,11 +58,11 @@ def run(
 ) -> list[tuple[str, ...]]:
     """Return the rows as text. After any error, the connection must be closed."""
     server = connection.pgconn
-    set_snapshot = query.snapshot and f"; SET TRANSACTION SNAPSHOT '{query.snapshot}'"
+    snapshot = query.snapshot and f"; SET TRANSACTION SNAPSHOT '{query.snapshot}'"
     declare = encoded(f"DECLARE lines NO SCROLL CURSOR FOR {query.text}")
     is_parsed = is_planned = False
     try:
-        _checked(server.exec_(f"RESET ALL; {BEGIN}{set_snapshot}".encode()))
+        _checked(server.exec_(f"RESET ALL; {BEGIN}{snapshot}".encode()))
         _checked(server.prepare(b"", declare, [query.array_type]))
         is_parsed = True
         if not has_same_owner():  # The lock of the parser now prevents a change.
@@ -71,7 +71,7 @@ def run(
         _results(connection, PLAN_WITHIN_S)
         is_planned = True
         server.send_query(b"RESET ALL; FETCH ALL lines; ROLLBACK")
-        result = _results(connection, math.inf)[1]  # That of FETCH, the second statement.
+        result = _results(connection, math.inf)[1]
     except psycopg.Error as error:
         is_replaced = error.sqlstate in _NO_SUCH_TABLE or error.diag.source_file == "lsyscache.c"
         if is_replaced and not is_parsed:
@@ -82,9 +82,7 @@ def run(
             raise failure from error
         raise Withheld(f"with its owner's rights: {failure.what}", hint=failure.hint) from error
     return [
-        tuple(
-            bytes(result.get_value(row, column) or b"").decode() for column in range(result.nfields)
-        )
+        tuple(bytes(result.get_value(row, at) or b"").decode() for at in range(result.nfields))
         for row in range(result.ntuples)
     ]
 

@@ -59,21 +59,18 @@ def _objectives(snapshot: ClusterStatus) -> Table:
 async def _findings(context: ControlContext, snapshot: ClusterStatus) -> Table:
     """Show the current findings, and the checks that passed when the primary last ran them."""
     report, _ = await read(context.store, REPORT_KEY, Report)
-    checks = report.checks if report else []
+    shown = report.checks if report else []
     if context.examine is not None:
         current = await context.examine(snapshot)
-        failed_names = {each.name for each in current}
+        failed = {each.name for each in current}
         # In the stored report, a check without a remedy is one that passed.
-        checks = [
-            *current,
-            *(each for each in checks if not each.remedy and each.name not in failed_names),
-        ]
+        shown = [*current, *(each for each in shown if not each.remedy and each.name not in failed)]
     return Table(
         title="Findings",
         columns=("Check", "Status", "Finding", "Remedy"),
         rows=[
             [each.name, Badge(each.status, TONES[each.status]), each.message, Prose(each.remedy)]
-            for each in sorted(checks, key=lambda each: list(TONES).index(each.status))
+            for each in sorted(shown, key=lambda each: list(TONES).index(each.status))
         ],
         empty="No primary has run the checks yet. Run `primacy doctor`.",
         note=f"Checks without a finding were run at {when(report.at_s)} UTC." if report else "",

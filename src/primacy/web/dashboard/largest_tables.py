@@ -25,8 +25,8 @@ class LargestTables:
         self._cached = Cached(lambda: asyncio.to_thread(self._measure), clock, KEEP_S)
 
     async def read(self, status: ClusterAnswer) -> Table:
-        node = next((each for each in status.nodes if each.node == self._node), None)
-        if node is None or node.role == "witness" or node.state != "running":
+        own = next((each for each in status.nodes if each.node == self._node), None)
+        if own is None or own.role == "witness" or own.state != "running":
             empty = f"{self._node} runs no database now. Open the dashboard of another node."
             return _table([], empty)
         return await self._cached.get()
@@ -38,16 +38,14 @@ class LargestTables:
         except PrimacyError as error:
             return _table([], f"The sizes could not be read: {error.what}.")
         # An entry without a table name stands for something else, such as a whole database.
-        user_tables = (
+        of_users = (
             each
             for each in tables
             if not each.is_system and each.name.name
             if not any(map(_is_internal, (each.name.schema, each.name.name)))
         )
-        largest = heapq.nlargest(TABLES_SHOWN, user_tables, key=lambda each: each.size_bytes)
-        rows: list[list[Cell]] = [
-            [str(table.name), filesize.decimal(table.size_bytes)] for table in largest
-        ]
+        largest = heapq.nlargest(TABLES_SHOWN, of_users, key=lambda each: each.size_bytes)
+        rows: list[list[Cell]] = [[str(t.name), filesize.decimal(t.size_bytes)] for t in largest]
         note = f"Estimated at most a minute ago from the copy on {self._node}."
         return _table(rows, "The database has no tables.", note)
 

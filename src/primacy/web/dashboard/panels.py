@@ -98,21 +98,21 @@ async def _contenders(store: Store, kind: str, first_column: str, empty: str) ->
     lock, and the store's revision at its creation (`create`) is the fencing token.
     """
     prefix = f"primacy/{kind}/"
-    result = await store.range(prefix, is_prefix=True)
+    found = await store.range(prefix, is_prefix=True)
     queues: dict[str, list[KeyValue]] = {}
-    for item in result.items:
+    for item in found.items:
         queues.setdefault(item.key.removeprefix(prefix).partition("/")[0], []).append(item)
-    if result.is_cut:
+    if found.is_cut:
         queues.popitem()  # The answer is incomplete, and may lack the last queue's holder.
     rows: list[list[Cell]] = []
     for name, queue in list(queues.items())[:ROWS_MAX]:
-        holder = min(queue, key=lambda item: item.create)
-        value = holder.value[:VALUE_BYTES_MAX].decode(errors="backslashreplace")
-        value += "..." if len(holder.value) > VALUE_BYTES_MAX else ""
+        first = min(queue, key=lambda item: item.create)
+        value = first.value[:VALUE_BYTES_MAX].decode(errors="backslashreplace")
+        value += "..." if len(first.value) > VALUE_BYTES_MAX else ""
         rows.append(
-            [unquote(name), value or f"lease {holder.lease}", str(holder.create), len(queue) - 1]
+            [unquote(name), value or f"lease {first.lease}", str(first.create), len(queue) - 1]
         )
-    is_cut = result.is_cut or len(queues) > ROWS_MAX
+    is_cut = found.is_cut or len(queues) > ROWS_MAX
     return Table(
         title=kind.capitalize(),
         columns=("Name", first_column, "Fencing token", "Waiting"),
@@ -192,12 +192,13 @@ async def backups(context: ControlContext) -> list[Table]:
         is_late = lag_s > ARCHIVE_LATE_S
         health = Badge("behind", "warn") if is_late else Badge("archiving", "ok")
         health = health if state.backups else Badge("no base backup yet", "warn")
-        # Each node tests its own access to the archive.
-        access_tests = [each for each in await read_access(context.store) if each.url == state.url]
+        # These are the nodes' own tests of their access to the archive. `state.proofs`, further
+        # down, are test restores.
+        proofs = [each for each in await read_access(context.store) if each.url == state.url]
         errors = [
-            f"{test.node}: {test.error}"
-            for test in access_tests
-            if test.error and test.node in context.roster.data_nodes
+            f"{p.node}: {p.error}"
+            for p in proofs
+            if p.error and p.node in context.roster.data_nodes
         ]
         errors = [state.error] if state.error else errors
         times = {
@@ -212,7 +213,6 @@ async def backups(context: ControlContext) -> list[Table]:
         ]
         rows += [["Error", each] for each in errors]
         rows += [[name, Time(at_s) if at_s else "none"] for name, at_s in times.items()]
-        # A proof is a test restore.
         if proof := state.proofs.success:
             rows += [["Last proven restore", Time(proof.finished_s)]]
             rows += [["Its result", f"Backup {proof.backup} {proof.outcome}; {proof.checks}"]]
@@ -270,12 +270,10 @@ async def copies(context: ControlContext) -> list[Table]:
         empty = "The copies have not been compared yet. Run `primacy verify`."
         return [Table(title="Copies", columns=(), rows=(), empty=empty)]
     statuses = await read_prefix(context.store, NODES_PREFIX, NodeStatus)
-    incarnations = {each.node: each.incarnation for each in statuses.values()}
+    known = {each.node: each.incarnation for each in statuses.values()}
     # A result counts only for the copy of the data that the node still has.
-    summary = as_of_now(
-        summary, {node: incarnations.get(node) for node in context.roster.data_nodes}
-    )
-    unlisted_count = summary.unchecked_count - len(summary.unchecked)
+    summary = as_of_now(summary, {node: known.get(node) for node in context.roster.data_nodes})
+    more = summary.unchecked_count - len(summary.unchecked)
     return [
         _results("Copies of the data", summary.nodes, "There is only one copy."),
         Table(
@@ -283,7 +281,7 @@ async def copies(context: ControlContext) -> list[Table]:
             columns=("Table", "Reason"),
             rows=[[each.table, each.reason] for each in summary.unchecked],
             empty="No table was left out.",
-            note=f"There are {unlisted_count} more." if unlisted_count else "",
+            note=f"There are {more} more." if more else "",
         ),
         _results(
             "Members of the store", summary.members, "The store is external or has one member."

@@ -148,10 +148,8 @@ def _comparison_results(status: ClusterAnswer) -> set[str]:
 
 
 def _missing_backups(status: ClusterAnswer) -> Finding | None:
-    name_and_message = ("backup", "backups are not configured")
-    return next(
-        (each for each in status.findings if (each.name, each.message) == name_and_message), None
-    )
+    wanted = ("backup", "backups are not configured")
+    return next((each for each in status.findings if (each.name, each.message) == wanted), None)
 
 
 def _is_risk_to_data(finding: Finding) -> bool:

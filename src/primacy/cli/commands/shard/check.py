@@ -52,19 +52,19 @@ def check(
     from primacy.sharding.sessions import open_session
 
     options = options_of(database_url(url, config).render(), {})
-    shard_map = with_store(options.url, read_map)
+    current = with_store(options.url, read_map)
     # A table that has been declared but not created has no columns.
-    if not any(each.is_sharded and each.columns for each in shard_map.tables.values()):
+    if not any(each.is_sharded and each.columns for each in current.tables.values()):
         raise Rejected(
             "no table is sharded, so every statement would go to the first shard",
             hint="Declare the tables with `primacy shard table`. With one shard, no rows move.",
         )
-    first_shard_url = options.url.shard_url(shard_map.shards[shard_map.first_shard])
-    with open_session(first_shard_url, timeout_s=options.timeout_s) as session:
+    first = options.url.shard_url(current.shards[current.first_shard])
+    with open_session(first, timeout_s=options.timeout_s) as session:
         session.query("SELECT 1")  # A refused login is not the fault of a statement.
-        shards = ImaginedShards(options, shard_map, session)
-        judge = (GatewayJudge if shard_map.engine == "postgresql" else Judge)(shards)
-        report = check_statements(read_statements(file, shard_map.engine), judge, _Progress())
+        shards = ImaginedShards(options, current, session)
+        judge = (GatewayJudge if current.engine == "postgresql" else Judge)(shards)
+        report = check_statements(read_statements(file, current.engine), judge, _Progress())
     if not report.statements:
         hint = "Give a SQL script, or a PostgreSQL log that was written with log_statement = all."
         raise Rejected(f"{file} has no statements", hint=hint)
@@ -90,8 +90,7 @@ def _show(report: "CheckReport") -> None:
     outcome = ""
     for each in report.findings:
         if each.outcome != outcome:
-            outcome = each.outcome
-            echo(f"{_TITLES[outcome]}:\n")
+            echo(f"{_TITLES[outcome := each.outcome]}:\n")
         text = each.statement
         if len(text) > SHOWN_CHARS_MAX:  # The conditions are at its end.
             text = f"{text[: SHOWN_CHARS_MAX // 4]} ... {text[-SHOWN_CHARS_MAX * 3 // 4 :]}"

@@ -143,7 +143,6 @@ def table(
     as_json: JsonOption = False,
 ) -> None:
     """Declare how a table is distributed. Rows that it already has are moved online."""
-    # Exactly one way of distributing is needed, and the options for ranges need --key.
     if bool(key) + reference + unsharded != 1 or (
         not key and (by or bounds or place or colocate_with)
     ):
@@ -151,7 +150,7 @@ def table(
             "the options do not describe one way to distribute the table",
             hint="Give either --key COLUMN with --by SCHEME, or --reference alone.",
         )
-    scheme: Scheme = "reference" if reference else ("unsharded" if unsharded else by or "hash")
+    scheme: Scheme = "reference" if reference else "unsharded" if unsharded else by or "hash"
     starts = [each.strip() for each in bounds.split(",") if each.strip()]
     places = list(map(_placement, place or []))
     request = TableRequest(name, scheme, key, starts, places, colocate_with)
@@ -177,19 +176,15 @@ def _show_declaration(declaration: Table, shard_map: ShardMap, *, as_json: bool)
             }
         )
         return
-    keyless_schemes = {"reference": "a reference table", "unsharded": "unsharded"}
-    distribution = keyless_schemes.get(
+    keyless = {"reference": "a reference table", "unsharded": "unsharded"}
+    how = keyless.get(
         declaration.scheme, f"sharded by {declaration.scheme} on the key {declaration.key}"
     )
     # A table that has been declared but not created has no columns.
     if not declaration.columns:
-        echo(
-            printable(
-                f"{declaration.name} does not exist yet. Once created, it will be {distribution}."
-            )
-        )
+        echo(printable(f"{declaration.name} does not exist yet. Once created, it will be {how}."))
         return
-    echo(printable(f"{declaration.name} is {distribution}. Its rows are on {', '.join(shards)}."))
+    echo(printable(f"{declaration.name} is {how}. Its rows are on {', '.join(shards)}."))
     if declaration.key and len(shards) < len(shard_map.shards):
         echo("To use the other shards, run `primacy shard split` or `primacy shard rebalance`.")
 

@@ -47,32 +47,26 @@ def function(
 ) -> None:
     """Declare that a function concerns one shard key, so that it can use sharded tables."""
     # A name needs exactly one kind of declaration, and the listing needs none.
-    kind_count = bool(key) + per_row + unsharded + withdraw
-    if kind_count != bool(name) or bool(table) != bool(key or per_row):
+    kinds = bool(key) + per_row + unsharded + withdraw
+    if kinds != bool(name) or bool(table) != bool(key or per_row):
         raise Rejected(
             "the options do not describe one declaration",
             hint="Give a name, and --table with --key or --per-row, or --unsharded, or --withdraw.",
         )
     database = database_url(url, config)
     if not name:
-        declarations = with_store(
-            database, lambda store: operate(store, database, list_declarations)
-        )
+        found = with_store(database, lambda store: operate(store, database, list_declarations))
         if as_json:
-            echo_json({"functions": list(map(asdict, declarations))})
+            echo_json({"functions": list(map(asdict, found))})
         else:
-            echo("\n".join(map(_described, declarations)) or "No function is declared.")
+            echo("\n".join(map(_described, found)) or "No function is declared.")
         return
     work = partial(declare_routine, RoutineDeclaration(name, table, key), withdraw=withdraw)
-    declaration = with_store(database, lambda store: operate(store, database, work))
+    done = with_store(database, lambda store: operate(store, database, work))
     if as_json:
-        echo_json(asdict(declaration) | {"is_declared": not withdraw})
+        echo_json(asdict(done) | {"is_declared": not withdraw})
     else:
-        echo(
-            printable(f"{declaration.name} is no longer declared.")
-            if withdraw
-            else _described(declaration)
-        )
+        echo(printable(f"{done.name} is no longer declared.") if withdraw else _described(done))
 
 
 def _described(declared: RoutineDeclaration) -> str:

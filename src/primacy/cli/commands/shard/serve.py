@@ -55,7 +55,7 @@ def serve(
     from primacy.sharding.client.options import options_of
 
     # The options take the form of the file, in which "" and 0 mean that nothing was given.
-    gateway_file = GatewayFile(
+    given = GatewayFile(
         cluster="",
         url=url or "",
         host=host,
@@ -66,25 +66,21 @@ def serve(
         tls_key=str(tls_key or ""),
     )
     if file is not None:
-        if config is not None or gateway_file != GatewayFile(cluster="", url=""):
+        if config is not None or given != GatewayFile(cluster="", url=""):
             raise Rejected("--file replaces the other options", hint="Set them in the file.")
-        gateway_file = load_file(file)
+        given = load_file(file)
         os.chdir(file.absolute().parent)
     # The gateway logs in to the shards as each client, so it keeps no login of its own.
-    database = dataclasses.replace(
-        database_url(gateway_file.url or None, config), user="", secret=""
-    )
+    database = dataclasses.replace(database_url(given.url or None, config), user="", secret="")
     check_engine(shard_map := with_store(database, read_map))
     options_of(database.render(), {})  # Raises now if an option of the URL is invalid.
     settings = server.Settings(
         url=dataclasses.replace(database, engine=shard_map.engine).render(),
-        workers=gateway_file.workers or min(os.cpu_count() or 1, WORKERS_DEFAULT_MAX),
-        sessions_max=gateway_file.max_sessions,
-        tls=_tls(gateway_file.tls_cert, gateway_file.tls_key),
+        workers=given.workers or min(os.cpu_count() or 1, WORKERS_DEFAULT_MAX),
+        sessions_max=given.max_sessions,
+        tls=_tls(given.tls_cert, given.tls_key),
     )
-    with _listen(
-        gateway_file.host, gateway_file.port, has_tls=settings.tls is not None
-    ) as listener:
+    with _listen(given.host, given.port, has_tls=settings.tls is not None) as listener:
         server.serve(
             settings, listener, event_sink(SystemClock(), NodeId("gateway"), is_json=as_json)
         )

@@ -33,8 +33,8 @@ class CommitTimes:
         self._directory = directory
         self._clock = SystemClock()
         self._lock = threading.Lock()
-        # Three parallel arrays, with one sample for each time that the log grew: its end (see
-        # `_place`), its modification time, and whether the poll before was recent.
+        # For each time that the log grew: its end, its modification time, and whether the poll
+        # before was recent.
         self._ends = array("Q")
         self._times = array("d")
         self._is_timely = bytearray()
@@ -57,13 +57,10 @@ class CommitTimes:
         The time is infinite if no sample has reached that size yet.
         """
         with self._lock:
-            end = _place(path, size)
-            at = bisect_left(self._ends, end)
+            at = bisect_left(self._ends, end := _place(path, size))
             if at == len(self._ends):
                 return math.inf, False
-            # The first sample is never precise, since the log may have had that size for long.
-            is_precise = at > 0 and (self._ends[at] == end or bool(self._is_timely[at]))
-            return self._times[at], is_precise
+            return self._times[at], at > 0 and (self._ends[at] == end or bool(self._is_timely[at]))
 
     def _poll(self) -> None:
         timer = threading.Event()
@@ -86,23 +83,23 @@ class CommitTimes:
         self._polled_s = now_s
         with suppress(OSError, IndexError):
             if path is None:
-                self._drop_oldest_samples(len(self._ends))
+                self._forget(len(self._ends))
                 path = binary_logs(self._directory)[-1]
-            next_file = _next_file(path)
-            is_rotated = next_file.exists()  # First, so that the size below is the final one.
+            following = _following(path)
+            is_rotated = following.exists()  # First, so that the size below is the final one.
             status = path.stat()
             end = _place(path, status.st_size)
-            previous_end = self._ends[-1] if self._ends else 0
-            if end > previous_end:
+            previous = self._ends[-1] if self._ends else 0
+            if end > previous:
                 self._ends.append(end)
                 self._times.append(status.st_mtime)
                 self._is_timely.append(is_timely)
-            if end >= previous_end:
-                self._path = next_file if is_rotated else path
+            if end >= previous:
+                self._path = following if is_rotated else path
         if len(self._ends) > SAMPLES_MAX:
-            self._drop_oldest_samples(SAMPLES_MAX // 10)
+            self._forget(SAMPLES_MAX // 10)
 
-    def _drop_oldest_samples(self, count: int) -> None:
+    def _forget(self, count: int) -> None:
         del self._ends[:count], self._times[:count], self._is_timely[:count]
 
 
@@ -117,5 +114,5 @@ def _place(path: Path, size: int) -> int:
     return log_number(path) << 40 | size
 
 
-def _next_file(path: Path) -> Path:
+def _following(path: Path) -> Path:
     return path.with_suffix(f".{log_number(path) + 1:06}")

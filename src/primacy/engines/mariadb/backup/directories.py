@@ -56,7 +56,6 @@ def copy_transaction(
     out.write(rest := frame.read(size - len(start)))
     checksum_bytes = events.checksum_bytes(description)
     if kind == events.MARIADB_GTID:
-        # `rest` begins with the GTID event's flags. Every event of a DDL transaction is examined.
         while rest[0] & _IS_DDL and frame.remaining:
             statements.append(_copy_event(frame, "mariadb", checksum_bytes, out))
     elif frame.remaining:  # MySQL logs a definition directly after its GTID.
@@ -79,11 +78,11 @@ def _copy_event(
     checksum = frame.read(checksum_bytes)
     statement = logged_statement(kind, body, engine)
     text = statement.text
-    new_text = _without_directories(statement) if _KEYWORD.search(text) else text
+    changed = _without_directories(statement) if _KEYWORD.search(text) else text
     if engine == "mariadb" and statement.schema == "mysql" and _NEEDS_ARIA.match(text):
-        new_text = _WITH_ANY_ENGINE % new_text
-    if new_text != text:
-        body = statement.prefix + new_text
+        changed = _WITH_ANY_ENGINE % changed
+    if changed != text:
+        body = statement.prefix + changed
         size = len(header) + len(body) + checksum_bytes
         header = events.HEADER.pack(time, events.QUERY, server, size, end, flags)
         checksum = struct.pack("<I", zlib.crc32(header + body))[:checksum_bytes]
@@ -96,8 +95,7 @@ def _without_directories(statement: LoggedStatement) -> bytes:
     text, plain, rules = statement.text, statement.plain.decode("latin-1"), statement.syntax
     code = [each for each in tokens(plain, rules) if not each.is_blank and each.text != "="]
     words = [each.keyword for each in code]
-    object_kind = next((each for each in words if each in _TABLES + _PROGRAMS), "")
-    if object_kind not in _TABLES:
+    if next((each for each in words if each in _TABLES + _PROGRAMS), "") not in _TABLES:
         return text
     # Use an option that the statement does not set itself.
     option = b"MAX_ROWS 0" if "MIN_ROWS" in words else b"MIN_ROWS 0"

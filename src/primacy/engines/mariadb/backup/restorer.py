@@ -158,7 +158,7 @@ class MariaDbRestorer:
         self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
         """Replay the log, with a new server for each period, since most settings need a restart."""
-        self._settings, *later_periods = info.settings
+        self._settings, *later = info.settings
         relay = RelayLog(output, self._file_header, info)
         report("preparing the base backup")
         self._programs = self._programs_of(info)
@@ -173,12 +173,12 @@ class MariaDbRestorer:
         unmet: dict[str, str] = {}
         # `periods` writes the relay log, and pauses before the first transaction of each new
         # period.
-        for sequence in relay.periods(chunks, target, [each.after for each in later_periods]):
+        for sequence in relay.periods(chunks, target, [each.after for each in later]):
             with self._server(output) as server:
                 unmet |= server.unmet
                 self._replay(server, relay, report)
             remove_history(output)
-            self._settings = [each for each in later_periods if each.after < sequence][-1]
+            self._settings = [each for each in later if each.after < sequence][-1]
         report("starting a temporary server")
         with self._server(output) as server:
             if relay.last is None and not self._has_base(server.sql, info, output):
@@ -191,8 +191,8 @@ class MariaDbRestorer:
             advance_sequences(server.sql, Catalog(output), SystemClock())
             warnings = relay.warnings(target) + _prepared_warnings(server.sql)
         remove_history(output)
-        if unmet_text := abridged(f"{k} = {v!r}" for k, v in (unmet | server.unmet).items()):
-            warnings += (f"this server does not accept the recorded settings {unmet_text}",)
+        if listed := abridged(f"{k} = {v!r}" for k, v in (unmet | server.unmet).items()):
+            warnings += (f"this server does not accept the recorded settings {listed}",)
         return replace(relay.point, warnings=warnings)
 
     def roll_back_prepared(self, output: Path, prefix: str) -> tuple[str, ...]:
@@ -202,7 +202,6 @@ class MariaDbRestorer:
             for row in rows(sql, "XA RECOVER"):
                 data = row["data"] if isinstance(row["data"], bytes) else str(row["data"]).encode()
                 if data.startswith(prefix.encode()):
-                    # `data` is the two parts of the ID, the gtrid and the bqual, joined together.
                     split = int(str(row["gtrid_length"]))
                     xid = f"X'{data[:split].hex()}', X'{data[split:].hex()}', {row['formatID']}"
                     with suppress(pymysql.MySQLError):  # One without changes reports its rollback.
@@ -354,14 +353,13 @@ class MariaDbRestorer:
         """
         values, configured = self._settings.values, self._configured
         if configured is not None:
-            assumed_settings = {} if self._is_recorded else variables.recorded_in(configured)
-            values = {k: v for k, v in values.items() if k not in map(bare, assumed_settings)}
+            assumed = {} if self._is_recorded else variables.recorded_in(configured)
+            values = {k: v for k, v in values.items() if k not in map(bare, assumed)}
             host_options = {
                 k: v for k, v in configured.items() if variables.is_from_configuration(k)
             }
             configured = {
-                name: variables.unquoted(text)
-                for name, text in (assumed_settings | host_options).items()
+                name: variables.unquoted(text) for name, text in (assumed | host_options).items()
             }
         server = ScratchServer(
             programs=self._programs,
@@ -385,8 +383,8 @@ def _is_idle(sql: Connection) -> bool:
 
 
 def _prepared_warnings(sql: Connection) -> tuple[str, ...]:
-    xids = (row["data"] for row in rows(sql, "XA RECOVER"))
-    names = (xid.decode(errors="replace") if isinstance(xid, bytes) else str(xid) for xid in xids)
+    found = (row["data"] for row in rows(sql, "XA RECOVER"))
+    names = (x.decode(errors="replace") if isinstance(x, bytes) else str(x) for x in found)
     return prepared_warnings(names, "they hold their locks until you run XA COMMIT or XA ROLLBACK")
 
 

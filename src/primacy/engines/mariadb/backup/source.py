@@ -123,8 +123,8 @@ class MariaDbBackupSource:
     def unlogged_tables(self) -> list[str]:
         """Return the tables whose rows are in no backup, so that a restore empties them."""
         with self._connect(LONG_STATEMENT_S) as sql:
-            tables = rows(sql, _TABLES_BY_ENGINE)
-        return sorted(str(each["name"]) for each in tables if self._is_unsaved(str(each["engine"])))
+            found = rows(sql, _TABLES_BY_ENGINE)
+        return sorted(str(each["name"]) for each in found if self._is_unsaved(str(each["engine"])))
 
     def _is_unsaved(self, engine: str) -> bool:
         """Whether a backup lacks the rows of tables with this storage engine."""
@@ -194,15 +194,12 @@ class MariaDbBackupSource:
                 self._purge(sql, after, integer(sql, "SELECT UNIX_TIMESTAMP()") - expiry_s)
 
     def _purge(self, sql: Connection, archived: Position, expired_s: int) -> None:
-        """Purge the files that were last written by `expired_s` and that the archive has."""
         files = binary_logs(self._settings.layout.data)
-        first_unexpired = next(
-            (each for each in files if each.stat().st_mtime > expired_s), files[-1]
-        )
-        if first_unexpired != files[0]:
+        recent = next((each for each in files if each.stat().st_mtime > expired_s), files[-1])
+        if recent != files[0]:
             with suppress(LogPurged):
-                first_needed = self._reader.locate(archived.sequence).path
-                rows(sql, "PURGE BINARY LOGS TO %s", min(first_unexpired, first_needed).name)
+                needed = self._reader.locate(archived.sequence).path
+                rows(sql, "PURGE BINARY LOGS TO %s", min(recent, needed).name)
 
     def _expiry_s(self) -> int:
         """Return the age at which log files expire, or 0 for never, as while `copy_hold` exists."""
@@ -230,18 +227,19 @@ class MariaDbBackupSource:
         make_checkpoint(sql)
         with lent(self._settings.owner, program_path(argv[0]), options.parent) as owner:
             output = run_blocking(argv, options.parent, sink=out, owner=owner)
-        deleted_files = DeletedFiles()
-        deleted_files.feed(output)
-        deleted_files.check(layout.data)
+        deleted = DeletedFiles()
+        deleted.feed(output)
+        deleted.check(layout.data)
         if not (end_report := BACKUP_END.search(output)):
             raise Unavailable(
                 "mariadb-backup did not report its position",
                 hint="Check that it has the same version as the server.",
             )
         # The reported GTIDs omit those written under another server's id, and a site's domain 0.
-        file, offset, reported_gtids = end_report.groups()
-        logged_gtids = value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(file).name, int(offset))
-        gtids = f"{reported_gtids},{logged_gtids or ''}"
+        logged = value(
+            sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(end_report[1]).name, int(end_report[2])
+        )
+        gtids = f"{end_report[3]},{logged or ''}"
         return sequence_of(gtids), gtids, None
 
     def _committed(self, sql: Connection) -> int:
@@ -249,8 +247,8 @@ class MariaDbBackupSource:
 
         The position of snapshots moves on only after a commit has been acknowledged.
         """
-        variables = rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'")
-        snapshot = {row["Variable_name"]: str(row["Value"]) for row in variables}
+        found = rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'")
+        snapshot = {row["Variable_name"]: str(row["Value"]) for row in found}
         path = self._settings.layout.data / Path(snapshot["Binlog_snapshot_file"]).name
         return self._reader.sequence_at(path, int(snapshot["Binlog_snapshot_position"]))
 

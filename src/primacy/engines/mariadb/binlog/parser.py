@@ -73,8 +73,8 @@ def ends_group(line: bytes, line_before: bytes) -> bool:
         or _ADDED in line
     ):
         return False
-    begins_statement = line_before.endswith(DELIMITER) or EVENT_LINE.match(line_before) is not None
-    return begins_statement or line.endswith(DELIMITER) or line.startswith(b"XA PREPARE X'")
+    is_first = line_before.endswith(DELIMITER) or EVENT_LINE.match(line_before) is not None
+    return is_first or line.endswith(DELIMITER) or line.startswith(b"XA PREPARE X'")
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class Change:
 
 
 @dataclass(slots=True)
-class _OpenTransaction:
+class _Open:
     """A transaction whose end has not been read yet."""
 
     gtid: Gtid
@@ -117,15 +117,14 @@ class Scan:
         self.epochs: list[EpochRow] = []
         self.columns: dict[str, int] = {}
         """The number of columns in each table's row images, or 0 if they are partial or differ."""
-        self._open_transaction: _OpenTransaction | None = None
+        self._open: _Open | None = None
         self._is_statement_next = False
         """Whether the last change is a standalone statement whose text is still to come."""
         self._line_before = b""
         self._table = ""
         self._image: list[int] = []
-        """The column numbers read so far of the current row image, which belongs to `_table`."""
         self._is_new_row = False
-        self._epoch_columns: dict[int, str] | None = None
+        self._epoch: dict[int, str] | None = None
         """The columns read so far of a row that is inserted into `primacy.epochs`, by their
         numbers."""
         self._interned: dict[frozenset[str], frozenset[str]] = {}
@@ -136,53 +135,53 @@ class Scan:
             self._feed_row(line)
             return
         self._end_image()
-        if (match := _GTID.match(line)) is not None:
-            self._begin(parse(match.group(1).decode()), match.group(2))
+        if (found := _GTID.match(line)) is not None:
+            self._begin(parse(found.group(1).decode()), found.group(2))
             return
-        transaction = self._open_transaction
+        transaction = self._open
         if transaction is None:
             if self._is_statement_next and not line.startswith(_BEFORE_STATEMENT):
-                self._check_if_idle(line)
+                self._note_statement(line)
             return
         if line.startswith(GROUP_BEGINS):
             transaction.is_group = True
         elif self._is_end(transaction, line):
-            self._check_undoable(transaction, line)
+            self._note_event(transaction, line)
             self._end(transaction)
         else:
-            self._check_undoable(transaction, line)
+            self._note_event(transaction, line)
         self._line_before = line
 
     def _begin(self, gtid: Gtid, flags: bytes) -> None:
-        self._open_transaction = _OpenTransaction(gtid)
+        self._open = _Open(gtid)
         self._is_statement_next = False
         if b" ddl" in flags:
-            self._open_transaction.obstacle = "a change of definitions (DDL)"
+            self._open.obstacle = "a change of definitions (DDL)"
         elif b" trans" not in flags:
-            self._open_transaction.obstacle = "a change outside of transactions"
+            self._open.obstacle = "a change outside of transactions"
 
-    def _is_end(self, transaction: _OpenTransaction, line: bytes) -> bool:
+    def _is_end(self, transaction: _Open, line: bytes) -> bool:
         """A standalone statement, such as DDL, is one event; a group has a closing event."""
         if not transaction.is_group:
-            match = EVENT_LINE.match(line)
-            return match is not None and match.group(1) in STATEMENTS
+            found = EVENT_LINE.match(line)
+            return found is not None and found.group(1) in STATEMENTS
         return ends_group(line, self._line_before) or b"\tXid = " in line
 
-    def _check_undoable(self, transaction: _OpenTransaction, line: bytes) -> None:
-        match = EVENT_LINE.match(line)
-        if match is None or transaction.obstacle:
+    def _note_event(self, transaction: _Open, line: bytes) -> None:
+        found = EVENT_LINE.match(line)
+        if found is None or transaction.obstacle:
             return
-        name = match.group(1).decode()
+        name = found.group(1).decode()
         if name not in UNDOABLE:
             transaction.obstacle = f"an event of kind {name}"
 
-    def _check_if_idle(self, line: bytes) -> None:
+    def _note_statement(self, line: bytes) -> None:
         """Take the text of a standalone statement, which follows the line that has ended it."""
         self._is_statement_next = False
         if IDLE.match(line):
             self.changes[-1] = replace(self.changes[-1], obstacle="", is_idle=True)
 
-    def _end(self, transaction: _OpenTransaction) -> None:
+    def _end(self, transaction: _Open) -> None:
         if transaction.gtid.domain == DOMAIN:
             self._is_statement_next = not transaction.is_group
             tables = frozenset(transaction.tables)
@@ -194,7 +193,7 @@ class Scan:
                     transaction.obstacle,
                 )
             )
-        self._open_transaction = None
+        self._open = None
 
     # ---- rows
 
@@ -205,28 +204,26 @@ class Scan:
         self._end_image()
         if line.startswith(_IMAGES):
             return
-        match = ROWS_OF.match(line)
-        if match is None:
+        found = ROWS_OF.match(line)
+        if found is None:
             return
-        verb, table = match.groups()
-        self._table = table.decode(errors="replace")
-        is_epoch = verb == b"INSERT INTO" and table == _EPOCH_TABLE
-        self._epoch_columns = {} if is_epoch else None
-        if self._open_transaction is not None:
-            self._open_transaction.tables.add(self._table)
-            self._open_transaction.rows += 1
+        self._table = found.group(2).decode(errors="replace")
+        is_epoch = found.group(1) == b"INSERT INTO" and found.group(2) == _EPOCH_TABLE
+        self._epoch = {} if is_epoch else None
+        if self._open is not None:
+            self._open.tables.add(self._table)
+            self._open.rows += 1
 
     def _feed_column(self, number: int, line: bytes, begin: int) -> None:
         """Record a column. Its value, at `begin`, can be long and is parsed only in epoch rows."""
         self._image.append(number)
-        if self._epoch_columns is not None:
-            self._epoch_columns[number] = _COMMENT.sub(b"", line[begin:]).decode(errors="replace")
-            if len(self._epoch_columns) == 3:
-                self.epochs.append(_epoch_row(self._epoch_columns))
-                self._epoch_columns = None
+        if self._epoch is not None:
+            self._epoch[number] = _COMMENT.sub(b"", line[begin:]).decode(errors="replace")
+            if len(self._epoch) == 3:
+                self.epochs.append(_epoch_row(self._epoch))
+                self._epoch = None
 
     def _end_image(self) -> None:
-        """Record the width of the row image that has just ended in `columns`."""
         if not self._image:
             return
         count = len(self._image)

@@ -51,7 +51,7 @@ class BinlogFile:
     def spans(self, offset: int = len(MAGIC)) -> Iterator[Span]:
         """Yield the transactions from `offset` on. An incomplete one at the end is left out."""
         file = self._file
-        open_span = None  # The transaction that has begun. Its `end` is not known yet.
+        opened = None
         # A group has a closing event. Any other transaction is a single statement, such as DDL.
         is_group = False
         file_size = file.seek(0, os.SEEK_END)
@@ -61,27 +61,25 @@ class BinlogFile:
             if size < HEADER.size or (offset := start + size) > file_size:
                 return
             body_size = size - HEADER.size - self._checksum_bytes
-            ends_transaction = kind in _ENDINGS
+            is_last = kind in _ENDINGS
             if kind in _GTIDS:
-                if open_span is not None:
+                if opened is not None:
                     raise Corrupt(
-                        f"the transaction at byte {open_span.start} of {file.name} has no end",
+                        f"the transaction at byte {opened.start} of {file.name} has no end",
                         hint="Switch over to another node.",
                     )
-                open_span = Span(start, 0, kind, time_s, self._read(body_size))
+                opened = Span(start, 0, kind, time_s, self._read(body_size))
                 is_group = (
                     kind == events.MARIADB_GTID
-                    and not open_span.gtid[events.MARIADB_GTID_FLAGS_OFFSET] & events.STANDALONE
+                    and not opened.gtid[events.MARIADB_GTID_FLAGS_OFFSET] & events.STANDALONE
                 )
             elif kind in (events.QUERY, events.COMPRESSED_QUERY):
                 text = query_text(self._read(min(body_size, QUERY_BYTES_MAX)))
                 is_group = is_group or text == b"BEGIN" or text.startswith(b"XA START")
-                ends_transaction = not is_group or text in (b"COMMIT", b"ROLLBACK")
-            if ends_transaction and open_span is not None:
-                yield Span(
-                    open_span.start, offset, open_span.kind, open_span.time_s, open_span.gtid
-                )
-                open_span = None
+                is_last = not is_group or text in (b"COMMIT", b"ROLLBACK")
+            if is_last and opened is not None:
+                yield Span(opened.start, offset, opened.kind, opened.time_s, opened.gtid)
+                opened = None
 
     def _event(self) -> bytes:
         header = self._read(HEADER.size)

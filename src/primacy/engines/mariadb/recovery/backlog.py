@@ -74,7 +74,7 @@ class BacklogReader:
         it starts where the last call found the first one, provided that the files have not changed.
         """
         data, upstream = self._settings.layout.data, status.upstream
-        files, applied = relay_logs(data), _applied_by_domain(status)
+        files, applied = relay_logs(data), _applied(status)
         if not files:
             return
         if upstream is not None and not upstream.is_sql_stopped:
@@ -83,17 +83,14 @@ class BacklogReader:
             start = Place(data / upstream.relay_file, upstream.relay_offset)
             yield from transactions(files, after=applied, start=start if is_in_order else None)
             return
-        newest_stat = files[-1].stat()
-        file_state = files, newest_stat.st_size, newest_stat.st_mtime_ns
+        newest = files[-1].stat()
+        state = files, newest.st_size, newest.st_mtime_ns
         known_state, known_place = self._known_start or (None, None)
         remaining = transactions(
-            files, after=applied, start=known_place if known_state == file_state else None
+            files, after=applied, start=known_place if known_state == state else None
         )
         first = next(remaining, None)
-        self._known_start = (
-            file_state,
-            first.place if first else Place(files[-1], newest_stat.st_size),
-        )
+        self._known_start = state, first.place if first else Place(files[-1], newest.st_size)
         if first is not None:
             yield first
             yield from remaining
@@ -113,7 +110,7 @@ def _summarise(unapplied: Iterator[Transaction]) -> Backlog:
     return backlog
 
 
-def _applied_by_domain(status: Status) -> dict[int, int]:
+def _applied(status: Status) -> dict[int, int]:
     """Return the last applied sequence of each GTID domain."""
     gtids = parse_list(f"{status.logged_text},{status.replicated_text}")
     applied = {each.domain: each.sequence for each in sorted(gtids, key=lambda it: it.sequence)}

@@ -168,7 +168,7 @@ class CatalogWatch:
                 return
             if finding:
                 self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
-            # Saving the present count of starts marks this start as examined.
+            # This start of the server now counts as examined.
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
 
     def is_unexamined(self) -> bool:
@@ -178,8 +178,8 @@ class CatalogWatch:
 
     def _read_tail(self, record: Record) -> LogTail:
         files = binary_logs(self._settings.layout.data)
-        newer_files = [each for each in files if log_number(each) >= record.log_number]
-        return read_tail(transactions(newer_files, after={DOMAIN: record.sequence}))
+        newer = [each for each in files if log_number(each) >= record.log_number]
+        return read_tail(transactions(newer, after={DOMAIN: record.sequence}))
 
     async def renew(self, *, even_if_equal: bool = False) -> None:
         """Record the catalog, unless a statement is running that could leave the log behind."""
@@ -188,17 +188,17 @@ class CatalogWatch:
             if not notes.led_epoch or self.finding or self.is_unexamined():
                 return
             with suppress(PrimacyError, OSError):  # An older record only makes a doubt more likely.
-                old_record = self._current
+                known = self._current
                 files = await asyncio.to_thread(binary_logs, self._settings.layout.data)
                 within_s = self._settings.timing.health_s
-                if (reading := await self._session.run(_read_logged, within_s=within_s)) is None:
+                if (logged := await self._session.run(_read_logged, within_s=within_s)) is None:
                     return
-                sequence, catalog = reading
-                if even_if_equal or old_record is None or old_record.catalog != catalog:
+                sequence, catalog = logged
+                if even_if_equal or known is None or known.catalog != catalog:
                     await self._session.run(_sync_sequences, within_s=within_s)
                     run = (notes.incarnation, notes.led_epoch, notes.starts)
-                    newest_log = max(map(log_number, files), default=0)
-                    await self._save(Record(*run, newest_log, sequence, catalog))
+                    number = max(map(log_number, files), default=0)
+                    await self._save(Record(*run, number, sequence, catalog))
 
     async def _save(self, record: Record) -> None:
         await to_its_end(replace_durably, self._path, msgspec.json.encode(record))
@@ -218,9 +218,8 @@ class CatalogWatch:
 def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
     """Return a sequence, and a catalog that has all changes up to it and none that is not logged.
 
-    Return None if a statement that is not atomic is running before or after the catalog is read.
-    In the first case a logged change may not have taken effect yet, and in the second a change in
-    the catalog may not have been logged yet.
+    A logged change has taken effect unless its statement is running before the catalog is read. A
+    change in the catalog has been logged unless its statement is running afterwards.
     """
     rows(connection, "SET SESSION lock_wait_timeout = 0")
     sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
@@ -277,13 +276,11 @@ def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
     parts = (f"SUBSTRING_INDEX(NAME, '/', {side})" for side in (1, -1))
     names = (f"CONVERT(CONVERT(BINARY {each} USING filename) USING utf8mb4)" for each in parts)
     is_new = f"NOT LOCATE('#', NAME) AND TABLE_ID > {before.last_table_id}"
-    new_rows = rows(connection, f"SELECT {', '.join(names)} FROM {_TABLES} AND {is_new}")
-    new_tables = (TableName(*map(str, row.values())) for row in new_rows)
+    listed = rows(connection, f"SELECT {', '.join(names)} FROM {_TABLES} AND {is_new}")
+    new = (TableName(*map(str, row.values())) for row in listed)
     # Setting the position truncates its table.
-    empty_tables = (
-        each for each in new_tables if each != POSITION_TABLE and _is_empty(connection, each)
-    )
-    return next(doubts(before, _read_catalog(connection), tail, empty_tables), "")
+    empty = (each for each in new if each != POSITION_TABLE and _is_empty(connection, each))
+    return next(doubts(before, _read_catalog(connection), tail, empty), "")
 
 
 def _is_empty(connection: Connection, table: TableName) -> bool:

@@ -32,22 +32,17 @@ _OPEN, _CLOSED = 1, 3
 
 def logged_entries(data: Path) -> dict[int, Gtid]:
     """Return the offsets of the open entries whose transaction is in the binary log."""
-    offsets_by_xid = {xid: offsets for xid, offsets in _open_entries(data / _NAME).items() if xid}
-    gtid_by_offset: dict[int, Gtid] = {}
-    if not offsets_by_xid:
-        return gtid_by_offset
-    last_server_id = 0
+    ids = {xid: offsets for xid, offsets in _open_entries(data / _NAME).items() if xid}
+    logged: dict[int, Gtid] = {}
+    if not ids:
+        return logged
+    last_run = 0
     for path in reversed(binary_logs(data)[-FILES_MAX:]):
-        # Only the server's last run counts, because each run numbers its statement IDs anew.
-        last_server_id = last_server_id or _server_id(path)
+        last_run = last_run or _server_id(path)  # Each run of the server numbers its IDs anew.
         for each in transactions([path]):
-            if (
-                each.xid in offsets_by_xid
-                and each.gtid.server_id == last_server_id
-                and creation_in(each)
-            ):
-                gtid_by_offset |= dict.fromkeys(offsets_by_xid[each.xid], each.gtid)
-    return gtid_by_offset
+            if each.xid in ids and each.gtid.server_id == last_run and creation_in(each):
+                logged |= dict.fromkeys(ids[each.xid], each.gtid)
+    return logged
 
 
 def has_open_entries(data: Path) -> bool:
@@ -66,13 +61,13 @@ def close_entries(data: Path, offsets: Iterable[int]) -> None:
 def _open_entries(path: Path) -> dict[int, list[int]]:
     """Return the offsets of the entries by statement ID, which is 0 before the commit begins."""
     content = path.read_bytes() if path.exists() else b""
-    offsets_by_xid: dict[int, list[int]] = {}
+    ids: dict[int, list[int]] = {}
     if content.startswith(_MAGIC):
         for offset in range(_BLOCK_BYTES, len(content) - _ENTRY.size, _BLOCK_BYTES):
             state, xid = _ENTRY.unpack_from(content, offset)
             if state == _OPEN:
-                offsets_by_xid.setdefault(xid, []).append(offset)
-    return offsets_by_xid
+                ids.setdefault(xid, []).append(offset)
+    return ids
 
 
 def _server_id(log: Path) -> int:

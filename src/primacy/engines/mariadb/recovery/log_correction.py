@@ -80,7 +80,7 @@ def find_correction(data: Path) -> Correction | None:
     for path in reversed(binary_logs(data)):
         if next(transactions([path]), None) is not None:
             with suppress(FileNotFoundError):  # A running server's log can be restarted.
-                return _correction_after_recovery(path) or _correction_after_rollback(path)
+                return _after_recovery(path) or _after_rollback(path)
     return None
 
 
@@ -91,12 +91,10 @@ def find_false_position(data: Path) -> Correction | None:
     files after the last transaction's. Otherwise the result is None.
     """
     newest = binary_logs(data)[-1:]
-    has_transaction = next(transactions(newest), None) is not None
-    if has_transaction or (last := last_logged(data)) is None:
+    if next(transactions(newest), None) is not None or (last := last_logged(data)) is None:
         return None
     with newest[0].open("rb") as file, suppress(EOFError, Corrupt):
-        start_sequence = events.listed_sequence(BinlogFile(file).previous, DOMAIN) or 0
-        if start_sequence < last.gtid.sequence:
+        if (events.listed_sequence(BinlogFile(file).previous, DOMAIN) or 0) < last.gtid.sequence:
             return Correction(Place(last.place.path, last.place.path.stat().st_size))
     return None
 
@@ -114,7 +112,7 @@ def cut_torn_transaction(data: Path) -> None:
     with os.fdopen(os.open(path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
         if last is None or last.is_complete:
             end = _torn_end(file, last.pieces[-1].end if last else len(events.MAGIC))
-        else:  # If another transaction follows the incomplete one, the file is damaged, not torn.
+        else:  # A later transaction would be damage.
             end = None if _has_transaction_from(file, last.pieces[-1].end) else last.place.offset
         if end is not None:
             file.truncate(end)
@@ -140,8 +138,7 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
             break
         event = os.pread(file.fileno(), size, offset)
         is_intact = event == events.with_checksum(event[: size - checksum_bytes], description)
-        # A format description is exempt, because the server changes its in-use flag in place.
-        if not is_intact and kind != events.FORMAT_DESCRIPTION:
+        if not is_intact and kind != events.FORMAT_DESCRIPTION:  # Its flag changes in place.
             break
         offset += size
     file.seek(offset + TORN_EVENT_BYTES_MAX)
@@ -199,37 +196,37 @@ def ending_from_recovery(data: Path) -> list[Transaction]:
 
 
 def _is_from_recovery(transaction: Transaction) -> bool:
-    _, _, own_server_id, *_ = HEADER.unpack_from(transaction.description)
+    _, _, own_id, *_ = HEADER.unpack_from(transaction.description)
     statement = transaction.statement
-    is_own = transaction.gtid.server_id == own_server_id
+    is_own = transaction.gtid.server_id == own_id
     return is_own and statement is not None and statement.prefix.startswith(_RECOVERY_THREAD)
 
 
-def _correction_after_recovery(path: Path) -> Correction | None:
+def _after_recovery(path: Path) -> Correction | None:
     """Correct a file in which a replica's recovery has logged all entries, or return None.
 
     - If recovery has completed the primary's next statement, that transaction replaces the entries.
     - If it has logged only parts of a `DROP`, they are removed, and the statement is applied again.
     - Entries that the relay log cannot explain remain, and count as errant.
     """
-    first_entry, texts = None, []
+    first, texts = None, []
     for each in transactions([path]):
         if not (each.statement and each.gtid.domain == DOMAIN and _is_from_recovery(each)):
             return None
-        first_entry = first_entry or each
+        first = first or each
         texts.append(each.statement.text)
-    if first_entry is None:
+    if first is None:
         return None
-    received = transactions(relay_logs(path.parent), after={DOMAIN: first_entry.gtid.sequence - 1})
+    received = transactions(relay_logs(path.parent), after={DOMAIN: first.gtid.sequence - 1})
     interrupted = next((each for each in received if each.gtid.domain == DOMAIN), None)
-    if interrupted is None or interrupted.gtid.sequence != first_entry.gtid.sequence:
+    if interrupted is None or interrupted.gtid.sequence != first.gtid.sequence:
         return None
     if interrupted.statement is not None and texts[-1] == interrupted.statement.text:
-        return Correction(first_entry.place, (interrupted,)) if interrupted.is_standalone else None
-    return Correction(first_entry.place) if all(PARTIAL in text for text in texts) else None
+        return Correction(first.place, (interrupted,)) if interrupted.is_standalone else None
+    return Correction(first.place) if all(PARTIAL in text for text in texts) else None
 
 
-def _correction_after_rollback(path: Path) -> Correction | None:
+def _after_rollback(path: Path) -> Correction | None:
     """Correct a file that ends with a rolled-back `CREATE TABLE ... SELECT`, or return None."""
     with path.open("rb") as file:
         file.seek(max(file.seek(0, os.SEEK_END) - TAIL_BYTES, 0))
@@ -257,21 +254,21 @@ def correct_log(data: Path, correction: Correction, owner: Owner) -> None:
     """
     path, offset = correction.place
     files = binary_logs(data)
-    kept_count = files.index(path) + 1
+    count = files.index(path) + 1
     if has_crashed(data):
         # InnoDB can hold prepared transactions, including those whose rollback by an earlier
         # recovery was not yet durable. The server refuses them if its log ends with a closed file.
         mark_as_crashed(path)
     # The state file, the later files and the optional indexes of GTIDs all name the entries.
     (data / "binlog.state").unlink(missing_ok=True)
-    lines = [f"./{each.name}\n".encode() for each in files[:kept_count]]
+    lines = [f"./{each.name}\n".encode() for each in files[:count]]
     replace_file(data / "binlog.index", lines, owner=owner)
-    for each in (*files[kept_count:], *(Path(f"{it}.idx") for it in files[kept_count - 1 :])):
+    for each in (*files[count:], *(Path(f"{it}.idx") for it in files[count - 1 :])):
         each.unlink(missing_ok=True)
-    appended_events = b""
+    ending = b""
     for transaction in correction.completed:
-        appended_events += _moved_to(offset + len(appended_events), transaction)
-    replace_file(path, chain(Piece(path, 0, offset).chunks(), [appended_events]), owner=owner)
+        ending += _moved_to(offset + len(ending), transaction)
+    replace_file(path, chain(Piece(path, 0, offset).chunks(), [ending]), owner=owner)
 
 
 def _moved_to(offset: int, transaction: Transaction) -> bytes:

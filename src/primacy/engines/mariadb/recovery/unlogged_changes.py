@@ -114,12 +114,12 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
     """
     tail = LogTail()
     # The server ID of the last such change, and the groups of commits that it has logged since.
-    change_server_id, groups_since_change = 0, set[int]()
+    author, groups = 0, set[int]()
     for each in log:
         code = each.statement.head() if each.statement else []
         kind = kind_of(code)
         if each.statement is not None:
-            _update_empty_tables(tail.empty_tables, code, each.statement.schema, kind)
+            _note_statement(tail.empty_tables, code, each.statement.schema, kind)
         if each.statement is not None and kind is Kind.DATABASE_OR_EVENT:
             if next(it.keyword for it in code if it.keyword in _KINDS) == "EVENT":
                 tail.has_event_change = True
@@ -128,33 +128,29 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
         tail.empty_tables -= {it for it in tail.empty_tables if _lowered(it) in each.tables}
         tail.object_changes += kind in (Kind.DATABASE_OR_EVENT, Kind.ACCOUNT_OR_ROUTINE)
         if kind is Kind.ACCOUNT_OR_ROUTINE:
-            change_server_id, groups_since_change = each.gtid.server_id, set()
-        # What the recovery has logged does not count, since it has another server ID.
-        if (
-            each.gtid.server_id == change_server_id
-            and len(groups_since_change) <= WAITING_GROUPS_MAX
-        ):
-            groups_since_change.add(each.group)
-    tail.may_be_waiting = 0 < len(groups_since_change) <= WAITING_GROUPS_MAX
+            author, groups = each.gtid.server_id, set()
+        # The recovery logs under another ID.
+        if each.gtid.server_id == author and len(groups) <= WAITING_GROUPS_MAX:
+            groups.add(each.group)
+    tail.may_be_waiting = 0 < len(groups) <= WAITING_GROUPS_MAX
     return tail
 
 
-def _update_empty_tables(
-    empty_tables: set[TableName], code: list[Token], schema: str, kind: Kind | None
+def _note_statement(
+    empty: set[TableName], code: list[Token], schema: str, kind: Kind | None
 ) -> None:
     """Update the set of tables that the log shows to be empty."""
     words = [each.keyword for each in code]
     is_definition = words[:1] in (["CREATE"], ["ALTER"], ["DROP"], ["GRANT"], ["REVOKE"])
     if words[:1] == ["TRUNCATE"]:
-        name_index = 2 if words[1] == "TABLE" else 1
-        empty_tables.add(leading_name(code[name_index:]).within(schema))
+        empty.add(leading_name(code[1 + (words[1] == "TABLE") :]).within(schema))
     elif kind is Kind.ACCOUNT_OR_ROUTINE:
         return
     elif not is_definition or not {"SELECT", "VALUES", "RENAME", "IMPORT"}.isdisjoint(words):
         # A statement may have inserted rows without naming their table in the log.
-        empty_tables.clear()
+        empty.clear()
     elif words[:2] == ["CREATE", "TABLE"]:
-        empty_tables.add(leading_name(code[2:]).within(schema))
+        empty.add(leading_name(code[2:]).within(schema))
 
 
 def _lowered(table: TableName) -> bytes:
@@ -164,20 +160,20 @@ def _lowered(table: TableName) -> bytes:
 def _logged_databases(before: Catalog, tail: LogTail) -> dict[str, str]:
     """Return the databases that the log leads to. A collation that is not evident is empty."""
     databases = dict(before.databases)
-    for session_database, code in tail.database_changes:
+    for default, code in tail.database_changes:
         code = [each for each in code if each.text != "="]
         words = [each.keyword for each in code]
-        keyword_index = next(i for i, word in enumerate(words) if word in ("DATABASE", "SCHEMA"))
-        name = leading_name(code[keyword_index + 1 :]).name
+        at = next(i for i, word in enumerate(words) if word in ("DATABASE", "SCHEMA"))
+        name = leading_name(code[at + 1 :]).name
         if "COLLATE" in words[:-1]:
             collation = code[words.index("COLLATE") + 1].text.strip("'`\"").lower()
         else:
-            uses_default = "ALTER" not in words and {"SET", "CHARSET"}.isdisjoint(words)
-            collation = before.default_collation if uses_default else ""
+            is_plain = "ALTER" not in words and {"SET", "CHARSET"}.isdisjoint(words)
+            collation = before.default_collation if is_plain else ""
         if "DROP" in words:
             databases.pop(name, None)
         elif "ALTER" in words:
-            databases[name if name in databases else session_database] = collation
+            databases[name if name in databases else default] = collation
         elif "EXISTS" not in words or name not in databases:
             databases[name] = collation
     return databases
@@ -199,9 +195,7 @@ def doubts(
     is_unlogged = has_changed and not tail.object_changes
     # With several logged changes, a new checksum does not prove that the last one took effect.
     has_taken_effect = has_changed and tail.object_changes == 1
-    # A logged change may have been followed by an unlogged one, so events and databases are checked
-    # separately. The records of releases up to 0.6.0 have neither.
-    if before.databases:
+    if before.databases:  # A logged change may have been followed by one that is not.
         is_unlogged |= tail.has_event_change or before.events != after.events
         is_unlogged |= _logged_databases(before, tail) != after.databases
     if is_unlogged or (tail.may_be_waiting and not has_taken_effect):

@@ -71,18 +71,16 @@ class XaRecovery:
 
         Call it before the server replicates or takes writes.
         """
-        first_number = log_number(Path(first_log))
+        first = log_number(Path(first_log))
         logs = binary_logs(self._settings.layout.data)
-        files = [each for each in logs if log_number(each) >= first_number]
-        prepared = await run_as_maintenance(self._settings, _prepared_xids)
+        files = [each for each in logs if log_number(each) >= first]
+        prepared = await run_as_maintenance(self._settings, _prepared)
         missing = await to_its_end(unfinished, files, prepared)
         for xid, logged in missing.items():
             if logged.verb == "PREPARE":
                 await self._prepare_again(xid, logged.transaction)
             else:
-                await run_as_maintenance(
-                    self._settings, partial(_run_unlogged, f"XA {logged.verb} {xid}")
-                )
+                await run_as_maintenance(self._settings, partial(_run, f"XA {logged.verb} {xid}"))
         return len(missing)
 
     async def _prepare_again(self, xid: str, transaction: Transaction) -> None:
@@ -99,10 +97,10 @@ class XaRecovery:
     async def _replay(self, transaction: Transaction) -> None:
         path, start = transaction.place
         span = f"--start-position={start}", f"--stop-position={transaction.pieces[-1].end}"
-        binlog_argv = [self._settings.installed.binlog, "--no-defaults", *span, str(path)]
+        read = [self._settings.installed.binlog, "--no-defaults", *span, str(path)]
         async with (
             self._client() as client,
-            running(binlog_argv, has_output=True, owner=self._settings.owner) as source,
+            running(read, has_output=True, owner=self._settings.owner) as source,
             running(client, has_input=True, owner=self._settings.owner) as sink,
         ):
             await sink.write(NO_BINARY_LOG)
@@ -161,12 +159,11 @@ def _mentions_xa(path: Path) -> bool:
     return False
 
 
-def _xid(format_id: int, gtrid_bytes: int, data: bytes) -> str:
-    """Format an XA ID for SQL. `data` has its two parts, the gtrid and the bqual, joined."""
-    return f"X'{data[:gtrid_bytes].hex()}',X'{data[gtrid_bytes:].hex()}',{format_id}"
+def _xid(number: int, first_bytes: int, data: bytes) -> str:
+    return f"X'{data[:first_bytes].hex()}',X'{data[first_bytes:].hex()}',{number}"
 
 
-def _prepared_xids(connection: Connection) -> set[str]:
+def _prepared(connection: Connection) -> set[str]:
     with connection.cursor() as cursor:
         cursor.execute("XA RECOVER")
         return {
@@ -174,7 +171,7 @@ def _prepared_xids(connection: Connection) -> set[str]:
         }
 
 
-def _run_unlogged(statement: str, connection: Connection) -> None:
+def _run(statement: str, connection: Connection) -> None:
     rows(connection, "SET SESSION sql_log_bin = 0")
     try:
         rows(connection, statement)

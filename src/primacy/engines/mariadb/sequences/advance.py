@@ -75,38 +75,30 @@ def advance_sequences(
     record: dict[TableName, Reservation] = {}
     with _unless_refused(connection), suppress(ValueError):  # The user can alter the table.
         record = read_record(connection)
-    exactly_recorded = {
-        name for name, it in record.items() if it.final_at and it.final_at == log_end
-    }
-    to_search = {name for name, state in states.items() if not state.cycles} - exactly_recorded
+    exact = {name for name, it in record.items() if it.final_at and it.final_at == log_end}
+    searched = {name for name, state in states.items() if not state.cycles} - exact
     columns: dict[TableName, list[Column]] = {name: [] for name in states}
-    # All of them are unproven unless the listing of the columns finishes in time and without error.
-    unproven = set(to_search)
+    unproven = set(searched)
     with _unless_refused(connection):
-        for column in catalog.columns(connection) if to_search else ():
+        for column in catalog.columns(connection) if searched else ():
             columns.get(column.sequence, []).append(column)
             if clock.now_s() >= deadline_s:
                 break
         else:
             unproven.clear()
-    # Step 1: pass the record and the margin.
     for name in states.keys() & record.keys():
         state, recorded = states[name], record[name]
-        margin = 0 if name in exactly_recorded else margin_of(state, recorded, columns[name])
+        margin = 0 if name in exact else margin_of(state, recorded, columns[name])
         target = recorded.reserved + margin * state.stride
         # The record is ahead if it is in a later cycle, or further on in the same one.
         if (recorded.cycles, state.steps_to(target)) > (state.cycles, 0):
             states[name] = state._replace(reserved=target, cycles=recorded.cycles)
             with _unless_refused(connection):
                 _store(connection, name, states[name])
-    # Step 2: search. Time may run out, so begin with indexed columns and with sequences in use.
-    in_use = {name for name, recorded in record.items() if recorded.steps}
-    searchable_columns = (
-        column for name in to_search for column in columns[name] if column.is_exact
-    )
-    for column in sorted(
-        searchable_columns, key=lambda it: (not it.is_quick_to_search, it.sequence not in in_use)
-    ):
+    # Time may run out, so begin with indexed columns, and with sequences that are in use.
+    used = {name for name, recorded in record.items() if recorded.steps}
+    due = (column for name in searched for column in columns[name] if column.is_exact)
+    for column in sorted(due, key=lambda it: (not it.is_quick_to_search, it.sequence not in used)):
         name, left_s = column.sequence, deadline_s - clock.now_s()
         if left_s <= 0 or not _pass_rows(connection, column, states[name], left_s):
             unproven.add(name)
@@ -115,18 +107,17 @@ def advance_sequences(
 
 def margin_of(state: State, recorded: Reservation, columns: Sequence[Column]) -> int:
     """Return how many values the previous primary may have reserved after its last record."""
-    least_steps = state.cache if state.cache > 1 else 0
+    least = state.cache if state.cache > 1 else 0
     if not all(each.is_exact for each in columns):
-        least_steps = max(least_steps, EXPRESSION_STEPS)
-    if not least_steps and state.steps_to(recorded.reserved) <= 0:
+        least = max(least, EXPRESSION_STEPS)
+    if not least and state.steps_to(recorded.reserved) <= 0:
         return 0  # Without a cache, the log has every value unless the record shows otherwise.
-    values_left = (_last_value(state, columns) - recorded.reserved) // state.stride
-    margin = MARGIN_RECORDS * max(recorded.steps, least_steps)
-    return max(0, min(margin, values_left // MARGIN_SHARE_MAX))
+    left = (_last_value(state, columns) - recorded.reserved) // state.stride
+    margin = MARGIN_RECORDS * max(recorded.steps, least)
+    return max(0, min(margin, left // MARGIN_SHARE_MAX))
 
 
 def _last_value(state: State, columns: Sequence[Column]) -> int:
-    """Return the last value that fits both the sequence and its columns, in its direction."""
     if state.stride > 0:
         return min([state.maximum, *(each.maximum for each in columns)])
     return max([state.minimum, *(each.minimum for each in columns)])
@@ -134,30 +125,26 @@ def _last_value(state: State, columns: Sequence[Column]) -> int:
 
 def _pass_rows(connection: Connection, column: Column, state: State, within_s: float) -> bool:
     """Move the sequence past the column's values, and return whether that has succeeded."""
-    values_left = state.steps_to(_last_value(state, [column]))
-    steps = min(
-        REACH_STEPS, max(values_left - values_left // MARKER_SHARE, NEAR_STEPS), values_left - 1
-    )
+    left = state.steps_to(_last_value(state, [column]))
+    steps = min(REACH_STEPS, max(left - left // MARKER_SHARE, NEAR_STEPS), left - 1)
     if steps < 0:
         return True
     low, high = sorted((state.reserved, state.reserved + steps * state.stride))
-    expression, aggregate = quoted(column.name), "MAX" if state.stride > 0 else "MIN"
+    number, furthest = quoted(column.name), "MAX" if state.stride > 0 else "MIN"
     if not column.is_number:
-        expression = f"IF({expression} RLIKE '^-?[0-9]+$', CAST({expression} AS DECIMAL(30)), NULL)"
+        number = f"IF({number} RLIKE '^-?[0-9]+$', CAST({number} AS DECIMAL(30)), NULL)"
     limit_s = 0 if math.isinf(within_s) else max(within_s, 0.001)
     query = (
         f"SET STATEMENT max_statement_time = {limit_s:.3f} FOR"
-        f" SELECT CAST({aggregate}({expression}) AS DECIMAL(30)) FROM {column.table.quoted}"
-        f" WHERE {expression} BETWEEN {low} AND {high}"
+        f" SELECT CAST({furthest}({number}) AS DECIMAL(30)) FROM {column.table.quoted}"
+        f" WHERE {number} BETWEEN {low} AND {high}"
     )
     with _unless_refused(connection):
         with held_table(connection, column.table.quoted) as is_table:
-            furthest_value = value(connection, query) if is_table else None
-        if furthest_value is not None:
-            next_value = (
-                state.reserved + (state.steps_to(int(str(furthest_value))) + 1) * state.stride
-            )
-            _store(connection, column.sequence, state._replace(reserved=next_value))
+            found = value(connection, query) if is_table else None
+        if found is not None:
+            following = state.reserved + (state.steps_to(int(str(found))) + 1) * state.stride
+            _store(connection, column.sequence, state._replace(reserved=following))
         return True
     return False
 

@@ -100,8 +100,7 @@ class _Definition:
 class _Folder(NamedTuple):
     changed_ns: int
     is_settled: bool
-    """Whether two readings found the same `changed_ns`. Only then is the folder not read again,
-    since a single reading could miss a change made within the same tick of the clock."""
+    """Whether two readings found the same `changed_ns`. One could miss a change in that tick."""
     definitions: Mapping[str, _Definition]
     # The sequences, and the tables that may use one.
     relevant: list[_Definition]
@@ -118,13 +117,13 @@ class Catalog:
         self._folders: dict[Path, _Folder] = {}
 
     def sequences(self, connection: Connection) -> list[TableName]:
-        return [_table_name(connection, each) for each in self._scan() if each.is_sequence]
+        return [_name(connection, each) for each in self._scan() if each.is_sequence]
 
     def columns(self, connection: Connection) -> Iterator[Column]:
         for each in self._scan():
             if each.has_next_value:
                 if each.columns is None:
-                    each.columns = _read_columns(connection, _table_name(connection, each))
+                    each.columns = _read_columns(connection, _name(connection, each))
                 yield from each.columns
 
     def _scan(self) -> list[_Definition]:
@@ -154,28 +153,26 @@ def read_states(connection: Connection, names: Sequence[TableName]) -> dict[Tabl
     return states
 
 
-def _read_folder(path: Path, previous: _Folder | None) -> _Folder:
+def _read_folder(path: Path, before: _Folder | None) -> _Folder:
     changed_ns = path.stat().st_mtime_ns
-    is_unchanged = previous is not None and previous.changed_ns == changed_ns
-    if previous is not None and is_unchanged and previous.is_settled:
-        return previous
-    previous_definitions = previous.definitions if previous else {}
+    is_unchanged = before is not None and before.changed_ns == changed_ns
+    if before is not None and is_unchanged and before.is_settled:
+        return before
+    known = before.definitions if before else {}
     definitions = {}
     with os.scandir(path) as entries:
         for entry in entries:
             if entry.name.endswith(".frm") and not entry.name.startswith("#"):
                 with suppress(OSError):
-                    definitions[entry.name] = _read_definition(
-                        entry, previous_definitions.get(entry.name)
-                    )
+                    definitions[entry.name] = _read_definition(entry, known.get(entry.name))
     relevant = [each for each in definitions.values() if each.is_sequence or each.has_next_value]
     return _Folder(changed_ns, is_unchanged, definitions, relevant)
 
 
-def _read_definition(entry: os.DirEntry[str], previous: _Definition | None) -> _Definition:
+def _read_definition(entry: os.DirEntry[str], before: _Definition | None) -> _Definition:
     version = entry.inode(), entry.stat().st_ctime_ns
-    if previous is not None and previous.version == version:
-        return previous
+    if before is not None and before.version == version:
+        return before
     path = Path(entry.path)
     content = path.read_bytes()
     # A `.frm` file has the names of its columns between these bytes, and its defaults as text.
@@ -183,7 +180,7 @@ def _read_definition(entry: os.DirEntry[str], previous: _Definition | None) -> _
     return _Definition(path, version, is_sequence, has_next_value=b"nextval(" in content)
 
 
-def _table_name(connection: Connection, definition: _Definition) -> TableName:
+def _name(connection: Connection, definition: _Definition) -> TableName:
     """Return the table's name, which the server decodes from the name of its file."""
     if definition.name is None:
         path = definition.path
@@ -198,7 +195,7 @@ def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[T
     parts = (_STATE.format(index=index, name=name.quoted) for index, name in enumerate(names))
     query = f"SET STATEMENT lock_wait_timeout = 0 FOR {' UNION ALL '.join(parts)}"
     try:
-        results = [[int(str(each)) for each in row.values()] for row in rows(connection, query)]
+        found = [[int(str(each)) for each in row.values()] for row in rows(connection, query)]
     except pymysql.MySQLError:
         if not connection.open:
             raise
@@ -209,13 +206,13 @@ def _read_together(connection: Connection, names: Sequence[TableName]) -> dict[T
             connection, names[middle:]
         )
     # The last column is only there for the check by LASTVAL.
-    return {names[index]: State(*values) for index, *values, _ in results}
+    return {names[index]: State(*values) for index, *values, _ in found}
 
 
 def _read_columns(connection: Connection, table: TableName) -> list[Column]:
     with held_table(connection, table.quoted) as is_table:
-        column_rows = rows(connection, _COLUMNS, *table) if is_table else []
-    return [column for row in column_rows for column in _columns_of(table, row)]
+        found = rows(connection, _COLUMNS, *table) if is_table else []
+    return [column for row in found for column in _columns_of(table, row)]
 
 
 def _columns_of(table: TableName, row: Row) -> Iterator[Column]:
@@ -227,7 +224,7 @@ def _columns_of(table: TableName, row: Row) -> Iterator[Column]:
                 table,
                 str(row["COLUMN_NAME"]),
                 leading_name(code[index + 2 :]),
-                index == 0 and len(code) == _CALL_TOKENS,  # The call is the whole default.
+                index == 0 and len(code) == _CALL_TOKENS,
                 row["NUMERIC_PRECISION"] is not None,
                 bool(row["COLUMN_KEY"]),
                 *_range_of(row),

@@ -81,11 +81,8 @@ def origin_name(sql: Connection, domain: int) -> str:
 
 
 def _origins(sql: Connection, table: str) -> set[Origin]:
-    origin_rows = unless_missing(lambda: rows(sql, f"SELECT * FROM primacy_site.{table}")) or []
-    return {
-        Origin(int(str(row["domain"])), str(row["name"]), int(str(row["number"])))
-        for row in origin_rows
-    }
+    found = unless_missing(lambda: rows(sql, f"SELECT * FROM primacy_site.{table}")) or []
+    return {Origin(int(str(r["domain"])), str(r["name"]), int(str(r["number"]))) for r in found}
 
 
 def free_number(known: Collection[Origin], name: str, wanted: int = 1) -> int:
@@ -147,12 +144,12 @@ def set_baseline(sql: Connection) -> None:
     """
     tables = _tables(sql).values()
     if positions(sql) or any(_read(sql, "SELECT 1 FROM {} LIMIT 1", each) for each in tables):
-        baseline_id = secrets.token_hex(8)
+        start = secrets.token_hex(8)
     else:
         schema = [(each, _read(sql, "SHOW COLUMNS FROM {}", each)) for each in tables]
-        baseline_id = blake2b(repr(schema).encode(), digest_size=8).hexdigest()
+        start = blake2b(repr(schema).encode(), digest_size=8).hexdigest()
     # `set_local` fills in the domain, the name and the number.
-    rows(sql, "INSERT INTO primacy_site.local VALUES (0, '', 0, %s)", baseline_id)
+    rows(sql, "INSERT INTO primacy_site.local VALUES (0, '', 0, %s)", start)
 
 
 def set_local(sql: Connection, name: str, identity: Identity) -> None:
@@ -168,9 +165,9 @@ def remember(sql: Connection, others: Collection[Origin]) -> None:
 
 def announce(sql: Connection) -> None:
     """Enter this site in the `origins` of all sites."""
-    for origin in _origins(sql, "local") - _origins(sql, "origins"):
-        rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", origin.domain)
-        rows(sql, "REPLACE INTO primacy_site.origins VALUES (%s, %s, %s)", *origin)
+    for own in _origins(sql, "local") - _origins(sql, "origins"):
+        rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", own.domain)
+        rows(sql, "REPLACE INTO primacy_site.origins VALUES (%s, %s, %s)", *own)
         rows(sql, "SET sql_log_bin = 0")
 
 

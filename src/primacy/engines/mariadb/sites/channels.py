@@ -45,10 +45,8 @@ def exclusive(sql: Connection) -> Iterator[None]:
 
 def channels(sql: Connection) -> dict[str, Row]:
     """The row of SHOW ALL SLAVES STATUS for each site."""
-    rows_by_name = {str(row["Connection_name"]): row for row in rows(sql, "SHOW ALL SLAVES STATUS")}
-    return {
-        key.removeprefix(PREFIX): row for key, row in rows_by_name.items() if key.startswith(PREFIX)
-    }
+    found = {str(row["Connection_name"]): row for row in rows(sql, "SHOW ALL SLAVES STATUS")}
+    return {key.removeprefix(PREFIX): row for key, row in found.items() if key.startswith(PREFIX)}
 
 
 def skips_domain_0(sql: Connection) -> bool:
@@ -63,7 +61,7 @@ def start(sql: Connection, site: str, source: Address, account: Login, ca: Path 
     if integer(sql, "SELECT @@global.read_only + 0"):  # Its log may still need a correction.
         raise Unavailable("this site does not accept writes yet", hint="See `primacy status`.")
     if not skips_domain_0(sql):
-        _set_applied(sql, parse(SKIP_DOMAIN_0))
+        _advance(sql, parse(SKIP_DOMAIN_0))
     if not channels(sql):
         _recover(sql)
     name = PREFIX + site
@@ -88,7 +86,7 @@ def _recover(sql: Connection) -> None:
     own_domain = integer(sql, "SELECT @@global.gtid_domain_id")
     for gtid in parse_list(str(value(sql, "SELECT @@global.gtid_binlog_pos"))):
         if gtid.domain != own_domain and not is_applied(sql, gtid) and not is_emptied(sql, gtid):
-            _set_applied(sql, gtid)
+            _advance(sql, gtid)
 
 
 def is_emptied(sql: Connection, gtid: Gtid) -> bool:
@@ -146,14 +144,14 @@ def failed_transaction(sql: Connection, channel: Row) -> Gtid | None:
 def mark_applied(sql: Connection, gtid: Gtid) -> None:
     """Make the channels continue after a transaction."""
     rows(sql, "STOP ALL SLAVES")
-    _set_applied(sql, gtid)
+    _advance(sql, gtid)
 
 
 def applied(sql: Connection) -> dict[int, Gtid]:
     return {it.domain: it for it in parse_list(str(value(sql, "SELECT @@global.gtid_slave_pos")))}
 
 
-def _set_applied(sql: Connection, gtid: Gtid) -> None:
+def _advance(sql: Connection, gtid: Gtid) -> None:
     set_position(sql, ",".join(map(str, (applied(sql) | {gtid.domain: gtid}).values())))
 
 

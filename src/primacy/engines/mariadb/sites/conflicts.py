@@ -51,11 +51,8 @@ def record(sql: Connection, versions: Versions, found: Iterable[RowConflict]) ->
 
 
 def _record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
-    table, local_version, received_version, *_ = conflict.change
-    shown = {
-        "local": versions.readable(table, local_version),
-        "received": versions.readable(table, received_version),
-    }
+    table, had, received, *_ = conflict.change
+    shown = {"local": versions.readable(table, had), "received": versions.readable(table, received)}
     rows(
         sql,
         "REPLACE INTO primacy_site.conflicts"
@@ -110,23 +107,23 @@ def listed(sql: Connection, table: str | None, limit: int) -> list[dict[str, Any
 
     `table` may be given with or without its database. None selects all tables.
     """
-    conflicts: list[dict[str, Any]] = []
+    found: list[dict[str, Any]] = []
     for state, source, order in (("open", "conflicts", "time_s"), ("resolved", "resolved", "id")):
         query = (
             f"SELECT time_s, table_name AS `table`, site, versions FROM primacy_site.{source}"
             " WHERE %s IN ('', table_name, SUBSTRING_INDEX(table_name, '.', -1))"
             f" ORDER BY {order} DESC LIMIT %s"
         )
-        for row in map(dict, rows(sql, query, table or "", limit - len(conflicts))):
+        for row in map(dict, rows(sql, query, table or "", limit - len(found))):
             shown = json.loads(str(row.pop("versions")))
-            conflicts.append({"state": state, **row, **shown})
-    return conflicts
+            found.append({"state": state, **row, **shown})
+    return found
 
 
 def repair_counts(sql: Connection) -> dict[int, int]:
     """How many repairs of each domain a site has applied."""
-    repairs = rows(sql, "SELECT domain, serial FROM primacy_site.repairs")
-    return {int(str(row["domain"])): int(str(row["serial"])) for row in repairs}
+    found = rows(sql, "SELECT domain, serial FROM primacy_site.repairs")
+    return {int(str(row["domain"])): int(str(row["serial"])) for row in found}
 
 
 def record_repair(sql: Connection, position: str) -> None:

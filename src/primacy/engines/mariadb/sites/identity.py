@@ -83,11 +83,7 @@ def renew_identity(seed: Path, *, is_alone: bool) -> None:
 
 def position_text(sequences: Mapping[int, int]) -> str:
     """The GTID position that has the given sequence in each site's domain."""
-    return ",".join(
-        f"{domain}-{SERVER_ID_BASE + domain}-{sequence}"
-        for domain, sequence in sequences.items()
-        if sequence
-    )
+    return ",".join(f"{it}-{SERVER_ID_BASE + it}-{last}" for it, last in sequences.items() if last)
 
 
 def shared_part(position: str) -> str:
@@ -109,7 +105,7 @@ def begin_own_writes(connection: Connection) -> bool:
 
 def write_numbered(connection: Connection, statement: str) -> None:
     """After `begin_own_writes` on a site, log one statement as the next transaction in domain 0."""
-    next_sequence = sequence_of(str(value(connection, "SELECT @@global.gtid_binlog_pos"))) + 1
-    rows(connection, f"SET sql_log_bin = 1, gtid_seq_no = {next_sequence}")
+    following = sequence_of(str(value(connection, "SELECT @@global.gtid_binlog_pos"))) + 1
+    rows(connection, f"SET sql_log_bin = 1, gtid_seq_no = {following}")
     rows(connection, statement)
     rows(connection, "SET sql_log_bin = 0")

@@ -76,30 +76,26 @@ def find_site_correction(data: Path) -> Correction | None:
     if not any(data.glob(f"{_FORMER}*")) or not (entries := ending_from_recovery(data)):
         return None
     with entries[0].place.path.open("rb") as file:
-        previous_gtids = BinlogFile(file).previous
-    received = list(
-        _first_unlogged(data, _FORMER, lambda it: events.listed_sequence(previous_gtids, it) or 0)
-    )
-    local_entries, completed = [], {}
+        before = BinlogFile(file).previous
+    received = list(_next_ones(data, _FORMER, lambda it: events.listed_sequence(before, it) or 0))
+    local, completed = [], {}
     for entry in entries:
         cause = next((each for each in received if _explains(each, entry)), None)
         if cause is None:
-            local_entries.append(entry)
+            local.append(entry)
         elif entry.statement is not None and PARTIAL not in entry.statement.text:
             completed[cause.gtid] = cause
-    if len(local_entries) == len(entries):
+    if len(local) == len(entries):
         return None
-    numbered = zip(local_entries, count(entries[0].gtid.sequence))
-    renumbered = [
-        replace(each, gtid=each.gtid._replace(sequence=number)) for each, number in numbered
-    ]
-    return Correction(entries[0].place, (*renumbered, *completed.values()))
+    numbered = zip(local, count(entries[0].gtid.sequence))
+    kept = [replace(each, gtid=each.gtid._replace(sequence=number)) for each, number in numbered]
+    return Correction(entries[0].place, (*kept, *completed.values()))
 
 
 def interrupted_transactions(sql: Connection, data: Path) -> list[Transaction]:
     """Return what each link was to apply next when the server stopped."""
     positions = catalog.positions(sql)
-    return list(_first_unlogged(data, _FORMER, lambda domain: positions.get(domain, 0)))
+    return list(_next_ones(data, _FORMER, lambda domain: positions.get(domain, 0)))
 
 
 def complete_drop(sql: Connection, transaction: Transaction) -> None:
@@ -110,16 +106,16 @@ def complete_drop(sql: Connection, transaction: Transaction) -> None:
     if (statement := transaction.statement) is None or not transaction.is_standalone:
         return
     text = statement.text.decode(errors="replace")
-    if (match := _DROP.match(text)) is None:
+    if (found := _DROP.match(text)) is None:
         return
-    first_table = leading_name(statement.head()[2:]).within(statement.schema)
+    first = leading_name(statement.head()[2:]).within(statement.schema)
     with suppress(pymysql.OperationalError, pymysql.ProgrammingError):  # The link reports it.
-        if unless_missing(lambda: rows(sql, f"SELECT 1 FROM {first_table.quoted} LIMIT 0")) is None:
+        if unless_missing(lambda: rows(sql, f"SELECT 1 FROM {first.quoted} LIMIT 0")) is None:
             if statement.schema:
                 sql.select_db(statement.schema)
             rows(sql, "SET SESSION foreign_key_checks = 0")
             log_next_as(sql, transaction.gtid)
-            rows(sql, f"{match[1]} IF EXISTS {text[match.end() :]}")
+            rows(sql, f"{found[1]} IF EXISTS {text[found.end() :]}")
 
 
 def drop_unfinished_table(sql: Connection, site: str) -> bool:
@@ -139,9 +135,7 @@ def is_replacing(sql: Connection, site: str) -> bool:
 
 def _next_of_channel(sql: Connection, site: str) -> Transaction | None:
     data, positions = Path(str(value(sql, "SELECT @@datadir"))), catalog.positions(sql)
-    return next(
-        _first_unlogged(data, f"{_RELAY}{site.lower()}.", lambda it: positions.get(it, 0)), None
-    )
+    return next(_next_ones(data, f"{_RELAY}{site.lower()}.", lambda it: positions.get(it, 0)), None)
 
 
 def _drop_if_empty(sql: Connection, table: TableName) -> bool:
@@ -154,9 +148,7 @@ def _drop_if_empty(sql: Connection, table: TableName) -> bool:
     return is_empty
 
 
-def _first_unlogged(
-    data: Path, prefix: str, last_logged: Callable[[int], int]
-) -> Iterator[Transaction]:
+def _next_ones(data: Path, prefix: str, last_logged: Callable[[int], int]) -> Iterator[Transaction]:
     """Yield the first transaction of each channel that the binary log lacks.
 
     `prefix` selects the relay logs, and `last_logged` gives the last sequence of a GTID domain.
@@ -178,7 +170,6 @@ def _explains(received: Transaction, entry: Transaction) -> bool:
     if PARTIAL not in entry.statement.text:
         return received.is_standalone and entry.statement.text == received.statement.text
     logged_names, received_names = _names(entry.statement), _names(received.statement)
-    # Each name must be in the original, either itself or as a part of its database.
     return None in received_names or all(
         name and (name in received_names or (name[0], "") in received_names)
         for name in logged_names
@@ -186,8 +177,5 @@ def _explains(received: Transaction, entry: Transaction) -> bool:
 
 
 def _names(statement: LoggedStatement) -> set[tuple[str, str] | None]:
-    """Return the database and the name of each object that the statement changes.
-
-    None stands for names that cannot be read, and an empty name for a whole database.
-    """
+    """None stands for names that cannot be read, and an empty name for a whole database."""
     return {it.named and (it.named.schema, it.named.name) for it in statement.schema_changes()}

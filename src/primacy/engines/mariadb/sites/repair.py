@@ -37,8 +37,8 @@ _MANUAL_HINT = "Correct its rows by hand, as the guide to MariaDB sites describe
 class _Row:
     """The competing versions of one row."""
 
-    # The row's earliest conflict. If both sites made the same change in that one, it is the
-    # earliest in which they did not, provided that there is one.
+    # Its earliest conflict, unless both sites made the same change in that one and a later one
+    # differs.
     first: RowConflict
     since: Place
     """The earliest place of its conflicts."""
@@ -61,9 +61,8 @@ class _Row:
 
         A row is displaced when it is removed because another row takes one of its unique values.
         """
-        latest_sequence, _ = self.latest.get(domain, (0, None))
-        if not change.is_displaced and sequence >= latest_sequence:
-            self.latest.pop(domain, None)  # The new entry must come last.
+        if not change.is_displaced and sequence >= self.latest.get(domain, (0, None))[0]:
+            self.latest.pop(domain, None)
             self.latest[domain] = sequence, change.after
 
     def note_logged(self, logged: Transaction, change: Change) -> None:
@@ -107,7 +106,7 @@ class _Repair:
         self._session = session
         self._versions = versions
         self._keep = keep
-        self._kept_domains = {each.domain for each in catalog.origins(own.sql) if each.name == keep}
+        self._kept = {each.domain for each in catalog.origins(own.sql) if each.name == keep}
         self._rows = _disputed_rows(own.sql, versions)
         rows(session, "SET sql_log_bin = 1")
         self._writer = own.writer(session)
@@ -116,26 +115,23 @@ class _Repair:
         """Run the steps of the module's introduction, and return the number of rows repaired."""
         self._session.begin()
         # A table that has been dropped since has no shape.
-        live_rows = [row for row in self._rows.values() if self._versions.shape(row.table)]
+        existing = [row for row in self._rows.values() if self._versions.shape(row.table)]
         with channels.ignoring_conflicts(self._own.sql):
-            for row in live_rows:  # Deleting first locks the rows against local writes.
+            for row in existing:  # Deleting first locks the rows against local writes.
                 self._writer.write(row.table, DELETE, [row.sample])
         position = self._choose_winners()
         # Try each version. This logs a delete even if the row is missing here, and finds the rows
         # that the version displaces at other sites.
-        blocked = [(row.table, image) for row in live_rows for image in row.images()]
+        blocked = [(row.table, image) for row in existing for image in row.images()]
         while blocked := [each for each in blocked if not self._writer.fits(*each)]:
-            table, _ = blocked[0]
-            rivals = self._delete_rivals(
-                table, [image for its_table, image in blocked if its_table == table]
-            )
+            table = blocked[0][0]
+            rivals = self._delete_rivals(table, [image for of, image in blocked if of == table])
             self._rows |= rivals
-            live_rows += rivals.values()
+            existing += rivals.values()
             position = self._choose_winners()
-        # The first row to be inserted gets a contested unique value. Rows that the kept site has
-        # written therefore come first, and within each group the rivals come last.
-        live_rows.sort(key=lambda row: (self._kept_domains.isdisjoint(row.latest), row.is_rival))
-        self._revert([it for it in live_rows if not self._insert(it, it.winner)])
+        # The first row to be inserted gets a contested unique value.
+        existing.sort(key=lambda row: (self._kept.isdisjoint(row.latest), row.is_rival))
+        self._revert([it for it in existing if not self._insert(it, it.winner)])
         self._record(position)
         self._session.commit()
         return len(self._rows)
@@ -147,7 +143,7 @@ class _Repair:
             for row_id, change in self._versions.changes(logged, only=self._rows).items():
                 self._rows[row_id].note_logged(logged, change)
         for row in self._rows.values():
-            row.choose(self._kept_domains)
+            row.choose(self._kept)
         return position
 
     def _delete_rivals(self, table: Table, blocked: list[Image]) -> dict[str, _Row]:
@@ -181,21 +177,21 @@ class _Repair:
         return fits
 
     def _revert(self, losers: list[_Row]) -> None:
-        """Give each row its last earlier version that fits, which may mean that it is absent."""
-        unsettled_rows = {row.first.row_id: row for row in losers}
+        """Give each row its last earlier version that fits. Before its insert, that is None."""
+        waiting = {row.first.row_id: row for row in losers}
         for file in self._own.files_newest_first():
-            if not unsettled_rows:
+            if not waiting:
                 return
             earlier = [
                 (row_id, change.before)
                 for logged in file
-                for row_id, change in self._versions.changes(logged, only=unsettled_rows).items()
-                if logged.place <= unsettled_rows[row_id].first.place
-                and change.table == unsettled_rows[row_id].table
+                for row_id, change in self._versions.changes(logged, only=waiting).items()
+                if logged.place <= waiting[row_id].first.place
+                and change.table == waiting[row_id].table
             ]
             for row_id, image in reversed(earlier):
-                if row_id in unsettled_rows and self._insert(unsettled_rows[row_id], image):
-                    del unsettled_rows[row_id]
+                if row_id in waiting and self._insert(waiting[row_id], image):
+                    del waiting[row_id]
 
     def _record(self, position: str) -> None:
         readable = self._versions.readable

@@ -52,19 +52,17 @@ def resolve(own: Server, peers: Sequence[Peer], keep: str) -> str:
     - Another failed transaction is still not applied: raise `Unavailable`.
     - There was nothing to do.
     """
-    stopped_channels = [
-        each for each in channels.channels(own.sql).values() if each["Last_SQL_Errno"]
-    ]
-    failed_gtids = [channels.failed_transaction(own.sql, each) for each in stopped_channels]
+    stopped = [each for each in channels.channels(own.sql).values() if each["Last_SQL_Errno"]]
+    failed = [channels.failed_transaction(own.sql, each) for each in stopped]
     obstacles = [catch_up(own, peer) for peer in peers]
     conflicts.close_resolved(own.sql)
     if conflicts.describe_open(own.sql):
         channels.remove_all(own.sql)
         return f"conflicting rows that now have the version of site {keep}: {repair(own, keep)}"
-    for gtid in filter(None, failed_gtids):  # Skip only what the operator has been shown.
+    for gtid in filter(None, failed):  # Skip only what the operator has been shown.
         if gtid in obstacles and not channels.is_applied(own.sql, gtid):
             return _skip(own.sql, gtid, keep)
-    for gtid in filter(None, failed_gtids + obstacles):
+    for gtid in filter(None, failed + obstacles):
         if not channels.is_applied(own.sql, gtid):
             hint = "See `primacy link status`, and try again."
             raise Unavailable(f"transaction {gtid} has not been applied", hint=hint)
@@ -74,7 +72,7 @@ def resolve(own: Server, peers: Sequence[Peer], keep: str) -> str:
 def _skip(sql: Connection, gtid: Gtid, keep: str) -> str:
     """Leave out a transaction that cannot be resolved row by row."""
     what = f"transaction {gtid} of site {catalog.origin_name(sql, gtid.domain)}"
-    if (this_site := catalog.local_origin(sql)) is None or this_site.name != keep:
+    if (own := catalog.local_origin(sql)) is None or own.name != keep:
         hint = "Remove the obstacle with sql_log_bin = 0, or name this site to skip it."
         raise Conflict(f"{what} cannot be applied here", hint=hint)
     channels.remove_all(sql)
@@ -85,10 +83,8 @@ def _skip(sql: Connection, gtid: Gtid, keep: str) -> str:
 
 def has_new_repair(own: Connection, peer: Connection) -> bool:
     """Whether the peer has a repair that this site has not applied."""
-    own_counts = conflicts.repair_counts(own)
-    return any(
-        count > own_counts.get(domain, 0) for domain, count in conflicts.repair_counts(peer).items()
-    )
+    ours = conflicts.repair_counts(own)
+    return any(n > ours.get(domain, 0) for domain, n in conflicts.repair_counts(peer).items())
 
 
 def _can_overwrite(own: Server, peer: Peer, gtid: Gtid, error_code: object) -> bool:
@@ -96,10 +92,8 @@ def _can_overwrite(own: Server, peer: Peer, gtid: Gtid, error_code: object) -> b
     if error_code not in ROW_ERRORS:
         return False
     with _transaction(peer.server, gtid) as sent, row_versions(own) as versions:
-        changed_tables = {each.table for each in sent.events() if each.kind != WRITE}
-        have_keys = all(
-            versions.shape(it) or it.database == catalog.DATABASE for it in changed_tables
-        )
+        changed = {each.table for each in sent.events() if each.kind != WRITE}
+        have_keys = all(versions.shape(it) or it.database == catalog.DATABASE for it in changed)
         return have_keys and sent.has_whole_rows and any(versions.steps(sent))
 
 
@@ -129,9 +123,7 @@ def catch_up(own: Server, peer: Peer) -> Gtid | None:
                 obstacle = gtid
                 break
             channels.remove_all(sql)
-            # The rows are recorded from the peer's log first, in case this process is interrupted,
-            # and again from this site's log once it has the transaction.
-            if code in FOREIGN_KEY_ERRORS:
+            if code in FOREIGN_KEY_ERRORS:  # Provisionally, in case this process is interrupted.
                 _record_all_rows(own, peer.server, gtid)
             _overwrite(own, peer.server, gtid)
             if code in FOREIGN_KEY_ERRORS:
@@ -169,14 +161,14 @@ def _overwrite(own: Server, peer: Server, gtid: Gtid) -> None:
             if versions.shape(event.table) is None:
                 writer.apply(event)
                 continue
-            old_images, new_images = zip(*event.changes(), strict=True)
+            old, new = zip(*event.changes(), strict=True)
             # A *displacing* insert is one that removes the rows that have its unique values.
             if event.is_displacing:  # The old rows were in the way at the peer, not at the origin.
-                old_images = ()
+                old = ()
             elif event.kind != WRITE:
                 writer.apply(event)  # This cascades as it did at its origin.
-            writer.write(event.table, DELETE, old_images + new_images)
-            writer.write(event.table, WRITE, new_images, DISPLACING)
+            writer.write(event.table, DELETE, old + new)
+            writer.write(event.table, WRITE, new, DISPLACING)
         session.commit()
         channels.mark_applied(own.sql, gtid)
 
@@ -188,8 +180,8 @@ def _record_all_rows(own: Server, source: Server, gtid: Gtid) -> None:
     """
     with _transaction(source, gtid) as logged, row_versions(own) as versions:
         place = logged.place if source is own else own.log_end()
-        new_conflicts = (
+        found = (
             RowConflict(row_id, gtid.domain, gtid.sequence, place, change)
             for row_id, change in versions.changes(logged).items()
         )
-        conflicts.record(own.sql, versions, new_conflicts)
+        conflicts.record(own.sql, versions, found)

@@ -152,10 +152,8 @@ class Outcome:
         if not self.is_available:
             return "indexes not checked, because amcheck is not installed"
         passed = f"{self.indexes} index{'es' if self.indexes != 1 else ''} passed amcheck"
-        example = ("such as " if self.skipped > 1 else "") + self.first_skipped
-        return passed + (
-            f", {self.skipped} could not be checked ({example})" if self.skipped else ""
-        )
+        named = ("such as " if self.skipped > 1 else "") + self.first_skipped
+        return passed + (f", {self.skipped} could not be checked ({named})" if self.skipped else "")
 
 
 def check(server: ScratchServer, database: str) -> Outcome:
@@ -169,7 +167,6 @@ def check(server: ScratchServer, database: str) -> Outcome:
         if error.is_fault_of_host:
             raise
         lines = server.query(database, query.format(is_left_out=_HAS_EXPRESSIONS))
-    # The first field of a row is "counts", or else the kind of a fault.
     rows = [each.split("_") for each in lines]
     [(_, indexes, skipped, name)] = [each for each in rows if each[0] == "counts"]
     return Outcome(
@@ -217,7 +214,6 @@ async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[P
         query = _LOOK_UP.format(method, int(oid), int(file_node))
         with peer_pool(settings, primary, database) as sql:
             results = await sql.value(query, within_s=None)
-        # There is no result for a replaced relation. Otherwise it is that of `pg_temp.fault`.
         if not results:
             presences.append(Presence.REPLACED)
         elif results[0] is None and fault.is_conclusive:

@@ -42,9 +42,7 @@ class EarlyEffects:
         whether that is known to have marked the database as invalid.
         """
         self._index_steps: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
-        """By database and OID, the LSNs of a relation's last `_INDEX_STEPS` updates of pg_index."""
         self._detaching: dict[tuple[int, int], int] = {}
-        """By database and OID, the LSN at which a DETACH that concerns the relation has begun."""
 
     def updated_in_place(self, block: Block, item: int, lsn: int) -> None:
         """Note the first update that marks a row of pg_database as invalid.
@@ -54,18 +52,16 @@ class EarlyEffects:
         """
         key = (block.number, item)
         row = block.data or image_row(block, item)
-        _, is_known_invalid = self._databases.get(key, (0, False))
         if len(row) < _CONNECTION_LIMIT.size:
-            if not is_known_invalid:
+            if not self._databases.get(key, (0, False))[1]:
                 self._databases[key] = lsn, False
         elif _CONNECTION_LIMIT.unpack_from(row)[0] != _INVALID:
             self._databases.pop(key, None)
-        elif not is_known_invalid:
+        elif not self._databases.get(key, (0, False))[1]:
             self._databases[key] = lsn, True
 
     def database_deleted(self, block: Block, item: int, lsn: int) -> int:
-        first_lsn, _ = self._databases.pop((block.number, item), (lsn, False))
-        return first_lsn
+        return self._databases.pop((block.number, item), (lsn, False))[0]
 
     def index_updated(self, relations: Relations, lsn: int) -> None:
         for each in relations:

@@ -59,9 +59,7 @@ class Names:
         self._columns = struct.Struct(f"=I64s20xI{27 if version >= 18 else 23}xc")
         """The columns oid, relname, relfilenode and relkind in a row of pg_class."""
         self._rows: dict[tuple[int, int, int], Relation] = {}
-        """The rows of pg_class, by database, page and item."""
         self._class_files: dict[int, int] = {}
-        """The file number of each database's pg_class."""
         self.databases: dict[int, str] = {}
         self.by_file: dict[tuple[int, int], Relation] = {}
         self.by_oid: dict[tuple[int, int], Relation] = {}
@@ -70,7 +68,7 @@ class Names:
             self.databases[database] = name
             self._class_files[database] = file
             for page, item, relation in rows:
-                self._store_relation(database, page, item, relation)
+                self._put(database, page, item, relation)
 
     def is_pg_class(self, block: Block) -> bool:
         return block.file == self._class_files.get(block.database, _PG_CLASS)
@@ -90,33 +88,29 @@ class Names:
     def read_image(self, block: Block, item: int) -> None:
         """Learn one row from the block's page image, if it has one."""
         if row := image_row(block, item):
-            self._learn_row(block, item, row)
+            self._parse(block, item, row)
 
     def write(self, block: Block, item: int, old: Relation | None = None, flags: int = 0) -> None:
         """Follow an insert, or an update, which omits the bytes that it shares with `old`."""
         self._rows.pop((block.database, block.number, item), None)
         self.read_image(block, item)
-        sharing_flags = flags & (_SHARES_PREFIX | _SHARES_SUFFIX)
-        if not block.data or (sharing_flags and old is None):
+        shared = flags & (_SHARES_PREFIX | _SHARES_SUFFIX)
+        if not block.data or (shared and old is None):
             return
-        prefix_bytes = struct.unpack_from("=H", block.data)[0] if flags & _SHARES_PREFIX else 0
+        prefix = struct.unpack_from("=H", block.data)[0] if flags & _SHARES_PREFIX else 0
         # The data begins with a length of two bytes for each part that is shared.
-        data = block.data[2 * sharing_flags.bit_count() :]
+        data = block.data[2 * shared.bit_count() :]
         # Skip a header of five bytes, of which the last is the offset of the row's columns.
-        changed_bytes = data[5 + data[4] - _ROW_HEADER_BYTES :]
-        old_row = b""
-        if old is not None:  # Rebuild the old row's bytes, to supply the parts that are left out.
+        changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
+        previous = b""
+        if old is not None:
             codec = self._codec(block.database)
             is_converted = codec not in _UNCONVERTED
             name = old.name.encode(codec, "replace") if is_converted else encoded(old.name)
-            old_row = self._columns.pack(old.oid, name, old.file, old.kind.encode())
-        self._learn_row(
-            block,
-            item,
-            old_row[:prefix_bytes] + changed_bytes + old_row[prefix_bytes + len(changed_bytes) :],
-        )
+            previous = self._columns.pack(old.oid, name, old.file, old.kind.encode())
+        self._parse(block, item, previous[:prefix] + changed + previous[prefix + len(changed) :])
 
-    def _learn_row(self, block: Block, item: int, row: bytes) -> None:
+    def _parse(self, block: Block, item: int, row: bytes) -> None:
         oid, name, file, kind = self._columns.unpack_from(row.ljust(self._columns.size))
         name = decoded_name(name.partition(b"\0")[0], self._encodings.get(block.database, -1))
         if self.is_pg_database(block):  # Its first two columns are like those of pg_class.
@@ -124,14 +118,12 @@ class Names:
             if len(row) >= _DATABASE_ENCODING.size:
                 (self._encodings[oid],) = _DATABASE_ENCODING.unpack_from(row)
         else:
-            self._store_relation(
-                block.database, block.number, item, Relation(oid, name, file, kind.decode())
-            )
+            self._put(block.database, block.number, item, Relation(oid, name, file, kind.decode()))
 
     def _codec(self, database: int) -> str:
         return _codec_of(self._encodings.get(database, -1))
 
-    def _store_relation(self, database: int, page: int, item: int, relation: Relation) -> None:
+    def _put(self, database: int, page: int, item: int, relation: Relation) -> None:
         self._rows[database, page, item] = relation
         if not relation.name.startswith("pg_temp_"):  # A rewrite swaps files with such a table.
             self.by_file[database, relation.file] = self.by_oid[database, relation.oid] = relation

@@ -82,9 +82,7 @@ class Record(NamedTuple):
 
     def time_at(self, offset: int) -> float:
         """Read a timestamp in the main data as a Unix time."""
-        _, main_data = self.decode()
-        (time_us,) = struct.unpack_from("=q", main_data, offset)
-        return _YEAR_2000_S + int(time_us) / 1e6
+        return _YEAR_2000_S + int(struct.unpack_from("=q", self.decode()[1], offset)[0]) / 1e6
 
     def decode(self) -> tuple[list[Block], bytes]:
         """Return the record's blocks and its main data."""
@@ -96,21 +94,21 @@ class Record(NamedTuple):
         headers = []
         # The headers end where only the images and data that they have announced remain.
         while len(body) - at > payload_bytes:
-            block_id = body[at]
+            kind = body[at]
             at = at + 1
-            if block_id in _MAIN_LENGTH_BYTES:
-                at += _MAIN_LENGTH_BYTES[block_id]
+            if kind in _MAIN_LENGTH_BYTES:
+                at += _MAIN_LENGTH_BYTES[kind]
                 break
-            if block_id in _SKIPPED_BYTES:
-                at += _SKIPPED_BYTES[block_id]
+            if kind in _SKIPPED_BYTES:
+                at += _SKIPPED_BYTES[kind]
                 continue
-            flags, data_size = struct.unpack_from("=BH", body, at)
+            flags, size = struct.unpack_from("=BH", body, at)
             at = at + 3
             image_size = 0
-            hole_offset = 0
+            hole = 0
             image_flags = 0
             if flags & _HAS_IMAGE:
-                image_size, hole_offset, image_flags = struct.unpack_from("=HHB", body, at)
+                image_size, hole, image_flags = struct.unpack_from("=HHB", body, at)
                 # A compressed image with a hole also has two bytes for the hole's length.
                 at += 7 if image_flags & _HAS_HOLE and image_flags & _COMPRESSED else 5
             # The tablespace is skipped. With the flag, the previous block's relation applies.
@@ -119,19 +117,16 @@ class Record(NamedTuple):
                 at += 12
             (number,) = struct.unpack_from("=I", body, at)
             at = at + 4
-            payload_bytes = payload_bytes + image_size + data_size
-            headers.append(
-                ((database, file, number), image_size, hole_offset, image_flags, data_size)
-            )
-        # After the headers come each block's image and data, in the same order.
+            payload_bytes = payload_bytes + image_size + size
+            headers.append(((database, file, number), image_size, hole, image_flags, size))
         blocks = []
-        for page, image_size, hole_offset, image_flags, data_size in headers:
+        for page, image_size, hole, image_flags, size in headers:
             image = b"" if image_flags & _COMPRESSED else body[at : at + image_size]
             if image:
-                # Put the omitted free space back, as zeros.
-                image = image[:hole_offset] + bytes(PAGE_BYTES - image_size) + image[hole_offset:]
-            at += image_size + data_size
-            blocks.append(Block(*page, image, body[at - data_size : at]))
+                # `hole` is the offset of the omitted space, which is filled with zeros.
+                image = image[:hole] + bytes(PAGE_BYTES - image_size) + image[hole:]
+            at += image_size + size
+            blocks.append(Block(*page, image, body[at - size : at]))
         return blocks, body[at:]
 
 

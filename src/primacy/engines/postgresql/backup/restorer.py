@@ -144,7 +144,7 @@ class PostgresRestorer:
             segments.add(chunk)
             if chunk.wal.end <= info.position.sequence:
                 continue
-            reached, commit_s, is_last = _replay_extent(chunk, target)
+            reached, commit_s, is_last = _advance(chunk, target)
             end = max(end, reached)
             time_s = commit_s or time_s
             if is_last:
@@ -153,11 +153,11 @@ class PostgresRestorer:
         self._periods = [each for each in info.settings if each.after < end]
         server = self._server(output)
         # Sequence pages up to this LSN need no advancing. Recovery removes the file that gives it.
-        exact_lsn = sequences.exact_until(output)
+        exact = sequences.exact_until(output)
         prepared = _recover(server, segments.history.timeline_at(end), end, report)
         warnings = prepared_warnings(prepared, _PREPARED_OUTCOME)
         warnings += _dissolve_tablespaces(server, report) + _emptied_tables(server)
-        warnings += advance_stopped(server, exact_lsn)
+        warnings += advance_stopped(server, exact)
         sync_tree(output)
         return LogPoint(segments.history.position(end), time_s, warnings)
 
@@ -271,7 +271,7 @@ def _recover(server: ScratchServer, timeline: int, end: int, report: Report) -> 
     # Recovery ends by starting the next timeline, whose history file says where it stopped.
     text = (output / "pg_wal" / history_name(timeline + 1)).read_text(errors="replace")
     # `starts` has each timeline with its first LSN, and the new one is last.
-    _, reached = History.parse(timeline + 1, text).starts[-1]
+    reached = History.parse(timeline + 1, text).starts[-1][1]
     if reached != end:
         raise Corrupt(
             f"the WAL record at {format_lsn(reached)} is damaged, so recovery did not reach"
@@ -305,8 +305,7 @@ def _dissolve_tablespaces(server: ScratchServer, report: Report) -> tuple[str, .
             f"the tablespaces {abridged(names)} cannot be moved into the output: {error.what}",
             hint="If a prepared transaction holds a lock there, choose another target.",
         ) from error
-    # What remains are the directories of tablespaces whose creation did not commit.
-    for path in list((server.pgdata / "pg_tblspc").iterdir()):
+    for path in list((server.pgdata / "pg_tblspc").iterdir()):  # Its creation did not commit.
         shutil.rmtree(path)
     moved = f"the contents of these tablespaces are now in pg_default: {abridged(names)}"
     return (moved,) if names else ()
@@ -342,7 +341,7 @@ def _reporting(report: Report, message: str) -> Iterator[None]:
         has_ended.set()
 
 
-def _replay_extent(chunk: WalChunk, target: Target) -> tuple[int, float | None, bool]:
+def _advance(chunk: WalChunk, target: Target) -> tuple[int, float | None, bool]:
     """Return how far to replay a chunk (0 for not at all), the time of the last commit up to
     there, and whether the target lies within the chunk.
 
@@ -350,12 +349,11 @@ def _replay_extent(chunk: WalChunk, target: Target) -> tuple[int, float | None, 
     """
     last_lsn = chunk.wal.end if target.sequence is None else min(target.sequence, chunk.wal.end)
     # The header has the end LSN and time of the last commit, which often saves reading records.
-    if last_lsn == chunk.wal.end and chunk.header.last_commit:
-        commit_end, commit_time_s = chunk.header.last_commit
-        if commit_end <= last_lsn and target.time_s is None:
-            return last_lsn, commit_time_s, False
-        if commit_end <= last_lsn and not target.is_past(commit_end, commit_time_s):
-            return commit_end, commit_time_s, False
+    if last_lsn == chunk.wal.end and (commit := chunk.header.last_commit) and commit[0] <= last_lsn:
+        if target.time_s is None:
+            return last_lsn, commit[1], False
+        if not target.is_past(*commit):
+            return *commit, False
     end, time_s = 0, None
     for record in chunk.records():
         commit_s = record.commit_time_s
@@ -372,14 +370,14 @@ class _Segments:
 
     def __init__(self, directory: Path, info: BaseInfo) -> None:
         self._directory = directory
-        self._segment_bytes = int(info.details["segment_bytes"])
+        self._size = int(info.details["segment_bytes"])
         self.history = History.parse(int(info.details["timeline"]), info.details["history"])
         # The marker shows that an earlier attempt has already put its own segments here.
         is_repeated = (marker := directory.parent.parent / "wal-assembled").exists()
         for path in sorted(directory.glob("[0-9A-F]" * 24)):
             # A segment's name is three numbers of 8 digits: timeline, high half of the LSN, and
             # segment within that.
-            lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._segment_bytes
+            lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._size
             if is_repeated or int(path.name[:8], 16) in dict(self.history.starts):
                 path.replace(self._path(lsn))  # A later timeline includes the earlier one's part.
         for path in list(directory.glob("[0-9A-F]*")):
@@ -393,10 +391,10 @@ class _Segments:
         wal = chunk.wal
         lsn = chunk.wal.start
         while lsn < wal.end:
-            count = min(wal.end - lsn, self._segment_bytes - lsn % self._segment_bytes)
+            count = min(wal.end - lsn, self._size - lsn % self._size)
             self._path(lsn).touch(mode=0o600)
             with self._path(lsn).open("r+b") as file:
-                file.seek(lsn % self._segment_bytes)
+                file.seek(lsn % self._size)
                 file.write(memoryview(wal.data)[lsn - wal.start :][:count])
             lsn += count
 
@@ -404,19 +402,16 @@ class _Segments:
         """Erase all WAL after `end`, including any that came with the base backup."""
         timeline = self.history.timeline_at(end)
         history = History.parse(timeline, self.history.file_text(timeline))
-        paths = {
-            int(file.suffix[1:]) * self._segment_bytes: file
-            for file in self._directory.glob("segment.*")
-        }
+        paths = {int(e.suffix[1:]) * self._size: e for e in self._directory.glob("segment.*")}
         for lsn, path in sorted(paths.items()):
             if lsn >= end:
                 path.unlink()
                 continue
             self._redirect_tablespaces(lsn, end)
             # Cut the file at `end`, and then fill it up with zeros.
-            os.truncate(path, min(self._segment_bytes, end - lsn))
-            os.truncate(path, self._segment_bytes)
-            path.rename(self._directory / history.segment(lsn, self._segment_bytes))
+            os.truncate(path, min(self._size, end - lsn))
+            os.truncate(path, self._size)
+            path.rename(self._directory / history.segment(lsn, self._size))
         for each, _ in history.starts[1:]:
             (self._directory / history_name(each)).write_text(history.file_text(each))
 
@@ -426,16 +421,13 @@ class _Segments:
         This covers the records that begin in one segment. The last may continue in the next.
         """
         data = self._path(start).read_bytes()
-        with (
-            suppress(FileNotFoundError),
-            self._path(start + self._segment_bytes).open("rb") as following,
-        ):
-            data = data.ljust(self._segment_bytes, b"\0") + following.read(PAGE_BYTES)
-        wal = WalRange(start, data[: end - start], self._segment_bytes)
-        for lsn, value in tablespaces.redirections(wal, min(wal.end, start + self._segment_bytes)):
+        with suppress(FileNotFoundError), self._path(start + self._size).open("rb") as following:
+            data = data.ljust(self._size, b"\0") + following.read(PAGE_BYTES)
+        wal = WalRange(start, data[: end - start], self._size)
+        for lsn, value in tablespaces.redirections(wal, min(wal.end, start + self._size)):
             with self._path(lsn).open("r+b") as file:
-                file.seek(lsn % self._segment_bytes)
+                file.seek(lsn % self._size)
                 file.write(bytes([value]))
 
     def _path(self, lsn: int) -> Path:
-        return self._directory / f"segment.{lsn // self._segment_bytes}"
+        return self._directory / f"segment.{lsn // self._size}"

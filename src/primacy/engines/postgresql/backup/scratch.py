@@ -145,10 +145,8 @@ class ScratchServer:
             if self._libraries or not self.configured.get(parameters.LIBRARIES):
                 hint = library_hint(self.periods, f"postgresql.settings.{parameters.LIBRARIES}")
                 raise Rejected(f"the data needs a library: {error.what}", hint=hint) from error
-        library_options = (
-            each for each in parameters.FROM_CONFIGURATION if each in self.configured
-        )
-        self._libraries = [f"--{name}={self.configured[name]}" for name in library_options]
+        wanted = (each for each in parameters.FROM_CONFIGURATION if each in self.configured)
+        self._libraries = [f"--{name}={self.configured[name]}" for name in wanted]
         return self._query(database, sql, options)
 
     @contextmanager

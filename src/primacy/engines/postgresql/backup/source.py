@@ -113,23 +113,19 @@ class PostgresBackupSource:
         """
         del scratch
         log_start = None
-        # The temporary slot lasts for as long as its connection is open.
-        with (
-            self._connect(replication="true") as slot_connection,
-            self._connect(replication="true") as backup_connection,
-        ):
+        # `holder` keeps the temporary slot for as long as it is open, and `link` receives the
+        # backup.
+        with self._connect(replication="true") as holder, self._connect(replication="true") as link:
             slot = f"primacy_backup_{secrets.token_hex(4)}"
-            slot_connection.execute(
-                f"CREATE_REPLICATION_SLOT {slot} TEMPORARY PHYSICAL (RESERVE_WAL)"
-            )
+            holder.execute(f"CREATE_REPLICATION_SLOT {slot} TEMPORARY PHYSICAL (RESERVE_WAL)")
             with self._connect() as sql:
                 sql.execute("CHECKPOINT")  # Otherwise a standby's backup can end in the past.
-            stream = BaseStream(backup_connection.pgconn)
+            stream = BaseStream(link.pgconn)
             start = stream.start(with_wal=archived is None)
             if archived is not None:
                 log_start = max(start, archived)
                 self._write_wal(out, start, log_start)
-                slot_connection.close()
+                holder.close()
             for data in stream.data():
                 out.write(data)
             end = stream.end()
@@ -143,12 +139,9 @@ class PostgresBackupSource:
             "history": history.file_text(history.timeline),
             "segment_bytes": str(self._segment_bytes()),
             "catalog": self._catalog([name for name, _, _, is_open in databases if is_open]),
-            "encodings": msgspec.json.encode(
-                {oid: number for _, oid, number, _ in databases}
-            ).decode(),
+            "encodings": msgspec.json.encode({each[1]: each[2] for each in databases}).decode(),
         }
-        # `log_start` is the LSN after which a restore needs the archive. It stays None for a backup
-        # that has all of its WAL.
+        # None stays None: such a backup has all of its WAL.
         log_start = log_start and min(log_start, end)
         return BaseInfo(history.position(end), details, log_start, (self.settings(),))
 
@@ -172,8 +165,8 @@ class PostgresBackupSource:
         """Return the highest position that as many standbys have flushed as a commit needs."""
         with self._connect() as sql:
             history = self._wal.history()
-            [(role_json, own_lsn, standby_lsns)] = sql.execute(_FLUSHED).fetchall()
-        role = msgspec.json.decode(role_json, type=Role)
+            [(encoded, own_lsn, standby_lsns)] = sql.execute(_FLUSHED).fetchall()
+        role = msgspec.json.decode(encoded, type=Role)
         if not role.is_open or role.epoch != history.epoch or len(standby_lsns) < role.acks:
             raise Unavailable("the server is not acknowledging writes", hint="Check the replicas.")
         # With k acknowledgements this takes the k-th highest standby, and with none the primary.
@@ -191,11 +184,11 @@ class PostgresBackupSource:
         oids = unlogged.find(self._settings.layout.pgdata)
         with self._connect() as sql:
             databases = sql.execute(_OPEN_DATABASES, [list(oids)]).fetchall()
-        tables = []
+        found = []
         for name, quoted in databases:
             with self._connect(name) as sql:
-                tables += [f"{quoted}.{each}" for (each,) in sql.execute(unlogged_queries.NAMES)]
-        return sorted(tables)
+                found += [f"{quoted}.{each}" for (each,) in sql.execute(unlogged_queries.NAMES)]
+        return sorted(found)
 
     def look_up(self, faults: Sequence[Fault]) -> list[Presence]:
         """Check whether the faults found in a restored backup are also in the live database."""
@@ -238,11 +231,7 @@ class PostgresBackupSource:
 
         Records outside transactions, such as checkpoints, change nothing that clients see.
         """
-        records = [
-            record
-            for record in WalChunk.read(chunk).records()
-            if record.xid or record.manager == TRANSACTION
-        ]
+        records = [e for e in WalChunk.read(chunk).records() if e.xid or e.manager == TRANSACTION]
         changes = {
             (each.xid, (block.database, block.file))
             for each in records
@@ -252,7 +241,7 @@ class PostgresBackupSource:
         files = {file for _, file in changes}
         if len(files) > 1 or {each.xid for each in records} != {xid for xid, _ in changes}:
             return False
-        if files - {self._heartbeat_file}:  # The remembered file may be unknown or outdated.
+        if files - {self._heartbeat_file}:
             with self._connect() as sql:
                 self._heartbeat_file = sql.execute(_HEARTBEAT_FILE).fetchone()
         return files <= {self._heartbeat_file}
@@ -295,11 +284,14 @@ class PostgresBackupSource:
 
     def _catalog(self, databases: list[str]) -> str:
         """Return as JSON each database's table names, with which `names.py` explains the WAL."""
-        entries = []
+        found = []
         for name in databases:
-            with suppress(Unavailable), self._connect(name) as sql:  # It may have been dropped.
-                entries += [(oid, name, *rest) for oid, *rest in sql.execute(CATALOG_QUERY)]
-        return msgspec.json.encode(entries).decode()
+            with (
+                suppress(Unavailable),
+                self._connect(name) as sql,
+            ):  # It may have been dropped.
+                found += [(oid, name, *rest) for oid, *rest in sql.execute(CATALOG_QUERY)]
+        return msgspec.json.encode(found).decode()
 
     @contextmanager
     def _connect(

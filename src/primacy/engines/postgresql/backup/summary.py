@@ -121,8 +121,8 @@ class _Changes:
 
 
 def _changes_to(files: set[int], subjects: dict[int, str]) -> list[str]:
-    changed_subjects = dict.fromkeys(subject for file, subject in subjects.items() if file in files)
-    return [f"(changes to {subject})" for subject in changed_subjects]
+    found = dict.fromkeys(subject for file, subject in subjects.items() if file in files)
+    return [f"(changes to {subject})" for subject in found]
 
 
 class Summariser:
@@ -134,7 +134,6 @@ class Summariser:
         self._names = Names(info.details["catalog"], self._version, encodings)
         self._early = EarlyEffects()
         self._open: defaultdict[int, _Changes] = defaultdict(_Changes)
-        """The changes of each transaction or subtransaction that has not ended, by its ID."""
         self._prepared: dict[int, tuple[Position, float]] = {}
         """By transaction ID, the position and time of each PREPARE that is not decided yet."""
 
@@ -144,7 +143,7 @@ class Summariser:
         endings = (*records.COMMITS, *records.ABORTS)
         for record in chunk.records():
             if record.manager == records.TRANSACTION and record.operation in endings:
-                xids, invalidated = self._parse_ending(record)
+                xids, invalidated = self._ending(record)
                 parts = [self._open.pop(xid) for xid in xids if xid in self._open]
                 self._prepared.pop(xids[0], None)
                 time_s = record.commit_time_s
@@ -242,9 +241,9 @@ class Summariser:
             names.write(block, item)
             changes.add("CREATE", block.database, names.row(block, item))
         elif verb == _UPDATE:
-            # The new version of the row is in the first block, and the old one in the last.
-            old_item, flags, item = struct.unpack_from("=4xHxB4xH", main)
-            names.write(block, item, names.row(blocks[-1], old_item), flags)
+            # `old` and `item` locate the old and the new version. The last block has the old one.
+            old, flags, item = struct.unpack_from("=4xHxB4xH", main)
+            names.write(block, item, names.row(blocks[-1], old), flags)
         else:
             (item,) = struct.unpack_from("=4xH", main)
             names.read_image(block, item)
@@ -253,40 +252,35 @@ class Summariser:
     def _describe(self, parts: list[_Changes]) -> tuple[str, ...]:
         """Return the lines for a transaction, given its own changes and its subtransactions'."""
         names = self._names
-        merged = _Changes()
+        whole = _Changes()
         for part in parts:
-            merged.statements += part.statements
-            merged.rows.update(part.rows)
-            merged.locked |= part.locked
-            merged.described |= part.described
-            merged.sequences |= part.sequences
+            whole.statements += part.statements
+            whole.rows.update(part.rows)
+            whole.locked |= part.locked
+            whole.described |= part.described
+            whole.sequences |= part.sequences
         # Put indexes and sequences last, after the table that they belong to.
-        merged.statements.sort(key=lambda each: each.split()[1] in ("INDEX", "SEQUENCE"))
+        whole.statements.sort(key=lambda each: each.split()[1] in ("INDEX", "SEQUENCE"))
         # Files with numbers below `FIRST_USER_OID` are taken for system catalogs.
-        if catalogs := {file for _, _, file in merged.rows if file < FIRST_USER_OID}:
-            for key in sorted(merged.locked - merged.described):
+        if catalogs := {file for _, _, file in whole.rows if file < FIRST_USER_OID}:
+            for key in sorted(whole.locked - whole.described):
                 if (relation := names.by_oid.get(key)) and relation.kind in "rp":
-                    merged.add("ALTER", key[0], relation)  # `key` is its database and its OID.
-            merged.statements += _changes_to(catalogs, _ALWAYS_NAMED)
-            fallback = _changes_to(catalogs, _NAMED_IF_ALONE)[:1]
-            merged.statements = (
-                merged.statements or fallback or ["(changes to the system catalogs)"]
-            )
-        for (verb, database, file), count in merged.rows.items():
-            name = self._relation_name(database, file)
+                    whole.add("ALTER", key[0], relation)
+            whole.statements += _changes_to(catalogs, _ALWAYS_NAMED)
+            others = _changes_to(catalogs, _NAMED_IF_ALONE)[:1]
+            whole.statements = whole.statements or others or ["(changes to the system catalogs)"]
+        for (verb, database, file), count in whole.rows.items():
+            name = self._name(database, file)
             if file >= FIRST_USER_OID and not name.startswith("pg_toast"):
-                merged.statements.append(f"{verb} {name} ({count} row{'s' if count != 1 else ''})")
-        sequences = (
-            f"(changes to sequence {self._relation_name(*sequence)})"
-            for sequence in sorted(merged.sequences)
-        )
-        return tuple(merged.statements or sequences)
+                whole.statements.append(f"{verb} {name} ({count} row{'s' if count != 1 else ''})")
+        sequences = (f"(changes to sequence {self._name(*e)})" for e in sorted(whole.sequences))
+        return tuple(whole.statements or sequences)
 
-    def _relation_name(self, database: int, file: int) -> str:
+    def _name(self, database: int, file: int) -> str:
         relation = self._names.by_file.get((database, file))
         return relation.name if relation else f"(file {database}/{file})"
 
-    def _parse_ending(self, record: Record) -> tuple[list[int], set[tuple[int, int]]]:
+    def _ending(self, record: Record) -> tuple[list[int], set[tuple[int, int]]]:
         """Return the transaction and subtransactions that a commit or abort record ends, and the
         relations whose definitions they changed."""
         main = record.decode()[1]
@@ -295,11 +289,11 @@ class Summariser:
         flags = struct.unpack_from("=8xI", main)[0] if record.info & _HAS_FLAGS else 0
         # The time and the flags take 12 bytes, and the database and tablespace 8 more.
         at = 20 if flags & _HAS_DATABASE else 12
-        # Each of these flags announces a list: a count, and then items of the given size.
+        # Subtransactions, dropped files, dropped statistics and cache invalidations follow.
         sizes = {
             _HAS_SUBTRANSACTIONS: 4,
-            0x04: 12,  # Dropped files.
-            0x100: 16 if self._version >= 18 else 12,  # Dropped statistics.
+            0x04: 12,
+            0x100: 16 if self._version >= 18 else 12,
             _HAS_INVALIDATIONS: _INVALIDATION.size,
         }
         for flag, size in sizes.items():
@@ -311,6 +305,6 @@ class Summariser:
                     messages = _INVALIDATION.iter_unpack(main[at + 4 : at + 4 + count * size])
                     relations = {(db, oid) for kind, db, oid in messages if kind == _RELATION_CACHE}
                 at += 4 + count * size
-        if flags & _IS_PREPARED:  # The prepared transaction's ID is here, and not in the header.
+        if flags & _IS_PREPARED:
             (xids[0],) = struct.unpack_from("=I", main, at)
         return xids, relations

@@ -55,8 +55,8 @@ def redirections(wal: WalRange, until: int) -> Iterator[tuple[int, int]]:
     for page in range(wal.start, until, PAGE_BYTES):
         if (content := wal.page_content(page)) == _BLANK:
             continue
-        next_page_start = wal.page_content(page + PAGE_BYTES)[:_LOOKAHEAD_BYTES]
-        if _LIKE_A_CREATION.search(content + next_page_start, _MANAGER_OFFSET):
+        ahead = wal.page_content(page + PAGE_BYTES)[:_LOOKAHEAD_BYTES]
+        if _LIKE_A_CREATION.search(content + ahead, _MANAGER_OFFSET):
             limit = page + PAGE_BYTES
             for record in takewhile(lambda each: each.start < limit, wal.records_from_page(page)):  # noqa: B023 - used at once.
                 if (record.manager, record.info & 0xF0) == (_TABLESPACE, _CREATE):
@@ -65,8 +65,7 @@ def redirections(wal: WalRange, until: int) -> Iterator[tuple[int, int]]:
 
 def _without_path(wal: WalRange, record: Record) -> Iterator[tuple[int, int]]:
     """Yield the changes that empty a record's path and correct its checksum, byte by byte."""
-    _, main_data = record.decode()  # It ends the record, and has the OID and then the path.
-    path_offset = len(record.body) - len(main_data) + _OID_BYTES
+    path_offset = len(record.body) - len(record.decode()[1]) + _OID_BYTES
     body = record.body[:path_offset] + b"\0" + record.body[path_offset + 1 :]
     checksum = crc32c(body + wal.read(record.start, _CHECKSUM_OFFSET)[0])
     changes = dict(enumerate(struct.pack("=I", checksum), _CHECKSUM_OFFSET))

@@ -113,20 +113,15 @@ def apply_bundle(
             _copy(contents, file, size)
             if owner:
                 os.fchown(file.fileno(), *owner)
-    bundled_files = {name for name, _ in manifest.files}
+    present = {name for name, _ in manifest.files}
     # A standby has no contents of unlogged relations, and resets them from their init fork.
-    links = {
-        old_path: new_path
-        for old_path, new_path in manifest.links.items()
-        if f"{new_path}_init" not in bundled_files
-    }
+    links = {a: b for a, b in manifest.links.items() if f"{b}_init" not in present}
     missing = set(links)
     for name, info in _walk(old, "base/"):
-        match = _RELATION.fullmatch(name)
-        # The first group is the relation, and the second the suffix of this file.
-        if match and match[1] in links and stat.S_ISREG(info.st_mode):
+        found = _RELATION.fullmatch(name)
+        if found and found[1] in links and stat.S_ISREG(info.st_mode):
             missing.discard(name)
-            if (target := links[match[1]] + match[2]) not in bundled_files:
+            if (target := links[found[1]] + found[2]) not in present:
                 os.link(old / name, new / target, follow_symlinks=False)
     if missing:
         raise Conflict(f"{old / min(missing)} is missing", hint="The node will be copied.")
@@ -155,9 +150,9 @@ def sync_unshared(root: Path) -> None:
         finally:
             os.close(fd)
 
-    entries = dict(_walk(root))
-    files = [n for n, info in entries.items() if stat.S_ISREG(info.st_mode) and info.st_nlink == 1]
-    folders = [name for name, info in entries.items() if stat.S_ISDIR(info.st_mode)]
+    found = dict(_walk(root))
+    files = [n for n, info in found.items() if stat.S_ISREG(info.st_mode) and info.st_nlink == 1]
+    folders = [name for name, info in found.items() if stat.S_ISDIR(info.st_mode)]
     with ThreadPoolExecutor(SYNC_THREADS) as pool:  # They share the file system's journal commits.
         list(pool.map(sync, [*files, *folders, ""]))
 

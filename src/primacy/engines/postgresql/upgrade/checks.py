@@ -126,23 +126,23 @@ class VersionCheck:
         if not any(each.collations for each in self.databases.values()):
             return []
         await self.workspace.create()
-        return [each async for each in self._collation_blockers(only_changed=True)]
+        return [each async for each in self._of_collations(only_changed=True)]
 
     async def major(self, version: str, report: Report) -> Assessment:
         """Run all checks, including the primary's rehearsal, and estimate the pause."""
         cluster = await self._read()
         await note_install_user(self.server)
         await self.workspace.create()
-        blockers = list(self._cluster_blockers(cluster))
-        setting_blockers = [each async for each in self._setting_blockers(cluster)]
+        blockers = list(self._of_cluster(cluster))
+        setting_blockers = [each async for each in self._of_settings(cluster)]
         blockers += setting_blockers
-        blockers += [each async for each in self._database_blockers()]
-        blockers += [each async for each in self._collation_blockers(only_changed=False)]
+        blockers += [each async for each in self._of_databases()]
+        blockers += [each async for each in self._of_collations(only_changed=False)]
         try:
             if not setting_blockers:  # Otherwise the new server would not start.
                 await self.workspace.check()
         except Rejected as error:
-            # `_cluster_blockers` reports those that are older than 5 s. Newer ones will soon end.
+            # `_of_cluster` reports those that are older than 5 s. Newer ones will soon end.
             if "prepared transactions" not in error.what:
                 blockers.append(error.what)
         began_s = self.server.clock.now_s()
@@ -162,7 +162,7 @@ class VersionCheck:
             pause_s=START_S + max(rehearsed_s, estimate_s),
         )
 
-    def _cluster_blockers(self, cluster: _Cluster) -> Iterable[str]:
+    def _of_cluster(self, cluster: _Cluster) -> Iterable[str]:
         """Yield the blockers among the server's shared objects, and a lack of disk space."""
         if names := cluster.tablespaces:
             yield (
@@ -190,11 +190,11 @@ class VersionCheck:
         if (free := free_bytes(self.server.layout.root)) < needed:
             yield f"{needed >> 20} MiB are needed, and {free >> 20} MiB are free. Free some space."
 
-    async def _setting_blockers(self, cluster: _Cluster) -> AsyncIterator[str]:
+    async def _of_settings(self, cluster: _Cluster) -> AsyncIterator[str]:
         """Yield a blocker for each setting in use that the new version does not have."""
         settings = self.server.settings
         in_functions = [name for each in self.databases.values() for name in each.function_settings]
-        names_by_remedy = {
+        places = {
             "Remove it from [postgresql.settings].": settings.parameters,
             "Remove it with ALTER SYSTEM RESET on each node.": overrides(settings.layout.pgdata),
             f"Remove it from {FILE_NAME} in each node's data directory.": initial_settings(
@@ -203,45 +203,37 @@ class VersionCheck:
             "Remove it with ALTER ROLE or ALTER DATABASE ... RESET.": cluster.defaults,
             "Remove it with ALTER FUNCTION ... RESET.": in_functions,
         }
-        names = sorted(
-            {name for each in names_by_remedy.values() for name in each if "." not in name}
-        )
-        values = await self._ask_new_version(
-            f"SELECT current_setting({_sql_string(setting)}, true) IS NULL" for setting in names
-        )
+        names = sorted({name for each in places.values() for name in each if "." not in name})
+        values = await self._ask(f"SELECT current_setting({_text(n)}, true) IS NULL" for n in names)
         removed = {name for name, value in zip(names, values, strict=True) if value != "f"}
-        for remedy, used in names_by_remedy.items():
+        for remedy, used in places.items():
             for name in sorted(removed.intersection(used)):
                 yield f"the new version has no setting {name}. {remedy}"
 
-    async def _database_blockers(self) -> AsyncIterator[str]:
+    async def _of_databases(self) -> AsyncIterator[str]:
         """Yield the extensions that the new version lacks, and the views that it cannot create."""
         names = sorted({name for each in self.databases.values() for name in each.extensions})
         query = "SELECT (SELECT count(*) FROM pg_available_extensions WHERE name = {})"
-        counts = await self._ask_new_version(query.format(_sql_string(name)) for name in names)
+        counts = await self._ask(query.format(_text(name)) for name in names)
         for name in (name for name, count in zip(names, counts, strict=True) if count != "1"):
             yield f"the extension {name} is not installed for the new version. Install or drop it."
-        for database, contents in self.databases.items():
-            views = contents.catalog_views
-            results = await self._ask_new_version(map(_create_view, views.values()))
+        for database, found in self.databases.items():
+            views = found.catalog_views
+            results = await self._ask(map(_create_view, views.values()))
             if names := [name for name, result in zip(views, results, strict=True) if not result]:
                 yield (
                     f"these views in database {database} use parts of the catalog that the new"
                     f" version lacks: {listed(names)}. Drop them, and adapt them afterwards."
                 )
 
-    async def _collation_blockers(self, *, only_changed: bool) -> AsyncIterator[str]:
+    async def _of_collations(self, *, only_changed: bool) -> AsyncIterator[str]:
         """Yield the collations whose version in the new programs is not that of their indexes.
 
         With `only_changed`, a difference that the running server has too is left out.
         """
-        collations = [
-            (name, each)
-            for name, contents in self.databases.items()
-            for each in contents.collations
-        ]
-        versions = await self._ask_new_version(_collation_version(each) for _, each in collations)
-        for (database, each), version in zip(collations, versions, strict=True):
+        used = [(name, each) for name, found in self.databases.items() for each in found.collations]
+        versions = await self._ask(_collation_version(each) for _, each in used)
+        for (database, each), version in zip(used, versions, strict=True):
             if version != each.version and not (only_changed and version == each.actual):
                 change = f"version {version}" if version else "no version"
                 yield (
@@ -251,21 +243,21 @@ class VersionCheck:
                     " again afterwards."
                 )
 
-    async def _ask_new_version(self, queries: Iterable[str]) -> list[str]:
+    async def _ask(self, queries: Iterable[str]) -> list[str]:
         """Return each query's value in the empty new cluster, or an empty string if it fails."""
-        outputs = []
+        answers = []
         lines = [f"{each} AS answer{number}; ROLLBACK\n" for number, each in enumerate(queries)]
         for first in range(0, len(lines), 30):  # Only the end of a program's output is kept.
             script = "".join(f"BEGIN; {line}ROLLBACK\n" for line in lines[first : first + 30])
             arguments = ("--single", "-D", str(self.workspace.pgdata), "--log-min-messages=panic")
-            outputs.append(
+            answers.append(
                 await self.workspace.run("postgres", *arguments, "postgres", script=script)
             )
-        value_by_number = dict(re.findall(r'answer(\d+) = "(.*?)"', "".join(outputs)))
-        return [value_by_number.get(str(number), "") for number in range(len(lines))]
+        found = dict(re.findall(r'answer(\d+) = "(.*?)"', "".join(answers)))
+        return [found.get(str(number), "") for number in range(len(lines))]
 
 
-def _sql_string(value: str) -> str:
+def _text(value: str) -> str:
     """Return a string constant on one line."""
     return "U&'" + "".join(f"\\+{ord(letter):06x}" for letter in value) + "'"
 
@@ -273,7 +265,7 @@ def _sql_string(value: str) -> str:
 def _create_view(definition: str) -> str:
     """Return one line of SQL that tries to create a view, and selects 1 if that works."""
     return (
-        f"SET LOCAL primacy.definition = {_sql_string(definition)};"
+        f"SET LOCAL primacy.definition = {_text(definition)};"
         " DO $$ BEGIN EXECUTE 'CREATE VIEW probe AS ' || current_setting('primacy.definition');"
         " END $$; SELECT 1"
     )
@@ -283,6 +275,6 @@ def _collation_version(collation: _Collation) -> str:
     """Return one line of SQL that selects the collation's version in the new programs."""
     provider = _PROVIDERS.get(collation.provider, "libc")
     return (
-        f"CREATE COLLATION probe (provider = {provider}, locale = {_sql_string(collation.locale)});"
+        f"CREATE COLLATION probe (provider = {provider}, locale = {_text(collation.locale)});"
         " SELECT (SELECT collversion FROM pg_collation WHERE collname = 'probe')"
     )

@@ -79,9 +79,8 @@ class PostgresConverter:
         self._handover = handover
         self._provisioner = provisioner
         self._upgrader = upgrader
-        self._stop_result: tuple[int, int] = (0, 0)
-        """The LSNs that `stop_primary` returns, kept for a repeated call: one that covers the last
-        write, and the end of the WAL."""
+        self._stop: tuple[int, int] = (0, 0)
+        """The result of `stop_primary`, for a repeated call."""
 
     # -- before the switch
 
@@ -97,14 +96,14 @@ class PostgresConverter:
         server = self._server
         if not server.has_handed_over:
 
-            async def has_no_prepared() -> bool:
+            async def has_none() -> bool:
                 return not await server.sql.value(_PREPARED)
 
-            await wait_until(has_no_prepared, server.clock, within_s=PREPARED_S, every_s=0.01)
-            direct_standbys = [node for node in replicas if node in self._settings.direct_standbys]
-            last_write = await self._handover.close(direct_standbys, self._refuse_prepared)
-            self._stop_result = last_write, await self._handover.shut_down()
-        return self._stop_result
+            await wait_until(has_none, server.clock, within_s=PREPARED_S, every_s=0.01)
+            direct = [node for node in replicas if node in self._settings.direct_standbys]
+            last_write = await self._handover.close(direct, self._refuse_prepared)
+            self._stop = last_write, await self._handover.shut_down()
+        return self._stop
 
     async def _refuse_prepared(self) -> None:
         if names := await self._server.sql.value(_PREPARED):
@@ -126,7 +125,7 @@ class PostgresConverter:
         await self._upgrader.register(bin_dir)
         workspace = Workspace(self._server, attempt, bin_dir)
         await self._handover.wait_for_exit()
-        checkpoint = await self._checkpoint_id()
+        checkpoint = await self._checkpoint()
         await workspace.create()
         await workspace.upgrade()
         await to_its_end(self._write_bundle, workspace, attempt, checkpoint)
@@ -144,16 +143,14 @@ class PostgresConverter:
             os.fchown(fd, *owner)
         return fd
 
-    async def _checkpoint_id(self) -> str:
+    async def _checkpoint(self) -> str:
         """Return a text that identifies the database system and its last checkpoint."""
         control = await self._server.programs.control_data(self._layout.pgdata)
         return f"{control['Database system identifier']} {control['Latest checkpoint location']}"
 
     def _note_stop(self, attempt: str) -> None:
-        fingerprint = bundle.fingerprint(self._layout.pgdata)
-        _write_note(
-            self._layout.data, Note(attempt=attempt, state="stopped", fingerprint=fingerprint)
-        )
+        files = bundle.fingerprint(self._layout.pgdata)
+        _write(self._layout.data, Note(attempt=attempt, state="stopped", fingerprint=files))
 
     # -- after the switch
 
@@ -165,28 +162,28 @@ class PostgresConverter:
             move_seed(workspace.root / BUNDLE_NAME, pgdata.with_name(BUNDLE_NAME))
             move_seed(workspace.pgdata, pgdata)
 
-        await self._replace_data(note, lambda pgdata: to_its_end(fill, pgdata))
+        await self._replace(note, lambda pgdata: to_its_end(fill, pgdata))
 
     async def link(self, attempt: str, donor: NodeId, epoch: Epoch) -> None:
         async def fill(pgdata: Path) -> None:
-            _require_note(_read_note(self._layout.data), attempt, "stopped")
-            checkpoint = await self._checkpoint_id()
+            _require(_read(self._layout.data), attempt, "stopped")
+            checkpoint = await self._checkpoint()
             await self._fetch(donor, pgdata.parent)
-            await to_its_end(self._apply_bundle, pgdata, attempt, checkpoint)
+            await to_its_end(self._apply, pgdata, attempt, checkpoint)
 
-        await self._replace_data(Note(attempt=attempt, state="upgraded", epoch=epoch), fill)
+        await self._replace(Note(attempt=attempt, state="upgraded", epoch=epoch), fill)
 
     async def _fetch(self, donor: NodeId, folder: Path) -> None:
         """Download the donor's bundle into `folder`, through its running server."""
         query = f"SELECT pg_read_binary_file('../{BUNDLE_NAME}', %s::int8, {FETCH_BYTES})"
         with (
             peer_pool(self._settings, donor) as sql,
-            os.fdopen(self._new_bundle(folder), "wb") as file,
+            os.fdopen(self._new_bundle(folder), "wb") as f,
         ):
-            while piece := await sql.value(query, file.tell(), within_s=FETCH_S):
-                await to_its_end(file.write, piece)
+            while piece := await sql.value(query, f.tell(), within_s=FETCH_S):
+                await to_its_end(f.write, piece)
 
-    def _apply_bundle(self, pgdata: Path, attempt: str, checkpoint: str) -> None:
+    def _apply(self, pgdata: Path, attempt: str, checkpoint: str) -> None:
         with pgdata.with_name(BUNDLE_NAME).open("rb") as file:
             manifest = bundle.read_manifest(file)
             if (manifest.attempt, manifest.checkpoint) != (attempt, checkpoint):
@@ -196,22 +193,22 @@ class PostgresConverter:
 
     async def revert(self, attempt: str, epoch: Epoch, *, is_first: bool) -> None:
         def fill(pgdata: Path) -> None:
-            source = self._previous_data(attempt, is_first=is_first) / pgdata.name
+            source = self._previous(attempt, is_first=is_first) / pgdata.name
             bundle.link_tree(source, pgdata, self._settings.owner)
 
         note = Note(attempt=attempt, state="reverted", epoch=epoch)
-        await self._replace_data(note, lambda pgdata: to_its_end(fill, pgdata))
+        await self._replace(note, lambda pgdata: to_its_end(fill, pgdata))
 
     async def carry_on(self, attempt: str, epoch: Epoch) -> None:
         def fill(pgdata: Path) -> None:
             bundle.link_tree(self._layout.pgdata, pgdata, self._settings.owner)
 
         note = Note(attempt=attempt, state="upgraded", epoch=epoch)
-        await self._replace_data(note, lambda pgdata: to_its_end(fill, pgdata))
+        await self._replace(note, lambda pgdata: to_its_end(fill, pgdata))
 
     async def check_previous(self, attempt: str) -> None:
         server = self._server
-        _require_note(_read_note(self._layout.data), attempt, "stopped", hint="")
+        _require(_read(self._layout.data), attempt, "stopped", hint="")
         await server.wal.end()  # This runs the old programs on the control file and the WAL.
         if not server.wal.is_shut_down_in_recovery:
             raise Conflict("its data is no longer as the upgrade left it", hint="")
@@ -220,27 +217,27 @@ class PostgresConverter:
             what = f"the old version refuses the present settings: {reasons}"
             raise Conflict(what, hint="Change them with `primacy config apply`.")
 
-    def _previous_data(self, attempt: str, *, is_first: bool) -> Path:
+    def _previous(self, attempt: str, *, is_first: bool) -> Path:
         """Return the directory that has the old version's data with all of its writes."""
         layout = self._layout
-        note = _read_note(layout.data)
+        note = _read(layout.data)
         states = ("stopped", "reverted") if is_first else ("stopped",)
         if note is not None and note.attempt == attempt and note.state in states:
             return layout.data
-        old = _require_note(_read_note(layout.old_data), attempt, "stopped")
+        old = _require(_read(layout.old_data), attempt, "stopped")
         if old.fingerprint != bundle.fingerprint(layout.old_data / layout.pgdata.name):
             what = "the new version may have changed the files of the old one"
             raise Conflict(what, hint="The node will be copied.")
         return layout.old_data
 
-    async def _replace_data(self, note: Note, fill: Fill) -> None:
+    async def _replace(self, note: Note, fill: Fill) -> None:
         """Replace the data with what `fill` builds, unless it has `note` already. Then seal."""
         await self._server.kill()
-        if _read_note(self._layout.data) != note:
+        if _read(self._layout.data) != note:
 
             async def fill_and_note(pgdata: Path) -> None:
                 await fill(pgdata)
-                await to_its_end(_write_note, pgdata.parent, note)
+                await to_its_end(_write, pgdata.parent, note)
 
             await self._provisioner.replace_with(fill_and_note, note.epoch)
         # Sealing makes the node refuse the primaries of all earlier epochs.
@@ -269,18 +266,18 @@ class PostgresConverter:
                 layout.upgrade.rmdir()
 
 
-def _read_note(data: Path) -> Note | None:
+def _read(data: Path) -> Note | None:
     try:
         return msgspec.json.decode((data / NOTE_NAME).read_bytes(), type=Note)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
         return None
 
 
-def _write_note(data: Path, note: Note) -> None:
+def _write(data: Path, note: Note) -> None:
     replace_file(data / NOTE_NAME, [msgspec.json.encode(note)])
 
 
-def _require_note(
+def _require(
     note: Note | None, attempt: str, state: DataState, hint: str = "It will be copied."
 ) -> Note:
     """Return the note if it has this attempt and state, and otherwise raise `NotFound`."""

@@ -117,7 +117,7 @@ class Workspace:
         self.root = server.layout.upgrade / name
         self.work = self.root / "work"
         self.pgdata = self.work / "pgdata"
-        self._fresh_marker = self.root / "fresh"
+        self._fresh = self.root / "fresh"
         """A file that exists while `pgdata` is as initdb left it."""
 
     @property
@@ -132,7 +132,7 @@ class Workspace:
         settings, programs = self._settings, self._server.programs
         version = await asyncio.to_thread(trusted_version, settings, self._bin_dir, is_major=True)
         check_path(str(self.root))
-        if self._fresh_marker.exists():
+        if self._fresh.exists():
             return
         await to_its_end(self._make_directories)
         control = await programs.control_data(settings.layout.pgdata)
@@ -145,7 +145,7 @@ class Workspace:
             *("initdb", "--encoding=UTF8", "--locale=C.UTF-8", "--auth=reject", "--no-sync"),
             *(*options, f"--username={self.install_user}", "-D", str(self.pgdata)),
         )
-        self._fresh_marker.touch()
+        self._fresh.touch()
 
     def _make_directories(self) -> None:
         self.remove()
@@ -201,25 +201,25 @@ class Workspace:
     @asynccontextmanager
     async def scratch_server(self) -> AsyncIterator[Path]:
         """Run the new cluster as pg_upgrade would, and yield the directory of its socket."""
-        self._fresh_marker.unlink()
+        self._fresh.unlink()
         with self._sockets() as sockets:
             _, new_conf = await to_its_end(self._write_configuration, _SCRATCH)
             # -b is the server's mode for a binary upgrade.
             options = f"--config-file={new_conf} -b -p {PORTS[1]} -k {sockets}"
-            pg_ctl = ("pg_ctl", "-D", str(self.pgdata), "--wait", "--timeout=3600")
+            control = ("pg_ctl", "-D", str(self.pgdata), "--wait", "--timeout=3600")
             try:
-                await self.run(*pg_ctl, "--log=scratch.log", "-o", options, "start")
+                await self.run(*control, "--log=scratch.log", "-o", options, "start")
                 yield sockets
             finally:
                 try:
                     with suppress(Rejected):  # Unlike a kill, this frees its shared memory.
-                        await self.run(*pg_ctl, "--mode=immediate", "stop")
+                        await self.run(*control, "--mode=immediate", "stop")
                 finally:
                     await end_conversion(self._settings)
 
     async def upgrade(self) -> None:
         """Run pg_upgrade on the stopped server's data, and leave that data usable."""
-        self._fresh_marker.unlink()
+        self._fresh.unlink()
         try:
             with self._sockets() as sockets:
                 jobs = f"--jobs={min(JOBS_MAX, os.cpu_count() or 1)}"
@@ -278,10 +278,10 @@ class Workspace:
         settings = self._settings
         hba = self.work / "pg_hba.conf"
         write_owned(hba, "local all all trust\n", settings.owner)
-        common = {**server_parameters(settings), **_QUIET, "hba_file": hba}
+        shared = {**server_parameters(settings), **_QUIET, "hba_file": hba}
         files = {
-            f"{_marker(settings)}old.conf": {**common, "cluster_name": settings.tag},
-            f"{_marker(settings)}new.conf": {**common, "archive_mode": False, **for_new},
+            f"{_marker(settings)}old.conf": {**shared, "cluster_name": settings.tag},
+            f"{_marker(settings)}new.conf": {**shared, "archive_mode": False, **for_new},
         }
         for name, values in files.items():
             write_owned(self.work / name, render_parameters(values), settings.owner)
@@ -300,12 +300,10 @@ class Workspace:
     def _explain(self, output: str) -> str:
         """Quote the failure and the files that it names, since they are about to be removed."""
         lines = [line.strip() for line in output.splitlines()]
-        failure_line = next(
-            (index for index, line in enumerate(lines) if re.search(r"fatal$|\*failure", line)), 0
-        )
-        noise = re.compile(r"$|-+$|\*failure|Failure, exiting|.* (ok|fatal)$|Performing ")
+        first = next((n for n, line in enumerate(lines) if re.search(r"fatal$|\*failure", line)), 0)
+        skipped = re.compile(r"$|-+$|\*failure|Failure, exiting|.* (ok|fatal)$|Performing ")
         # Keep the last lines from the first failure on, without rules and checks that have passed.
-        text = " ".join([line for line in lines[failure_line:] if not noise.match(line)][-12:])
+        text = " ".join([line for line in lines[first:] if not skipped.match(line)][-12:])
         for path in sorted(self.pgdata.glob("pg_upgrade_output.d/**/*.*")):
             if str(path) in text and path.is_file() and not path.is_symlink():
                 content = path.read_text(errors="replace")
@@ -330,7 +328,7 @@ async def end_conversion(settings: PostgresSettings) -> None:
     pg_upgrade renames the old control file because the two clusters share files. That is harmless
     until the new one is started, which happens only after it has replaced the old one.
     """
-    killed = await asyncio.to_thread(kill_together, lambda: _upgrade_processes(settings))
+    killed = await asyncio.to_thread(kill_together, lambda: _processes(settings))
     for name in killed:
         if process := watch(name.pid, started=name.started):
             with closing(process):
@@ -341,15 +339,13 @@ async def end_conversion(settings: PostgresSettings) -> None:
         await to_its_end(sync_directory, control.parent)
 
 
-def _upgrade_processes(settings: PostgresSettings) -> list[ProcessName]:
+def _processes(settings: PostgresSettings) -> list[ProcessName]:
     option = f"--config-file={_marker(settings)}".encode()
-    user_id = (settings.owner or (os.geteuid(),))[0]
-    processes = []
+    user = (settings.owner or (os.geteuid(),))[0]
+    found = []
     for entry in os.scandir("/proc"):
         with suppress(OSError):
-            is_own = entry.name.isdigit() and entry.stat().st_uid == user_id
+            is_own = entry.name.isdigit() and entry.stat().st_uid == user
             if is_own and option in Path(entry, "cmdline").read_bytes():
-                processes.append(
-                    ProcessName(int(entry.name), process_start_time(int(entry.name)) or 0)
-                )
-    return processes
+                found.append(ProcessName(int(entry.name), process_start_time(int(entry.name)) or 0))
+    return found

@@ -137,7 +137,7 @@ class SqliteRestorer:
 
     def check(self, output: Path, report: Report) -> Checked:
         report("running PRAGMA integrity_check")
-        count_tables = (
+        tables = (
             "SELECT count(*) FROM sqlite_schema WHERE type='table' AND name NOT GLOB 'sqlite_*'"
             f" AND name NOT GLOB '{OWN}*'"
         )
@@ -145,7 +145,7 @@ class SqliteRestorer:
             with closing(apsw.Connection(str(output))) as database:
                 register_functions(database, self._settings.functions, self._settings.extensions)
                 faults = tuple(find_faults(database))
-                count = database.execute(count_tables).get
+                count = database.execute(tables).get
         except apsw.Error as error:
             raise self._failure(f"the restored file cannot be checked: {error}", error) from error
         outcome = "checked" if faults else "passed the integrity check"
@@ -177,11 +177,11 @@ class SqliteRestorer:
         with _scratch_log(info, large_files_directory()) as log:
             for batch in _batches(chunks, after, Target()):
                 log.append_received(batch)
-                for transaction in transactions(log, after=after, until=log.end.index):
-                    after = transaction.header.index
-                    if statements := _statements(transaction):
-                        before = Position(transaction.header.epoch, transaction.first_index - 1)
-                        time_s = transaction.header.commit_time_us / 1e6
+                for each in transactions(log, after=after, until=log.end.index):
+                    after = each.header.index
+                    if statements := _statements(each):
+                        before = Position(each.header.epoch, each.first_index - 1)
+                        time_s = each.header.commit_time_us / 1e6
                         yield LoggedTransaction(before, time_s, statements)
                 log.purge(keep_bytes=0, before_index=after + 1)
 
@@ -205,21 +205,17 @@ def _from_first_record(info: BaseInfo, chunks: Iterator[Chunk]) -> tuple[BaseInf
     A scratch log needs a point to begin at. That is normally the base backup's, but if the chunks
     begin earlier, their first record stands in for it.
     """
-    if (first_chunk := next(chunks, None)) is None:
+    if (first := next(chunks, None)) is None:
         return info, chunks
-    data = first_chunk.data.read()
-    chunks = chain([replace(first_chunk, data=io.BytesIO(data))], chunks)
-    base_index = info.position.sequence
-    first_header = next(
-        (header for header, _ in decode(data) if header.kind is not Kind.PART), None
-    )
-    if first_header is None or first_header.index >= base_index:
+    data = first.data.read()
+    chunks = chain([replace(first, data=io.BytesIO(data))], chunks)
+    base = info.position.sequence
+    start = next((header for header, _ in decode(data) if header.kind is not Kind.PART), None)
+    if start is None or start.index >= base:
         return info, chunks
-    gtids = gtids_of(
-        spans_of(GtidSet.parse(info.details["gtids"]), last=base_index), last=first_header.index
-    )
-    details = {"chain": str(first_header.chain), "gtids": str(gtids)}
-    return BaseInfo(first_header.point.position, details), chunks
+    gtids = gtids_of(spans_of(GtidSet.parse(info.details["gtids"]), last=base), last=start.index)
+    details = {"chain": str(start.chain), "gtids": str(gtids)}
+    return BaseInfo(start.point.position, details), chunks
 
 
 def _prepared(path: Path) -> set[str]:
@@ -269,20 +265,16 @@ def _batches(chunks: Iterator[Chunk], after: int, target: Target) -> Iterator[by
 
 def _statements(transaction: Transaction) -> tuple[str, ...]:
     """Summarize a transaction in lines such as `UPDATE orders (3 rows)`, or by its logged SQL."""
-    row_counts: Counter[str] = Counter()
+    rows: Counter[str] = Counter()
     for payload in transaction.payloads():
         for step in images.decode(payload):
             if isinstance(step, images.Rows):
                 tables = step.maps
-                row_counts.update(
-                    f"{_VERBS[type(row)]} {tables[row.table].name}" for row in step.rows
-                )
-            elif (
-                isinstance(step, images.Ddl | images.Statement) and len(row_counts) < STATEMENTS_MAX
-            ):
-                row_counts[step.sql] += 0  # List it without a count of rows.
+                rows.update(f"{_VERBS[type(row)]} {tables[row.table].name}" for row in step.rows)
+            elif isinstance(step, images.Ddl | images.Statement) and len(rows) < STATEMENTS_MAX:
+                rows[step.sql] += 0  # List it without a count of rows.
     return tuple(
         f"{text} ({count} row{'s' if count != 1 else ''})" if count else text
-        for text, count in row_counts.items()
+        for text, count in rows.items()
         if f" {OWN}" not in text
     )

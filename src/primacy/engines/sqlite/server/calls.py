@@ -52,9 +52,9 @@ class ClientCalls:
         self._loop = asyncio.get_running_loop()
         self._answers: SimpleQueue[Return | Exception] = SimpleQueue()
         """Passes the client's answer, or the reason for an abort, to the blocked thread."""
-        self._awaited_serial = 0
+        self._awaited = 0
         """The serial number of the call whose answer is awaited, or 0."""
-        self._sent_at_s = self._waited_s = 0.0
+        self._sent_s = self._waited_s = 0.0
         self._batch: list[Invocation] = []
         self._batch_bytes = 0
         self._remembered: dict[bytes, Value] = {}
@@ -63,15 +63,13 @@ class ClientCalls:
     @property
     def waited_s(self) -> float:
         """For how long the request has waited for its client in all."""
-        return self._waited_s + (
-            self._clock.now_s() - self._sent_at_s if self._awaited_serial else 0.0
-        )
+        return self._waited_s + (self._clock.now_s() - self._sent_s if self._awaited else 0.0)
 
     def on_return(self, answer: Return) -> None:
         """Pass the client's answer to the blocked thread, unless it is for an earlier call."""
-        if self._awaited_serial and answer.serial == self._awaited_serial:
+        if self._awaited and answer.serial == self._awaited:
             self._waited_s = self.waited_s
-            self._awaited_serial = 0
+            self._awaited = 0
             self._answers.put(answer)
 
     def abort(self, reason: Exception) -> None:
@@ -123,5 +121,5 @@ class ClientCalls:
 
     def _send_call(self, serial: int, frame: bytes) -> None:
         if self.aborted_by is None:
-            self._awaited_serial, self._sent_at_s = serial, self._clock.now_s()
+            self._awaited, self._sent_s = serial, self._clock.now_s()
             self._send(frame)

@@ -123,18 +123,18 @@ class Committer:
         self.token_prefix = token_prefix(node, epoch)
         """Followed by its index, this forms the token of each transaction in the epoch."""
         self.worker = Worker("writer")
-        self._loop_writes = LoopWrites(clock, outside.has_one_client)
+        self._in_loop = LoopWrites(clock, outside.has_one_client)
         self._lacks_space = False
         self._log = log
         self._node = node
         self._epoch = epoch
         # It protects `running`, which changes in the writer's thread too.
-        self._running_lock = threading.Lock()
+        self._watched = threading.Lock()
 
     def interrupt(self, job: Job) -> None:
         """Withdraw a cancelled or timed-out job, and interrupt it if it is running."""
         job.is_withdrawn = True
-        with self._running_lock:  # The lock keeps the interrupt from reaching the next job.
+        with self._watched:  # The lock keeps the interrupt from reaching the next job.
             if self.running is job:
                 self.writer.interrupt()
                 if job.calls is not None:
@@ -174,11 +174,7 @@ class Committer:
         After `DiskFull` nothing was logged. After any other error the outcome is unknown.
         """
         now_us = self._now_us()
-        entries = [
-            Entry(change.kind, change.payload, change.schema_hash, now_us)
-            for change in changes
-            if not change.parts
-        ]
+        entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes if not c.parts]
         if len(entries) == len(changes):
             await self._commit(entries, waits=True, is_quick=is_quick)
         else:
@@ -194,8 +190,8 @@ class Committer:
             for payload in (change.parts.drain() if change.parts else [change.payload])
         )
 
+        # This returns the appended record, or b"" after the last one.
         def append_next() -> bytes:
-            """Append one record and return it, or return b"" after the last one."""
             if log.end.index % PARTS_PER_SYNC == 0:
                 log.sync()
             return log.append(list(islice(entries, 1)), epoch=self._epoch, source=self._node)
@@ -206,9 +202,7 @@ class Committer:
                     self.outside.appended(data, log.end.index - 1, log.end)
         except DiskFull as error:
             await self.worker.run(self.writer.rollback)
-            # `DiskFull` would tell the clients that nothing was logged, but other transactions of
-            # the group may be complete in the log.
-            if len(changes) > 1 and log.end.index > start:
+            if len(changes) > 1 and log.end.index > start:  # Whole ones may have been logged.
                 raise Unavailable(error.what, hint=error.hint) from error
             await self.worker.run(log.sync)
             raise
@@ -224,12 +218,12 @@ class Committer:
             data = await self.call(append, is_quick=is_quick)
             if data and outside.appended is not None:
                 outside.appended(data, after, log.end)
-            if is_quick and self._loop_writes.are_allowed():
-                end = self._loop_writes.run(log.sync)
+            if is_quick and self._in_loop.are_allowed():
+                end = self._in_loop.run(log.sync)
             else:
                 end = await self.worker.run(log.sync)
             if waits:
-                await self._wait_for_replicas(end)
+                await self._wait(end)
             elif outside.persisted is not None:
                 outside.persisted(end)
         except (DiskFull, InDoubt):
@@ -239,7 +233,7 @@ class Committer:
         await self.call(partial(self.writer.commit, end), is_quick=is_quick)
         outside.applied(end)
 
-    async def _wait_for_replicas(self, end: Point) -> None:
+    async def _wait(self, end: Point) -> None:
         """Wait for the required acknowledgements, then check the lease."""
         hint = "They are committed only if the next primary has them."
         self.is_awaiting_replicas = True
@@ -284,7 +278,7 @@ class Committer:
 
     def runs(self, job: Job | None) -> None:
         """Record the running job for the timeout check, or None if nothing may be interrupted."""
-        with self._running_lock:
+        with self._watched:
             self.running_since_s = self.clock.now_s()
             self.running = job
 

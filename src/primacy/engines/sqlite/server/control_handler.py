@@ -60,14 +60,14 @@ class ControlHandler:
         """Without `secret`, the server cannot replicate."""
         self._spec = spec
         self._roles = roles
-        self._status_reporter = showing
+        self._showing = showing
         self._secret = secret
         self._copies: dict[str, threading.Event] = {}
         """The copies in progress. Setting an event cancels its copy."""
 
     async def answer(self, request: Request) -> Reply:
         try:
-            return await self._dispatch(request)
+            return await self._done(request)
         except PrimacyError as error:
             return failed(error)
         except (OSError, apsw.Error) as error:
@@ -76,11 +76,11 @@ class ControlHandler:
                 ErrorBranch.UNAVAILABLE, what, "Check the disk for free space and errors."
             )
 
-    async def _dispatch(self, request: Request) -> Reply:
+    async def _done(self, request: Request) -> Reply:
         """Carry out a request and return its reply."""
         match request:
             case control.Observe():
-                return self._status_reporter.shown()
+                return self._showing.shown()
             case control.Snapshot():
                 return await self._snapshot(request)
             case control.Release():
@@ -92,13 +92,13 @@ class ControlHandler:
             case control.Acknowledge() | control.HoldApplier() | control.SetDelay():
                 return await self._adjust_replica(request)
             case control.Rest() | control.Drain() | control.Cut() | control.Rewind():
-                return await self._change_position(request)
+                return await self._move(request)
             case _:
                 return await self._primary_request(request)
 
     # Log and replica requests
 
-    async def _change_position(
+    async def _move(
         self, request: control.Rest | control.Drain | control.Cut | control.Rewind
     ) -> Done:
         """Stop replication, or change how far the log or the database goes."""
@@ -208,7 +208,7 @@ class ControlHandler:
         self._copies[request.name] = stop = threading.Event()
 
         def copy() -> Copied:
-            snapshot = copy_database(
+            made = copy_database(
                 self._roles.log,
                 self._spec.storage,
                 database_path=self._spec.database_path,
@@ -216,9 +216,7 @@ class ControlHandler:
                 bytes_per_s=request.bytes_per_s,
                 stop=stop,
             )
-            return Copied(
-                point=snapshot.point, gtids=snapshot.gtids, size_bytes=snapshot.size_bytes
-            )
+            return Copied(point=made.point, gtids=made.gtids, size_bytes=made.size_bytes)
 
         try:
             return await asyncio.to_thread(copy)

@@ -31,14 +31,14 @@ class FenceReader:
     def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._path = path
         self._settings = settings
-        self._feature_gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
+        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
         self._connection: apsw.Connection | None = None
         self._read_at: object = None
         """The applied position at which `_fence` was read."""
         self._fence: object = None
-        self._admitted: object = None
-        """The last admitted FENCE statement, which needs no new check at `_admitted_at`."""
-        self._admitted_at: object = None
+        self._passed: object = None
+        """The last FENCE statement that was admitted. That holds at the position `_passed_at`."""
+        self._passed_at: object = None
 
     def admits(self, version: int, applied: object) -> bool:
         """Whether a map version is served at the log position `applied`."""
@@ -66,12 +66,12 @@ class FenceReader:
     def passes(self, run: Run, applied: object) -> bool:
         """Whether a request starts with FENCE, for a map version that is served."""
         first = run.statements[0]
-        if applied is self._admitted_at and first == self._admitted:
+        if applied is self._passed_at and first == self._passed:
             return True
         match first.rows:
             case [[int(version), _]] if first.sql == shards.FENCE and self.admits(version, applied):
-                self._admitted = first
-                self._admitted_at = applied
+                self._passed = first
+                self._passed_at = applied
                 return True
             case _:
                 return False
@@ -81,8 +81,8 @@ class FenceReader:
 
         An older primary would not hold back writes for a prepared transaction.
         """
-        if self._feature_gate is not None:
-            self._feature_gate.require(Level.V3, "sharding")
+        if self._gate is not None:
+            self._gate.require(Level.V3, "sharding")
 
     def close(self) -> None:
         if self._connection is not None:
@@ -105,11 +105,11 @@ def transaction_name(run: Run, *, is_in: Access) -> str:
     otherwise.
     """
     directive = run.statements[0]
-    required_access = {shards.PREPARE: Access.WRITE} | dict.fromkeys(
+    needs = {shards.PREPARE: Access.WRITE} | dict.fromkeys(
         (shards.COMMIT, shards.ROLLBACK, shards.ABORT), Access.NONE
     )
     is_alone = len(run.statements) == 1 and run.begin is Access.NONE and not run.key
-    is_allowed = is_alone and required_access.get(directive.sql) is is_in
+    is_allowed = is_alone and needs.get(directive.sql) is is_in
     match directive.rows:
         case [[str(name)]] if is_allowed and 0 < len(name) <= NAME_CHARS_MAX:
             return name
@@ -122,8 +122,7 @@ def check_alone(run: Run, *, is_in: Access) -> None:
 
     This applies to the directives with which a client takes matching snapshots (`gate.py`).
     """
-    is_outside_transaction = run.begin is Access.NONE and is_in is Access.NONE
-    if len(run.statements) > 1 or run.key or not is_outside_transaction:
+    if len(run.statements) > 1 or run.key or Access.NONE is not run.begin or is_in is not run.begin:
         raise _malformed(run)
 
 

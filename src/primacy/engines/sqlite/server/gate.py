@@ -48,9 +48,8 @@ class Gate:
     def unlock(self, owner: object) -> bool:
         """Give up the gate or the wait for it. Returns whether `owner` still held it."""
         if waiting := self._waiting_holders.pop(owner, None):
-            answer, wait_timer = waiting
-            wait_timer.cancel()
-            answer(False)  # noqa: FBT003 - as above.
+            waiting[1].cancel()
+            waiting[0](False)  # noqa: FBT003 - as above.
         if timer := self._holders.pop(owner, None):
             timer.cancel()
         # Commits go next, unless holders are already waiting for the running ones to leave.

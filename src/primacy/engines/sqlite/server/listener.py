@@ -104,12 +104,10 @@ class Connection(asyncio.Protocol):
         self._close_timer: asyncio.TimerHandle | None = None
         self._silence: SilenceWatch
         self.client = ""
-        """The client's address."""
         self._user: User | None = None
-        """The user as of the login, with only the verifier of the password that was used."""
         self._may_expect_tls = False
         """Whether the client may be in its TLS handshake, where it cannot read a plain message."""
-        self._is_past_proxy_header = False
+        self._is_proxied = False
         """Whether the check for a PROXY header is over, even if there was none."""
         self._is_routed = False
         """Whether there was such a header, so that the client came through a router."""
@@ -140,7 +138,7 @@ class Connection(asyncio.Protocol):
         self._greet()
         self._may_expect_tls = self._listener.network.tls is not None
         loop = asyncio.get_running_loop()
-        self._login_timer = loop.call_later(self._listener.login_s, self._on_login_timeout)
+        self._login_timer = loop.call_later(self._listener.login_s, self._on_silence)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._transport = None
@@ -174,7 +172,7 @@ class Connection(asyncio.Protocol):
             return
         try:
             if self._head is not None:
-                data = self._consume_preamble(data)
+                data = self._behind_header(data)
             payloads = self._decoder.feed(data)
             if self._transport is None or self._transport.is_closing():
                 return
@@ -251,20 +249,21 @@ class Connection(asyncio.Protocol):
         if self._twin is not None and self._ticket:
             self._twin.end(branch, what, hint)
 
-    def _consume_preamble(self, data: bytes) -> bytes:
+    def _behind_header(self, data: bytes) -> bytes:
         """Consume any PROXY header and start TLS if asked. Returns the bytes left to decode."""
         if self._head is None:
             return data
         self._head += data
-        if not self._is_past_proxy_header:
+        if not self._is_proxied:
+            # This is the client's address and the header's length, or None if more bytes are
+            # needed.
             header = header_in(self._head)
-            if header is None:  # More bytes are needed.
+            if header is None:
                 return b""
-            client_address, header_bytes = header
-            self.client = client_address or self.client
-            self._is_routed = header_bytes > 0
-            self._head = self._head[header_bytes:]
-            self._is_past_proxy_header = True
+            self.client = header[0] or self.client
+            self._is_routed = header[1] > 0
+            self._head = self._head[header[1] :]
+            self._is_proxied = True
         if len(self._head) < SNIFF_BYTES:
             return b""
         rest, self._head = self._head, None
@@ -343,12 +342,10 @@ class Connection(asyncio.Protocol):
             raise Rejected("this server requires TLS", hint="Add ?tls_ca=PATH/ca.crt to the URL.")
         self._listener.check_login(login)
         verifier = self._listener.verifier_of(login.user)
-        certificate = identity_of(self._transport) if self._transport else None
+        holder = identity_of(self._transport) if self._transport else None
         # No password is needed if the server has no users, or if a client whose certificate is not
         # a user's gives no user name.
-        if verifier is None or (
-            certificate and certificate.kind is not Kind.USER and not login.user
-        ):
+        if verifier is None or (holder and holder.kind is not Kind.USER and not login.user):
             self._welcome(b"")
             return
         if not self._listener.has_current_users:
@@ -369,9 +366,9 @@ class Connection(asyncio.Protocol):
         user = self._listener.users.get(login.user) or (User(verifier) if verifier else None)
         transcript = login_transcript(greeting, login, challenge)
         signature = None
-        for candidate in user.verifiers if user else ():
-            if user and (matched := signature_for(candidate, proof.proof, transcript=transcript)):
-                signature, self._user = matched, User(candidate, user.is_read_only)
+        for each in user.verifiers if user else ():
+            if user and (matched := signature_for(each, proof.proof, transcript=transcript)):
+                signature, self._user = matched, User(each, user.is_read_only)
         if signature is None and not login.user:
             raise Rejected(
                 "this server requires a user name",
@@ -400,12 +397,12 @@ class Connection(asyncio.Protocol):
 
     def _on_attach(self, attach: Attach) -> None:
         """Join this direct connection to the session of a ticket, which can be used only once."""
-        routed = None if self._lacks_tls else self._listener.tickets.pop(attach.ticket, None)
-        if routed is None:
+        first = None if self._lacks_tls else self._listener.tickets.pop(attach.ticket, None)
+        if first is None:
             raise Rejected("unknown session ticket", hint="Log in instead.")
         if self._login_timer is not None:
             self._login_timer.cancel()
-        self._twin, self._session = routed, routed.share_session(self)
+        self._twin, self._session = first, first.share_session(self)
         self._listener.forget(self)  # The session counts once, and ends with its first connection.
         self._send(Welcome(b""))
 
@@ -413,7 +410,7 @@ class Connection(asyncio.Protocol):
         self._twin = twin
         return self._session
 
-    def _on_login_timeout(self) -> None:
+    def _on_silence(self) -> None:
         self._refuse(
             Branch.UNAVAILABLE,
             f"no login within {self._listener.login_s:.0f} s",
@@ -452,7 +449,7 @@ class SqlListener:
         self._spec = spec
         self.network = spec.network
         self._needs_login = users is not None or spec.network.requires_tls
-        self._user_table = UserTable(dict(users or {}), spec.user_changes_path)
+        self._table = UserTable(dict(users or {}), spec.user_changes_path)
         self.clients = AllowedClients(Path(spec.allowed_path) if spec.allowed_path else None)
         self._users_timer: asyncio.TimerHandle | None = None
         self._nonce = nonce
@@ -517,17 +514,17 @@ class SqlListener:
 
     @property
     def users(self) -> Mapping[str, User]:
-        return self._user_table.users
+        return self._table.users
 
     @property
     def has_current_users(self) -> bool:
-        return self._user_table.is_current
+        return self._table.is_current
 
     def connection_count(self) -> int:
         return len(self._connections)
 
     def _reload_users(self) -> None:
-        if self._user_table.reload():
+        if self._table.reload():
             for connection in self._connections.copy():
                 connection.check_user()
 

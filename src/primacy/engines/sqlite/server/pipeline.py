@@ -14,7 +14,7 @@ and the others run again. `spec.Limits` bounds the group and the queue.
 A request is either a *whole* transaction, or part of an *interactive* one, which holds the writer
 across several requests. The inbox has three queues: the waiting jobs, `held` for the interactive
 transaction, and `own`. A *quick* job is small enough for the event loop. A *directive* is a step of
-two-phase commit.
+two-phase commit. `_kept` is the table that keeps the results of requests with idempotency keys.
 """
 
 import asyncio
@@ -76,12 +76,12 @@ class Pipeline:
         self.is_prepared = False
         """A transaction across shards is prepared here, so no other client may write."""
         self._group = Group(committer, self.inbox)
-        self._idempotency = IdempotencyTable(
+        self._kept = IdempotencyTable(
             keep_s=committer.limits.requests_keep_s,
             clock=committer.clock,
             gate=self._writer.feature_gate,
         )
-        self._grace_timer: asyncio.TimerHandle | None = None
+        self._grace: asyncio.TimerHandle | None = None
         """The timer that rolls back the running transaction after `pause`."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="writer")
 
@@ -94,11 +94,11 @@ class Pipeline:
         """Refuse new transactions, and roll back the running one unless it ends in `grace_s`."""
         self.resume()
         self.inbox.pause(reason)
-        self._grace_timer = asyncio.get_running_loop().call_later(grace_s, self._abort, reason)
+        self._grace = asyncio.get_running_loop().call_later(grace_s, self._abort, reason)
 
     def resume(self) -> None:
-        if self._grace_timer is not None:
-            self._grace_timer.cancel()
+        if self._grace is not None:
+            self._grace.cancel()
         self.inbox.resume()
 
     def close(self, reason: str) -> None:
@@ -178,7 +178,6 @@ class Pipeline:
             if inbox.held:
                 if isinstance(stale := inbox.held.popleft(), Job):
                     stale.answer(expired(stale.request.number))
-            # A group stays open only while it has changes and further jobs can share its commit.
             elif group.is_open and (
                 inbox.own or not (inbox.waiting_count and group.changes) or group.is_due
             ):
@@ -229,7 +228,7 @@ class Pipeline:
         group = self._group
         first = jobs[0]
         has_keys = any(type(job.request) is Run and job.request.key for job in jobs)
-        needs_upkeep = has_keys and (self._idempotency.is_missing or self._idempotency.is_due)
+        needs_upkeep = has_keys and (self._kept.is_missing or self._kept.is_due)
         is_few = len(jobs) <= QUICK_JOBS_MAX and not needs_upkeep
         quick = is_few and all(is_quick(self._writer, job) for job in jobs)
         if group.is_open and not quick:  # It may take long, or roll the whole group back.
@@ -237,8 +236,7 @@ class Pipeline:
             await group.flush()
             return
         if not group.is_open:
-            # When one of these steps ends the call, it has answered the jobs or put them back.
-            if not committer.has_space(jobs) or (not quick and await self._run_vacuum_if_any(jobs)):
+            if not committer.has_space(jobs) or (not quick and await self._vacuum_among(jobs)):
                 return
             if not (quick or await self._load_temporary(jobs)):
                 return
@@ -278,7 +276,7 @@ class Pipeline:
             return stale
         return rejection_of(job, now_s)
 
-    async def _run_vacuum_if_any(self, jobs: list[Job]) -> bool:
+    async def _vacuum_among(self, jobs: list[Job]) -> bool:
         """If a job is VACUUM, run it alone, put the others back and return True.
 
         No group may be open.
@@ -309,21 +307,21 @@ class Pipeline:
     async def _run_whole(self, jobs: list[Job], *, quick: bool) -> None:
         """Run requests that are each a whole transaction."""
         group = self._group
-        earlier_answers = len(group.answers)
+        before = len(group.answers)
         try:
             await self.committer.call(partial(self._execute, jobs, quick=quick), is_quick=quick)
         except (GroupLost, apsw.Error) as error:
             # These jobs have no answer yet. The first of them has caused the error.
-            unanswered = jobs[len(group.answers) - earlier_answers :]
+            left = jobs[len(group.answers) - before :]
             if not self.inbox.is_aborting:
-                culprit = unanswered.pop(0)
+                culprit = left.pop(0)
                 culprit.answer(self._failure(culprit, error))
-            self.inbox.put_back(unanswered)
+            self.inbox.put_back(left)
             await group.abandon()
             if is_damage(error):
                 raise
         else:
-            self.inbox.put_back(jobs[len(group.answers) - earlier_answers :])
+            self.inbox.put_back(jobs[len(group.answers) - before :])
 
     def _execute(self, jobs: list[Job], *, quick: bool) -> None:
         """Run jobs and add them to the group, until it is full. The rest are left unanswered."""
@@ -354,7 +352,7 @@ class Pipeline:
                 result = participant.resolve(writer, job, self.committer.clock.wall_s())
                 change = writer.change()
             else:
-                result, change = run_alone(writer, run, self._idempotency)
+                result, change = run_alone(writer, run, self._kept)
         except ERRORS as error:
             if isinstance(error, GroupLost) or is_damage(error):
                 raise
@@ -370,13 +368,12 @@ class Pipeline:
     async def _maintain_keys(self, jobs: list[Job]) -> bool:
         """Create or trim the idempotency table, first in a group. On failure, fail the jobs."""
 
-        def create_or_trim() -> None:
+        def work() -> None:
             with self._writer.transaction():
-                table = self._idempotency
-                (table.prepare if table.is_missing else table.forget)(self._writer)
+                (self._kept.prepare if self._kept.is_missing else self._kept.forget)(self._writer)
 
         try:
-            await self.committer.worker.run(create_or_trim)
+            await self.committer.worker.run(work)
         except ERRORS as error:
             await self._group.abandon()
             for job in jobs:
@@ -386,8 +383,9 @@ class Pipeline:
             return False
         if (change := self._writer.change()) is not None:
             self._group.changes.append(change)
-        else:  # Nothing has changed, so an earlier group has committed the table. Record that.
-            self._idempotency.is_prepared()
+        else:  # An earlier group has committed the table.
+            # This call records that the table exists.
+            self._kept.is_prepared()
         return True
 
 

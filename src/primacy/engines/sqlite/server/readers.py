@@ -75,10 +75,10 @@ class Reader:
         settings: StorageSettings,
         guarded: Callable[[], frozenset[str]] = frozenset,
     ) -> None:
-        self._authorizer = Authorizer(guarded)
+        self._rules = Authorizer(guarded)
         with opening(path):
-            self.connection = open_reader(path, settings, rules=self._authorizer)
-        self.client = ClientContext(self.connection, self._authorizer, settings, is_reader=True)
+            self.connection = open_reader(path, settings, rules=self._rules)
+        self.client = ClientContext(self.connection, self._rules, settings, is_reader=True)
         self._cursor: apsw.Cursor | None = None
         self.work: Future[Page] | None = None
         """The query that is queued or running in a thread, if any."""
@@ -122,8 +122,8 @@ class Reader:
             explain_loss(error, self.client.temporary)
             raise
         except apsw.CorruptError as error:
-            blames_function = "non-deterministic" in str(error) or "unsafe use" in str(error)
-            if not (self.is_private and blames_function):
+            is_function = "non-deterministic" in str(error) or "unsafe use" in str(error)
+            if not (self.is_private and is_function):
                 raise
             raise Rejected(
                 f"this connection has changed a function that the schema uses: {error}",
@@ -136,7 +136,7 @@ class Reader:
         if run.describe:
             self.connection.execute(_CHECK_SCHEMA)
             sql = run.statements[0].sql
-            return Page([], description=describe(self.connection, self._authorizer, sql))
+            return Page([], description=describe(self.connection, self._rules, sql))
         page = Page([])
         for statement in run.statements:
             if len(statement.rows) > 1:
@@ -210,7 +210,7 @@ class Reader:
 
         is_prepared = False
 
-        def refuse_second_statement(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+        def check_alone(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
             nonlocal is_prepared
             is_prepared = True
             if not is_blank(text) and not is_blank(sql[len(text) :]):
@@ -218,8 +218,8 @@ class Reader:
             return True
 
         self._cursor = cursor = self.connection.cursor()
-        cursor.exec_trace = refuse_second_statement
-        self._authorizer.refusal = None
+        cursor.exec_trace = check_alone
+        self._rules.refusal = None
         try:
             try:
                 cursor.execute(sql, parameters, can_cache=not is_explain)
@@ -231,9 +231,9 @@ class Reader:
                 cursor.execute(sql, parameters, can_cache=not is_explain)
             described: Sequence[tuple[str, str | None]] = cursor.get_description()
         except apsw.AuthError as error:
-            raise self._authorizer.explain(error) from None
+            raise self._rules.explain(error) from None
         except apsw.ExecutionCompleteError:  # There are no rows to take the columns from.
-            facts = prepare(self.connection, self._authorizer, sql, parameters)
+            facts = prepare(self.connection, self._rules, sql, parameters)
             described = list(zip(facts.columns, facts.types, strict=True))
         page = self.more()
         if described:
@@ -250,17 +250,15 @@ class Readers:
         self._settings = settings
         self._count = count
         self._threads = ThreadPoolExecutor(max_workers=count, thread_name_prefix="reader")
-        self._guarded_tables = GuardedTables(partial(open_own_reader, path, settings))
-        self._free = [Reader(path, settings, self._guarded_tables)]
+        self._guarded = GuardedTables(partial(open_own_reader, path, settings))
+        self._free = [Reader(path, settings, self._guarded)]
         self._all = set(self._free)
-        """Every open connection: the free ones, the reserved ones and those in use."""
         self._reserved: dict[object, Reader] = {}
-        """The idle private connections by their session, oldest first."""
         self.fence = FenceReader(path, settings)
         """Reads the shard's fence, against which a sharded client's version of the map is
         checked."""
         self.quick = QuickReader(
-            open_reader(path, settings, rules=Authorizer(self._guarded_tables)),
+            open_reader(path, settings, rules=Authorizer(self._guarded)),
             budget_s=0.001,
             value_bytes_max=16 << 10,
             values_max=1000,
@@ -272,9 +270,7 @@ class Readers:
         free = self._free
         reader = self._reserved.pop(owner, None)
         if reader is None:
-            reader = (
-                free.pop() if free else Reader(self._path, self._settings, self._guarded_tables)
-            )
+            reader = free.pop() if free else Reader(self._path, self._settings, self._guarded)
         reader.owner = owner
         self._all.add(reader)
         return reader
@@ -324,7 +320,6 @@ class Readers:
     def _reserve(self, reader: Reader) -> None:
         """Keep a private connection for its session's next query, or close it."""
         like = reader.client.stubs.like
-        # After `case_sensitive_like` has been turned off, a shared connection serves just as well.
         if reader.owner in self._reserved or (like.is_replaced and not like.is_case_sensitive):
             self._discard(reader)
             return
@@ -366,5 +361,5 @@ class Readers:
             reader.close()
         self.fence.close()
         self.quick.close()
-        self._guarded_tables.close()
+        self._guarded.close()
         self._threads.shutdown()

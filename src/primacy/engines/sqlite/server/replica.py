@@ -106,7 +106,7 @@ class Replica:
         self._apply_until = 0
         """The last index to apply, or 0 for no limit."""
         self._delay_s = delay_s
-        self._due_index = 0
+        self._due = 0
         """The last record whose delay is over."""
         self._heartbeat = 0
         """The newest heartbeat that the applier thread has seen."""
@@ -116,8 +116,8 @@ class Replica:
         self._apply_timer: asyncio.TimerHandle | None = None
         self._as_of_s = -math.inf
         """When the primary last had nothing beyond what is applied here."""
-        self._wake_applier = asyncio.Event()
-        self._stopped = asyncio.Event()
+        self._is_more = asyncio.Event()
+        self._is_over = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
         self._applying: asyncio.Task[None] | None = None
 
@@ -130,7 +130,7 @@ class Replica:
         """Open the database. Raises `Rejected` if it is unusable or does not match the log."""
         try:
             with opening(path):
-                self._applier = await self._thread.run(lambda: self._open_applier(path, settings))
+                self._applier = await self._thread.run(lambda: self._opened(path, settings))
         except BaseException:
             self._thread.close()
             raise
@@ -157,7 +157,7 @@ class Replica:
     def limit(self, apply_until: int) -> None:
         """Set the last index to apply, or 0 for no limit. Applied records are not undone."""
         self._apply_until = apply_until
-        self._wake_applier.set()
+        self._is_more.set()
 
     async def hold(self, until: int, for_s: float) -> None:
         """Apply nothing beyond `until`, or beyond the batch in progress, for a short time.
@@ -165,19 +165,19 @@ class Replica:
         An `until` of 0 stands for what is applied now, and a `for_s` of 0 only ends an earlier
         hold.
         """
-        self._end_hold()
+        self._release()
         if for_s > 0:
             self._held_at = until or self._applied.index
             loop = asyncio.get_running_loop()
-            self._hold_timer = loop.call_later(min(for_s, HOLD_MAX_S), self._end_hold)
+            self._hold_timer = loop.call_later(min(for_s, HOLD_MAX_S), self._release)
             # This returns once the batch in progress has ended.
             await self._thread.run(lambda: None)
 
-    def _end_hold(self) -> None:
+    def _release(self) -> None:
         if self._hold_timer is not None:
             self._hold_timer.cancel()
         self._held_at = 0
-        self._wake_applier.set()
+        self._is_more.set()
 
     def acknowledge(self, *, wanted: bool) -> None:
         """Turn acknowledgements on or off. They stay off during a temporary error."""
@@ -208,7 +208,7 @@ class Replica:
         try:
             await self.receiver.stop()
         finally:
-            self._stopped.set()
+            self._is_over.set()
             if self._applying is not None:
                 self._applying.cancel()
             tasks = [each for each in (self._receiving, self._applying) if each is not None]
@@ -243,12 +243,12 @@ class Replica:
             self._apply_timer.cancel()
             self._apply_timer = None
         self._next_apply_s = self._clock.now_s() + APPLY_EVERY_S
-        self._wake_applier.set()
+        self._is_more.set()
 
     def confirm(self, epoch: Epoch) -> None:
         """Record that an upstream in `epoch` found this log to be a prefix of its own."""
         self._confirmed_epoch = epoch
-        self._wake_applier.set()
+        self._is_more.set()
 
     @property
     def applied(self) -> Point:
@@ -256,9 +256,9 @@ class Replica:
 
     def staleness_s(self) -> float | None:
         """An upper bound on the age of the readable data, across all hops. None if unknown."""
-        if (last_report := self.receiver.source_end_as_of) is None or self.trouble:
+        if (heard := self.receiver.source_end_as_of) is None or self.trouble:
             return None
-        source_end, as_of_s = last_report
+        source_end, as_of_s = heard
         if self._applied.index >= source_end.index:
             self._as_of_s = as_of_s
         age_s = self._clock.now_s() - self._as_of_s
@@ -269,15 +269,15 @@ class Replica:
         try:
             async with self.receiver:
                 is_ready.set()
-                await self._stopped.wait()
+                await self._is_over.wait()
         except* (PrimacyError, OSError) as errors:
-            self._on_broken(str(_first_error(errors)))
+            self._on_broken(str(_first_of(errors)))
 
     async def _keep_applying(self, applier: Applier) -> None:
         """Apply records as they come. `Unavailable` is retried, and other errors are final."""
         while not self.must_clone:
-            await self._wake_applier.wait()
-            self._wake_applier.clear()
+            await self._is_more.wait()
+            self._is_more.clear()
             try:
                 if self._delay_s:
                     await self._find_due()
@@ -291,32 +291,29 @@ class Replica:
                     self.receiver.applied(self._applied)
                     self._resume_applying()
             except Unavailable as error:
-                await self._pause_before_retry(error)
+                await self._wait(error)
             except (PrimacyError, apsw.Error, OSError) as error:
                 await self._give_up(error)
 
     def set_delay(self, delay_s: int) -> None:
         """Change the apply delay. Records that were due but are not yet applied wait for it too."""
         self._delay_s = delay_s
-        self._due_index, self._arrivals = 0, None
-        self._wake_applier.set()
+        self._due, self._arrivals = 0, None
+        self._is_more.set()
 
     async def _find_due(self) -> None:
-        """On a delayed replica, advance `_due_index` to the last record whose delay is over."""
+        """On a delayed replica, advance `_due` to the last record that has waited long enough."""
         await self._clock.sleep(DELAY_POLL_S)
         delay_s = self._delay_s
-        committed_by_s = self._clock.wall_s() - delay_s
+        by_s = self._clock.wall_s() - delay_s
         self._arrivals = self._arrivals or Arrivals(self._delay_s)
         # A record is due by its commit time, or at the latest once it has been here for the delay.
         waited_out = self._arrivals.waited_out(self._log.durable.index, self._clock.now_s())
-        after = max(self._due_index, self._applied.index, waited_out)
-        due = await self._thread.run(
-            lambda: last_committed_by(self._log, committed_by_s, after=after)
-        )
-        # The result is void if the delay was changed meanwhile.
-        self._due_index = due if delay_s == self._delay_s else 0
-        if self._due_index < self._log.durable.index:
-            self._wake_applier.set()
+        after = max(self._due, self._applied.index, waited_out)
+        due = await self._thread.run(lambda: last_committed_by(self._log, by_s, after=after))
+        self._due = due if delay_s == self._delay_s else 0
+        if self._due < self._log.durable.index:
+            self._is_more.set()
 
     async def _apply_group(self, applier: Applier) -> Point:
         self.is_applying = True
@@ -327,14 +324,14 @@ class Replica:
 
     def _may_apply(self) -> bool:
         is_confirmed = self._confirmed_epoch == self._epoch
-        return is_confirmed and self._applied.index < self._apply_limit()
+        return is_confirmed and self._applied.index < self._wanted()
 
-    def _apply_limit(self) -> int:
+    def _wanted(self) -> int:
         """The last index that may be applied now, given any delay, limit or hold."""
-        durable = self._due_index if self._delay_s else self._log.durable.index
+        durable = self._due if self._delay_s else self._log.durable.index
         return min(durable, self._apply_until or durable, self._held_at or durable)
 
-    def _open_applier(self, path: Path, settings: StorageSettings) -> Applier:
+    def _opened(self, path: Path, settings: StorageSettings) -> Applier:
         """Open the database and check it against the log, in the applier thread."""
         applier = Applier(path, settings)
         try:
@@ -346,7 +343,7 @@ class Replica:
 
     def _apply_some(self, applier: Applier) -> Point:
         """Apply one batch, in the applier thread."""
-        records = applier.advance(self._log, until=self._apply_limit(), bytes_max=GROUP_BYTES)
+        records = applier.advance(self._log, until=self._wanted(), bytes_max=GROUP_BYTES)
         kinds = {header.kind for header, _ in records}
         self._had_data = Kind.PART in kinds or not DATA.isdisjoint(kinds)
         if Kind.CHECKPOINT in kinds:
@@ -362,11 +359,11 @@ class Replica:
         self._report_failure("sql-apply-stopped", str(error))
         await self.receiver.stop()
 
-    async def _pause_before_retry(self, error: Unavailable) -> None:
+    async def _wait(self, error: Unavailable) -> None:
         if not self.trouble:
             self._report_failure("sql-apply-waits", str(error))
         await self._clock.sleep(AGAIN_S)
-        self._wake_applier.set()
+        self._is_more.set()
 
     def _report_failure(self, event: str, reason: str) -> None:
         self.trouble = reason
@@ -382,7 +379,7 @@ class Replica:
             self.receiver.acknowledge(wanted=self._acknowledges)
 
 
-def _first_error(errors: BaseException) -> BaseException:
+def _first_of(errors: BaseException) -> BaseException:
     while isinstance(errors, BaseExceptionGroup):
         errors = errors.exceptions[0]
     return errors

@@ -33,7 +33,7 @@ def framed(answer: FromServer) -> bytes:
     except Rejected as error:  # A row with several large values can exceed the frame limit.
         # The number 0 marks an error that ends the connection.
         number = answer.number if isinstance(answer, Done | Failure) else 0
-        is_in_transaction = isinstance(answer, Done) and answer.is_in_transaction
+        is_in = isinstance(answer, Done) and answer.is_in_transaction
         return frame_of(
             Failure(
                 number,
@@ -41,7 +41,7 @@ def framed(answer: FromServer) -> bytes:
                 f"a row is too large: {error.what}",
                 "Read large values one at a time.",
                 kind=Kind.DATA,
-                is_in_transaction=is_in_transaction,
+                is_in_transaction=is_in,
             )
         )
 
@@ -59,10 +59,9 @@ def check_controls(run: Run, *, is_in_write: bool) -> None:
         control = control_of(each.sql)
         if control is None or run.describe:
             continue
-        kind, _ = control
-        if kind in (Control.BEGIN, Control.COMMIT, Control.ROLLBACK):
+        if control[0] in (Control.BEGIN, Control.COMMIT, Control.ROLLBACK):
             raise Rejected(
-                f"{kind.value.upper()} cannot be sent as a statement",
+                f"{control[0].value.upper()} cannot be sent as a statement",
                 hint="Use Run.begin and the End message.",
             )
         if not is_in_write and run.begin is not Access.WRITE:

@@ -1,25 +1,24 @@
 """Serves one authenticated client, answering its requests in order.
 
-Queries go to a reader and everything else to the write pipeline. When the client disconnects,
-its transaction is rolled back and its queued request is withdrawn. A primary checks the
-deadline page before each response.
+Queries go to a reader and everything else to the write pipeline. When the client disconnects, its
+transaction is rolled back and its queued request is withdrawn. A primary checks the deadline page
+before each response.
 
-`_open_access` says which kind of transaction is open. In a read transaction the session keeps a
-reader's snapshot, and in a write transaction it holds the server's only writer. A *deferred*
-transaction can change between the two (`deferred.py`). A request ends in `_answer`, which
-starts the next one.
+`_is_in` says which kind of transaction is open. In a read transaction the session keeps a reader's
+snapshot, and in a write transaction it holds the server's only writer. A *deferred* transaction can
+change between the two (`deferred.py`). A request ends in `_answer`, which starts the next one.
 
 A *directive* is a pseudo-statement of a sharded client, such as `PRIMACY PREPARE`. Its *fence*
-refuses an outdated shard map, and its *gate* holds back commits across shards during a
-snapshot.
+refuses an outdated shard map, and its *gate* holds back commits across shards during a snapshot.
 
 `state.pipeline` is None unless this server is a primary that accepts writes, and
-`state.may_answer()` checks a primary's lease. In a `Done`, the arguments `0, -1, 0` mean that
-there is no cursor, no count of changed rows and no inserted rowid.
+`state.may_answer()` checks a primary's lease. In a `Done`, the arguments `0, -1, 0` mean that there
+is no cursor, no count of changed rows and no inserted rowid.
 
 A *job* is a request that has been queued for the writer, and a *task* runs one that needs no
-writer. The pipeline's `inbox.put` queues a job behind other clients. `inbox.put_held` is for
-the client that holds the writer, and `Left` there rolls its transaction back.
+writer. The pipeline's `inbox.put` queues a job behind other clients. `inbox.put_held` is for the
+client that holds the writer, and `Left` there rolls its transaction back. `_own` has what the
+client expects of a connection of its own: its pragmas, temporary tables and functions.
 """
 
 import asyncio
@@ -110,7 +109,7 @@ class SessionContext:
 
 
 _NONE, _WRITE, _READ = Access.NONE, Access.WRITE, Access.READ
-"""These aliases are for speed, because looking up an enum member is slow in Python 3.11."""
+"""Looking up an enum member takes as long as several other operations in Python 3.11."""
 
 
 class Session:
@@ -129,10 +128,8 @@ class Session:
         self.client = client
         self._context = context
         self._queue = RequestQueue()
-        self._client_state = ClientState(
-            context.state, context.clock, self._send_interim, version=version
-        )
-        self._open_access = _NONE
+        self._own = ClientState(context.state, context.clock, self._send_interim, version=version)
+        self._is_in = _NONE
         self._pipeline: Pipeline | None = None
         """The pipeline of the open write transaction."""
         self._job: Job | None = None
@@ -145,10 +142,10 @@ class Session:
         self._is_deciding = False
         """The open transaction has inserted a commit row, which decides a commit across shards."""
         self._gate: Gate | None = None
-        """The gate that this session holds or waits for."""
+        """The gate that it holds or waits for."""
         self._lock_timer: asyncio.TimerHandle | None = None
         self._wants_progress = False
-        # A client that has reconnected uses the nonce to name the session that it has abandoned.
+        # By this, a client that has reconnected names the session that it has abandoned.
         self._nonce = nonce
         context.sessions.add(nonce, self._end_as_abandoned)
 
@@ -159,7 +156,7 @@ class Session:
             self._context.state.turn_to(self)
         if type(message) is Run and self._queue.admit_at_once(message):
             if not (message.is_read and self._read_quickly(message)):
-                self._begin_request(message)
+                self._begin(message)
         else:
             self._on_other_message(message)
 
@@ -167,12 +164,12 @@ class Session:
         match message:
             case Run() | End() | Fetch() | Settle():
                 if self._queue.put(message):
-                    self._begin_next()
+                    self._next()
                 else:
                     self.client.cut(f"more than {WAITING_MAX} requests wait for their answers")
             case Return():
-                if self._client_state.calls is not None:
-                    self._client_state.calls.on_return(message)
+                if self._own.calls is not None:
+                    self._own.calls.on_return(message)
             case Cancel():
                 self._cancel(message.number)
             case CloseCursor() if self._queue.current is None and not self._queue.pending:
@@ -187,7 +184,7 @@ class Session:
         """Suspend requests while the client is not reading its responses, or resume them."""
         self._queue.is_suspended = is_slow
         if not is_slow:
-            self._begin_next()
+            self._next()
 
     @property
     def last_received(self) -> int:
@@ -201,8 +198,7 @@ class Session:
         job, reader = self._job, self._cursor.reader
         is_reading = reader is not None and reader.work is not None and reader.work.running()
         # A query is alive while its reader runs, and a job while the writer advances.
-        is_alive = is_reading if job is None else is_writer_advancing
-        if is_alive:
+        if is_reading if job is None else is_writer_advancing:
             if job is not None and isinstance(job.request, Run):
                 job.deadline_s = self._context.clock.now_s() + job.request.within_ms / 1000
             self._send_interim(frame_of(Progress()))
@@ -210,7 +206,7 @@ class Session:
     def leave(self) -> None:
         """Cancel all work after the client has disconnected."""
         self._queue.close()
-        self._client_state.leave()
+        self._own.leave()
         if self._job is not None:
             self._job.is_withdrawn = True
         else:
@@ -233,21 +229,21 @@ class Session:
 
     # Dispatching
 
-    def _begin_next(self) -> None:
+    def _next(self) -> None:
         if (request := self._queue.take()) is not None:
-            self._begin_request(request)
+            self._begin(request)
 
     def _read_quickly(self, run: Run) -> bool:
         """Answer a short query on the event loop. Returns False if it needs a reader."""
-        if self._open_access is not _NONE or run.begin is not _NONE or self._cursor.number:
+        if self._is_in is not _NONE or run.begin is not _NONE or self._cursor.number:
             return False
-        if affects_queries(self._client_state.state):
+        if affects_queries(self._own.state):
             return False
         if (done := quick_answer(run, self._context.readers, self._context.state)) is not None:
             self.client.send(framed(done))
         return done is not None
 
-    def _begin_request(self, request: Request) -> None:
+    def _begin(self, request: Request) -> None:
         self._queue.current = request
         self._map_version = self._lock_timeout_ms = 0
         self._cursor.stop_timer()
@@ -260,7 +256,7 @@ class Session:
     def _dispatch(self, request: Request) -> None:
         if isinstance(request, Run):
             self._wants_progress = request.wants_progress
-            self._client_state.on_request(request, is_in_transaction=self._open_access is not _NONE)
+            self._own.on_request(request, is_in_transaction=self._is_in is not _NONE)
             if request.statements and request.statements[0].sql.startswith(shards.DIRECTIVE):
                 self._run_directive(request)
             else:
@@ -287,33 +283,31 @@ class Session:
             return
         self._context.readers.fence.require_support()
         if directive in DIRECTIVES:
-            self._run_gate_directive(run, directive)
+            self._run_barrier_step(run, directive)
         elif directive != shards.ACKS:
-            name = directives.transaction_name(run, is_in=self._open_access)
+            name = directives.transaction_name(run, is_in=self._is_in)
             is_prepare = directive == shards.PREPARE
             self._submit(End(run.number, is_commit=True) if is_prepare else run, directive, name)
         elif pipeline := self._pipeline or pipeline:
-            is_in_transaction = self._open_access is not _NONE
-            self._answer(
-                Done(run.number, ["acks"], [(pipeline.acks,)], 0, -1, 0, "", is_in_transaction)
-            )
+            is_in = self._is_in is not _NONE
+            self._answer(Done(run.number, ["acks"], [(pipeline.acks,)], 0, -1, 0, "", is_in))
         else:
             self._answer(not_primary(self._context.state, run.number))
 
-    def _run_gate_directive(self, run: Run, directive: str) -> None:
+    def _run_barrier_step(self, run: Run, directive: str) -> None:
         """Run a directive with which a client takes matching snapshots of shards (`gate.py`).
 
         LOCK closes the gate, and SNAPSHOT opens a read transaction and returns the names of the
         prepared transactions. The others return a value and the gate's stamp. UNLOCK also opens the
         gate, and returns no row if this session no longer held it.
         """
-        directives.check_alone(run, is_in=self._open_access)
+        directives.check_alone(run, is_in=self._is_in)
         self._cursor.close()
         pipeline = self._context.state.pipeline
 
         def answer(rows: list[Row]) -> None:
             columns = ["name"] if directive == SNAPSHOT else ["value", "stamp"]
-            self._answer(Done(run.number, columns, rows, 0, -1, 0, "", self._open_access is _READ))
+            self._answer(Done(run.number, columns, rows, 0, -1, 0, "", self._is_in is _READ))
 
         def on_locked(is_locked: bool) -> None:  # noqa: FBT001 - a callback has no keywords.
             return answer([]) if is_locked else self._answer(directives.lock_timeout(run.number))
@@ -325,14 +319,14 @@ class Session:
             pipeline.gate.lock(self, on_locked)
         elif directive == SNAPSHOT:
             reader = self._cursor.take_reader()
-            self._client_state.data_version()
+            self._own.data_version()
             try:
                 prepared = directives.open_snapshot(reader.connection)
             except ERRORS as error:
                 self._cursor.close()
                 self._fail(error)
             else:
-                self._open_access = _READ
+                self._is_in = _READ
                 answer(prepared)
         else:
             stamp = pipeline.gate.stamp
@@ -345,7 +339,7 @@ class Session:
         This is checked after a query has its snapshot, which is then no newer than the fence.
         """
         fence, version = self._context.readers.fence, self._map_version
-        is_checked = version != 0 and self._open_access is _NONE
+        is_checked = version != 0 and self._is_in is _NONE
         return is_checked and not fence.admits(version, self._context.state.applied)
 
     def _run(self, run: Run) -> None:
@@ -354,12 +348,12 @@ class Session:
             return
         if self._is_read_only and run.begin is _WRITE and (run.is_read or may_read(run)):
             run = replace(run, begin=_READ)  # BEGIN gives this user a snapshot.
-        check_controls(run, is_in_write=self._open_access is _WRITE)
-        if self._open_access is _NONE and run.begin is _NONE:
+        check_controls(run, is_in_write=self._is_in is _WRITE)
+        if self._is_in is _NONE and run.begin is _NONE:
             self._run_alone(run)
             return
-        check_begin(run, is_in=self._open_access)
-        if _READ in (self._open_access, run.begin):
+        check_begin(run, is_in=self._is_in)
+        if _READ in (self._is_in, run.begin):
             self._start(self._read(run))
         else:
             self._is_deciding = any(s.sql.startswith(directives.COMMIT_ROW) for s in run.statements)
@@ -375,9 +369,9 @@ class Session:
             self._submit(run)
 
     def _end(self, end: End) -> None:
-        if self._open_access is _NONE:
+        if self._is_in is _NONE:
             raise Rejected("no transaction is open", hint="Run BEGIN first.")
-        if self._open_access is not _WRITE:
+        if self._is_in is not _WRITE:
             self._end_read(end.number)
         elif self._is_deciding and end.is_commit and self._pipeline is not None:
             self._pipeline.gate.enter(partial(self._commit_decision, end, self._pipeline.gate))
@@ -388,7 +382,7 @@ class Session:
         """Submit a commit that the gate has admitted, and leave the gate when it is answered."""
 
         def answered(answer: Answer) -> None:
-            self._on_writer_answer(answer)
+            self._answered(answer)
             gate.leave()
 
         self._submit(end)
@@ -403,7 +397,7 @@ class Session:
         Only a primary that takes writes knows what has become of the writes of earlier epochs.
         """
         state = self._context.state
-        if self._open_access is not _NONE:
+        if self._is_in is not _NONE:
             raise Rejected("a transaction cannot wait for other sessions", hint="End it first.")
         if state.pipeline is not None:
             await self._context.sessions.settle(settle.sessions, within_s=settle.within_ms / 1000)
@@ -421,7 +415,7 @@ class Session:
         Returns False for any other request, which the caller then runs as usual.
         """
         if not run.is_deferred:
-            if self._open_access is _READ:
+            if self._is_in is _READ:
                 raise Conflict(LOCK_RELEASED, hint="Take it, and check the earlier reads.")
             self._end_deferral()
             return False
@@ -430,11 +424,11 @@ class Session:
             self._deferred = DeferredSnapshot(self._cursor, context.readers, context.state)
             self._deferred.count_commits()
         # A move is a request without statements that begins the other kind of transaction.
-        if run.statements or {self._open_access, run.begin} != {_READ, _WRITE}:
+        if run.statements or {self._is_in, run.begin} != {_READ, _WRITE}:
             return False
         if run.begin is _WRITE and not self._is_read_only:
             self._deferred.keep()
-            self._open_access = _NONE
+            self._is_in = _NONE
         self._submit(run)
         return True
 
@@ -443,9 +437,9 @@ class Session:
 
         Any other transaction would be rolled back. `last` is its last request on the writer.
         """
-        if self._deferred is None or self._open_access is not _WRITE or self._job is not None:
+        if self._deferred is None or self._is_in is not _WRITE or self._job is not None:
             return
-        self._open_access, self._pipeline = _READ, None
+        self._is_in, self._pipeline = _READ, None
         if last.begin is _READ and self._deferred.restore():
             self._cursor.start_timer(self._expire_read, is_deferred=True)
         else:
@@ -466,12 +460,12 @@ class Session:
         """
         wanted_writer = isinstance(self._queue.current, Run) and self._queue.current.begin is _WRITE
         is_turned_away = isinstance(answer, Failure) and answer.branch is Branch.UNAVAILABLE
-        if wanted_writer and is_turned_away and self._open_access is _NONE and deferred.restore():
-            self._open_access = _READ
+        if wanted_writer and is_turned_away and self._is_in is _NONE and deferred.restore():
+            self._is_in = _READ
             return replace(answer, is_in_transaction=True)
-        if self._open_access is _NONE:
+        if self._is_in is _NONE:
             self._end_deferral()
-        elif self._open_access is _WRITE and wanted_writer:
+        elif self._is_in is _WRITE and wanted_writer:
             deferred.count_commits()
         if isinstance(answer, Done):
             return replace(answer, commit_count=deferred.commit_count)
@@ -490,7 +484,7 @@ class Session:
             raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         self._cursor.close()
         state = self._context.state
-        pipeline = self._pipeline if self._open_access is _WRITE else state.pipeline
+        pipeline = self._pipeline if self._is_in is _WRITE else state.pipeline
         if pipeline is None or not state.may_answer():
             self._abandon_transaction()
             self._answer(not_primary(self._context.state, request.number))
@@ -498,15 +492,15 @@ class Session:
         # COMMIT and ROLLBACK have no time limit of their own.
         within_s = request.within_ms / 1000 if isinstance(request, Run) else 86_400.0
         deadline_s = self._context.clock.now_s() + within_s
-        job = Job(request, deadline_s, self._on_writer_answer, self)
+        job = Job(request, deadline_s, self._answered, self)
         job.map_version = self._map_version
         job.directive = directive
         job.transaction = name
-        self._client_state.equip(job)
+        self._own.equip(job)
         job.begins = type(request) is Run and request.begin is _WRITE
         if self._deferred is not None and type(request) is Run:
             job.on_release = partial(self._release_writer, request)
-        if self._open_access is _WRITE:
+        if self._is_in is _WRITE:
             is_taken = pipeline.inbox.put_held(job)
         else:
             is_taken = pipeline.inbox.put(job)
@@ -527,20 +521,20 @@ class Session:
         """Roll back any open transaction after the writer has become unavailable."""
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
-        self._open_access = _NONE
+        self._is_in = _NONE
         self._pipeline = None
 
-    def _on_writer_answer(self, answer: Answer) -> None:
+    def _answered(self, answer: Answer) -> None:
         """Handle the pipeline's response, on the event loop."""
-        self._client_state.on_answer(self._job, answer)
+        self._own.on_answer(self._job, answer)
         if self._lock_timer is not None:
             self._lock_timer.cancel()
         self._job = self._lock_timer = None
         if self._queue.is_closed:
             self._context.sessions.remove(self._nonce)
-        is_in_transaction = answer.is_in_transaction
-        self._open_access = _WRITE if is_in_transaction else _NONE
-        if not is_in_transaction:
+        is_in = answer.is_in_transaction
+        self._is_in = _WRITE if is_in else _NONE
+        if not is_in:
             self._pipeline = None
         if isinstance(answer, Done) and answer.rows:
             rows = self._cursor.first_page_of(answer.rows)
@@ -550,9 +544,9 @@ class Session:
     # Reads
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:  # Any: as in `SessionContext.spawn`.
-        self._task = self._context.spawn(self._await_read(work))
+        self._task = self._context.spawn(self._carry(work))
 
-    async def _await_read(
+    async def _carry(
         self, work: Coroutine[Any, Any, None]
     ) -> None:  # Any: as in `SessionContext.spawn`.
         """Await the work of a read, and turn its error into the response."""
@@ -570,30 +564,23 @@ class Session:
         number, state = run.number, self._context.state
         deadline_s = self._context.clock.now_s() + run.within_ms / 1000
         self._close_cursor()
-        if self._open_access is not _READ:
+        if self._is_in is not _READ:
             state.check_fresh(run.fresh_ms)
             await state.wait_for(run.after, deadline_s=deadline_s)
         reader = self._cursor.take_reader()
         token = state.token()
-        client_state = self._client_state
-        version = client_state.data_version(is_on_snapshot=self._open_access is _READ)
+        own = self._own
+        version = own.data_version(is_on_snapshot=self._is_in is _READ)
         self._queue.check_wanted(number)
         if run.begin is _READ:
-            self._open_access = _READ
-        reader.enter(
-            client_state.state,
-            version,
-            client_state.calls,
-            is_in_transaction=self._open_access is _READ,
-        )
+            self._is_in = _READ
+        reader.enter(own.state, version, own.calls, is_in_transaction=self._is_in is _READ)
         try:
             page = await self._context.readers.call(
-                reader,
-                partial(reader.run, run, client_state.temporary),
-                within_s=run.within_ms / 1000,
+                reader, partial(reader.run, run, own.temporary), within_s=run.within_ms / 1000
             )
         except apsw.ReadOnlyError as error:
-            if run.is_read or self._open_access is _READ:
+            if run.is_read or self._is_in is _READ:
                 raise Rejected(
                     "cannot write in a read-only transaction or request",
                     hint="Send it outside of a read-only transaction.",
@@ -601,8 +588,8 @@ class Session:
             self._queue.check_wanted(number)
             self._submit(run)
             return
-        if reader.client.state != client_state.state:
-            client_state.state = reader.client.state
+        if reader.client.state != own.state:
+            own.state = reader.client.state
         self._send_page(number, page, token)
 
     async def _read_feed(self, feed: FeedServer, run: Run) -> None:
@@ -614,7 +601,7 @@ class Session:
 
     def _end_read(self, number: int) -> None:
         self._cursor.close()
-        self._open_access = _NONE
+        self._is_in = _NONE
         self._answer(Done(number, None, [], 0, -1, 0, "", is_in_transaction=False))
 
     def _send_page(self, number: int, page: Page, token: str) -> None:
@@ -627,8 +614,8 @@ class Session:
         else:
             self._cursor.open()
         cursor = self._cursor.number
-        is_in_transaction = self._open_access is not _NONE
-        done = Done(number, page.columns, page.rows, cursor, -1, 0, token, is_in_transaction)
+        is_in = self._is_in is not _NONE
+        done = Done(number, page.columns, page.rows, cursor, -1, 0, token, is_in)
         self._answer(replace(done, types=page.types, description=page.description))
 
     async def _fetch(self, fetch: Fetch) -> None:
@@ -636,15 +623,15 @@ class Session:
         self._send_page(fetch.number, await self._cursor.fetch(fetch), "")
 
     def _close_cursor(self) -> None:
-        self._cursor.close(keep_snapshot=self._open_access is _READ)
+        self._cursor.close(keep_snapshot=self._is_in is _READ)
 
     # Responses and limits
 
     def _fail(self, error: BaseException) -> None:
         if self._queue.current is None:
             return
-        is_in_transaction = self._open_access is not _NONE
-        failure = failure_of(error, self._queue.current.number, is_in_transaction=is_in_transaction)
+        is_in = self._is_in is not _NONE
+        failure = failure_of(error, self._queue.current.number, is_in_transaction=is_in)
         self._answer(directives.stale_map(failure.number) if self._is_stale() else failure)
 
     def _answer(self, answer: Answer) -> None:
@@ -657,7 +644,7 @@ class Session:
         if not is_refusal and not self._context.state.may_answer():
             self.client.cut("the primary's lease may have expired")
             return
-        self.client.send(framed(self._client_state.reported_in(answer)))
+        self.client.send(framed(self._own.reported_in(answer)))
         # The number 0 marks an error that ends the connection.
         if answer.number == 0:
             self.client.close()
@@ -665,7 +652,7 @@ class Session:
         if self._cursor.reader is not None:
             self._cursor.start_timer(self._expire_read, is_deferred=self._deferred is not None)
         if self._queue.pending:  # Not at once: the pipeline may be in the middle of a step.
-            asyncio.get_running_loop().call_soon(self._begin_next)
+            asyncio.get_running_loop().call_soon(self._next)
 
     def _send_interim(self, frame: bytes) -> None:
         """Send a message that is not a response, such as progress or a call of a function."""
@@ -683,7 +670,7 @@ class Session:
         self._cursor.close()
         if self._deferred is not None and self._deferred.is_current:
             self._open_snapshot(self._deferred)
-        elif self._open_access is _READ:
+        elif self._is_in is _READ:
             self.client.cut("a read-only transaction was idle or open for too long")
 
     def _cancel(self, number: int) -> None:

@@ -35,7 +35,7 @@ class StatusReporter:
         self._roles = roles
         self._state = state
         self._clock = clock
-        self._pending_since_s: dict[object, float] = {}
+        self._at_disk: dict[object, float] = {}
         """When each of the log's pending disk operations was first seen."""
 
     def shown(self) -> Shown:
@@ -64,7 +64,7 @@ class StatusReporter:
             position_text=str(log.gtids_until(durable.index)),
             write_access=WriteAccess.CLOSED if primary_role is None else primary_role.write_access,
             writes=Writes.NONE if primary_role is None else primary_role.writes,
-            writes_reason=_writes_reason(primary_role),
+            writes_reason=_reason(primary_role),
             acks=requirement.acks if requirement is not None else 0,
             ack_on=requirement.ack_on if requirement is not None else "received",
             attached=_attached(pull_server),
@@ -90,14 +90,12 @@ class StatusReporter:
 
     def _stuck_s(self, now_s: float) -> float:
         """How long the oldest pending disk operation has been observed to wait."""
-        earlier = self._pending_since_s
-        self._pending_since_s = {
-            step: earlier.get(step, now_s) for step in self._roles.log.steps_at_disk
-        }
-        return now_s - min(self._pending_since_s.values(), default=now_s)
+        since_s = self._at_disk
+        self._at_disk = {step: since_s.get(step, now_s) for step in self._roles.log.steps_at_disk}
+        return now_s - min(self._at_disk.values(), default=now_s)
 
 
-def _writes_reason(primary_role: PrimaryRole | None) -> str:
+def _reason(primary_role: PrimaryRole | None) -> str:
     """Return why a primary's writes have ended in doubt or by a failure, or ""."""
     is_over = primary_role is not None and primary_role.writes in (Writes.IN_DOUBT, Writes.BROKEN)
     return primary_role.why if primary_role is not None and is_over else ""

@@ -94,8 +94,8 @@ class Applier:
         self._rng = SeededRandom(blob_bytes_max=VALUE_BYTES_MAX)
         self._settings = settings
         self._directory = path.parent
-        self._must_recheck_file = False
-        """Whether the last check for another program's writes has failed, and must be repeated."""
+        self._has_failed = False
+        """The last check for another program's writes has failed, and must be repeated."""
         self._connection = open_applier(path, settings, vfs=self._time.name)
         self._rng.register(self._connection)
         checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
@@ -105,21 +105,20 @@ class Applier:
         self.position: Point = position.read(self._connection)
         self._recording = ChangeRecorder(self._connection, images=settings.images)
         self._known: dict[bytes, tuple[int, TableSql]] = {}
-        """The number and the SQL of each table, by its encoded table map."""
-        self._current_maps: tuple[msgspec.Raw, ...] = ()
-        self._tables_by_number: dict[int, TableSql] = {}
-        """The decoded form of `_current_maps`, which consecutive steps usually share."""
-        self._is_statement_mode = True
+        self._mapped: tuple[msgspec.Raw, ...] = ()
+        self._numbered: dict[int, TableSql] = {}
+        """The decoded form of `_mapped`. Consecutive steps usually have the same table maps."""
+        self._is_repeating = True
         self._is_row_by_row = False
         """A slower mode that identifies the row that does not match."""
         self._pending_sql = ""
         self._pending: list[Binding] = []
-        self._current_row: tuple[Header, TableSql, Row] | None = None
+        self._suspect: tuple[Header, TableSql, Row] | None = None
         """The current row in row-by-row mode."""
-        self._header: Header
+        self._at: Header
         """The record that is being applied."""
-        self._clear_table_cache()
-        self._enter_row_mode()
+        self._refresh_schema()
+        self._for_rows()
 
     @property
     def schema_hash(self) -> int:
@@ -153,7 +152,7 @@ class Applier:
 
     def _apply_large(self, large: Transaction) -> None:
         """Apply a large transaction in one commit, reading one part at a time."""
-        self._header = large.header
+        self._at = large.header
         with self._committing(large.header.point):
             for payload in large.payloads():
                 self._apply_steps(decode(payload))
@@ -174,16 +173,15 @@ class Applier:
         try:
             maintenance.vacuum(self._connection, self._recording, self._settings)
         finally:
-            self._enter_row_mode()
+            self._for_rows()
 
     def apply(self, records: Sequence[tuple[Header, bytes]]) -> None:
         """Apply records atomically. After `ApplyFailed`, the node must be cloned."""
-        applied_index = self.position.index
-        # Usually even the first record is new, and none has to be filtered out.
-        if records and records[0][0].index > applied_index:
+        done = self.position.index
+        if records and records[0][0].index > done:
             todo = records
         else:
-            todo = [(header, data) for header, data in records if header.index > applied_index]
+            todo = [each for each in records if each[0].index > done]
         if not todo:
             return
         steps = [decode(payload) if header.kind in DATA else [] for header, payload in todo]
@@ -207,16 +205,16 @@ class Applier:
         has no inverse, and `ApplyFailed` if the database does not match them. Nothing changes then.
         """
         check_tail(records, to, self.position)
-        steps = [inverse_of(decode(data)) if head.kind in DATA else [] for head, data in records]
+        steps = [inverse_of(decode(data)) if h.kind in DATA else [] for h, data in records]
         with self._committing(to):
-            for (header, _), record_steps in zip(reversed(records), reversed(steps), strict=True):
-                self._header = header
-                if record_steps:
+            for (header, _), its_steps in zip(reversed(records), reversed(steps), strict=True):
+                self._at = header
+                if its_steps:
                     self._check_schema()
-                for step in record_steps:
-                    self._undo_step(step)
+                for step in its_steps:
+                    self._take_back(step)
 
-    def _undo_step(self, step: Step) -> None:
+    def _take_back(self, step: Step) -> None:
         """Apply one step of an inverse transaction, without changing AUTOINCREMENT counters."""
         if not isinstance(step, Rows):
             self._apply_record([step])
@@ -237,25 +235,22 @@ class Applier:
         self, todo: Sequence[tuple[Header, bytes]], steps: Sequence[list[Step]]
     ) -> None:
         """Apply records in one commit. `steps` has the decoded steps of each."""
-        headers = [header for header, _ in todo]
-        with self._committing(headers[-1].point):
+        with self._committing(todo[-1][0].point):
             check_order(todo, after=self.position)
-            is_record_by_record = (
-                self._is_row_by_row or headers[0].epoch <= self._settings.overruled_epoch
-            )
-            decoded = zip(headers, steps, strict=True)
+            is_singly = self._is_row_by_row or todo[0][0].epoch <= self._settings.overruled_epoch
+            units = zip([header for header, _ in todo], steps, strict=True)
             # `joined` merges neighbouring records that only change rows of the same tables.
-            for header, record_steps in decoded if is_record_by_record else joined(decoded):
-                if record_steps:
-                    self._header = header
-                    self._apply_record(record_steps)
+            for header, its_steps in units if is_singly else joined(units):
+                if its_steps:
+                    self._at = header
+                    self._apply_record(its_steps)
 
     @contextmanager
     def _committing(self, reached: Point) -> Iterator[None]:
         """Run the block in one transaction, which also stores `reached` as the position."""
         self._cursor.execute("BEGIN IMMEDIATE")
         try:
-            self._check_no_foreign_writes()
+            self._check_alone()
             yield
             self._flush()
             position.write(self._cursor.execute, reached)
@@ -268,18 +263,18 @@ class Applier:
             raise
         self.position = reached
 
-    def _check_no_foreign_writes(self) -> None:
+    def _check_alone(self) -> None:
         """Raise if another program has changed the file. A failed check is repeated next time."""
-        if not self._recording.sees_others() and not self._must_recheck_file:
+        if not self._recording.sees_others() and not self._has_failed:
             return
-        self._must_recheck_file = True
+        self._has_failed = True
         external_writes.check(self._connection, self.position)
-        self._must_recheck_file = False
+        self._has_failed = False
 
     def _apply_record(self, steps: list[Step]) -> None:
         """Apply a record's steps. Its schema hash is that after a schema change, or else before."""
-        header = self._header
-        is_ddl = header.kind is Kind.DDL
+        at = self._at
+        is_ddl = at.kind is Kind.DDL
         if not is_ddl:
             self._check_schema()
         self._apply_steps(steps)
@@ -304,13 +299,13 @@ class Applier:
 
     @property
     def _is_overruled(self) -> bool:
-        return self._header.epoch <= self._settings.overruled_epoch
+        return self._at.epoch <= self._settings.overruled_epoch
 
     def _check_schema(self) -> None:
-        header, schema = self._header, self._recording.schema
-        if header.schema_hash != schema.hash and not self._is_overruled:
+        at, schema = self._at, self._recording.schema
+        if at.schema_hash != schema.hash and not self._is_overruled:
             raise SchemaMismatch(
-                f"record {name_of(header)} is for schema {header.schema_hash:016x}, "
+                f"record {name_of(at)} is for schema {at.schema_hash:016x}, "
                 f"this file has {schema.hash:016x}",
                 hint=RECLONE,
             )
@@ -318,24 +313,24 @@ class Applier:
     # Row changes
 
     def _apply_rows(self, step: Rows) -> None:
-        if self._is_statement_mode:
-            self._enter_row_mode()
-        if step.tables != self._current_maps:
-            self._tables_by_number = dict(map(self._table, step.tables))
-            self._current_maps = step.tables
+        if self._is_repeating:
+            self._for_rows()
+        if step.tables != self._mapped:
+            self._numbered = dict(map(self._table, step.tables))
+            self._mapped = step.tables
         if self._is_overruled:
             # `regardless` gives SQL that compares no old values and skips a conflicting row.
             for row in step.rows:
-                self._cursor.execute(*self._tables_by_number[row.table].regardless(row))
-        elif self._is_row_by_row or not self._queue_inserts(step.rows):
-            self._queue_rows(step.rows)
+                self._cursor.execute(*self._numbered[row.table].regardless(row))
+        elif self._is_row_by_row or not self._put_inserts(step.rows):
+            self._put_rows(step.rows)
 
-    def _queue_inserts(self, rows: list[Row]) -> bool:
+    def _put_inserts(self, rows: list[Row]) -> bool:
         """Queue the rows and return True in the common case that all insert into one table."""
         bindings = [row.values for row in rows if type(row) is Insert]
         if len(bindings) < len(rows) or len({row.table for row in rows}) != 1:
             return False
-        table = self._tables_by_number.get(rows[0].table)
+        table = self._numbered.get(rows[0].table)
         # Only values that can be bound just as they were logged can take this short way.
         if table is None or not table.is_as_logged:
             return False
@@ -345,15 +340,12 @@ class Applier:
         self._pending += bindings
         return True
 
-    def _queue_rows(self, rows: list[Row]) -> None:
+    def _put_rows(self, rows: list[Row]) -> None:
         """Queue any kind of row changes, and flush the queue whenever the SQL changes."""
         for row in rows:
-            table = self._tables_by_number.get(row.table)
+            table = self._numbered.get(row.table)
             if table is None:
-                what = (
-                    f"record {name_of(self._header)} has rows of table {row.table},"
-                    " and no map of it"
-                )
+                what = f"record {name_of(self._at)} has rows of table {row.table}, and no map of it"
                 raise SchemaMismatch(what, hint=RECLONE)
             if type(row) is Insert:
                 sql = table.insert
@@ -365,7 +357,7 @@ class Applier:
                 self._pending_sql = sql
             self._pending.append(binding)
             if self._is_row_by_row:
-                self._current_row = (self._header, table, row)
+                self._suspect = (self._at, table, row)
 
     def _flush(self) -> None:
         """Execute the queued changes, and check that each affected one row."""
@@ -379,30 +371,28 @@ class Applier:
             else:
                 self._cursor.executemany(self._pending_sql, pending)
         except apsw.ConstraintError as error:
-            raise RowExists(
-                f"{self._describe_row()} does not fit: {error}", hint=RECLONE
-            ) from error
+            raise RowExists(f"{self._which()} does not fit: {error}", hint=RECLONE) from error
         changed = self._connection.total_changes() - before
         if changed != len(pending):
-            raise self._missing_row_error(changed=changed)
+            raise self._missing(changed=changed)
         pending.clear()
 
-    def _missing_row_error(self, *, changed: int) -> ApplyFailed:
+    def _missing(self, *, changed: int) -> ApplyFailed:
         """Return the error for a change that has found no row, or a row with other values."""
-        if self._current_row is not None:
-            _, table, row = self._current_row
+        if self._suspect is not None:
+            _, table, row = self._suspect
             key = table.key(row.rowid, None if isinstance(row, Insert) else row.old)
             if self._connection.execute(table.exists, key).fetchall():
-                what = f"{self._describe_row()} has other values here than on the primary"
+                what = f"{self._which()} has other values here than on the primary"
                 return RowDiffers(what, hint=RECLONE)
-        what = f"{self._describe_row()} is not here ({changed} of {len(self._pending)} changed)"
+        what = f"{self._which()} is not here ({changed} of {len(self._pending)} changed)"
         return MissingRow(what, hint=RECLONE)
 
-    def _describe_row(self) -> str:
+    def _which(self) -> str:
         """Name the row that does not match, as exactly as the current mode allows."""
-        if self._current_row is None:
-            return f"a row of record {name_of(self._header)} or shortly before it"
-        header, table, row = self._current_row
+        if self._suspect is None:
+            return f"a row of record {name_of(self._at)} or shortly before it"
+        header, table, row = self._suspect
         return f"row {row.rowid} of {table.table.name} in record {name_of(header)}"
 
     def _table(self, raw: msgspec.Raw) -> tuple[int, TableSql]:
@@ -410,17 +400,14 @@ class Applier:
         data = bytes(raw)
         entry = self._known.get(data)
         if entry is None:
-            table_map = decode_table(raw)
-            table = self._recording.schema.tables.get(table_map.name)
+            named = decode_table(raw)
+            table = self._recording.schema.tables.get(named.name)
             if table is None:
-                what = (
-                    f"record {name_of(self._header)} names table {table_map.name},"
-                    " which is not here"
-                )
+                what = f"record {name_of(self._at)} names table {named.name}, which is not here"
                 raise SchemaMismatch(what, hint=RECLONE)
             if len(self._known) >= KNOWN_MAX:
                 self._known.clear()
-            entry = self._known[data] = (table_map.number, TableSql(table))
+            entry = self._known[data] = (named.number, TableSql(table))
         return entry
 
     # Replayed statements
@@ -428,8 +415,8 @@ class Applier:
     def _repeat(self, step: Statement) -> None:
         """Run a logged statement with the primary's time and seed, and compare what it changes."""
         self._flush()
-        if not self._is_statement_mode:
-            self._enter_statement_mode()
+        if not self._is_repeating:
+            self._for_statements()
         capture = self._recording.capture
         capture.cut(0)  # Forget all rows captured so far.
         self._time.now_ms = step.now_ms
@@ -442,8 +429,7 @@ class Applier:
             if self._is_overruled and self._connection.in_transaction:
                 return
             raise StatementDiffers(
-                f"a statement of record {name_of(self._header)} fails here: {error}: "
-                f"{step.sql[:80]!r}",
+                f"a statement of record {name_of(self._at)} fails here: {error}: {step.sql[:80]!r}",
                 hint=RECLONE,
             ) from error
         finally:
@@ -455,7 +441,7 @@ class Applier:
         capture.cut(0)
         if (changed, digest) != (step.rows_affected, step.rows_digest) and not self._is_overruled:
             raise StatementDiffers(
-                f"a statement of record {name_of(self._header)} changed {count} rows, {changed} of "
+                f"a statement of record {name_of(self._at)} changed {count} rows, {changed} of "
                 f"them itself, digest {digest:08x}; on the primary {step.rows_affected} itself, "
                 f"digest {step.rows_digest:08x}: {step.sql[:80]!r}",
                 hint=RECLONE,
@@ -464,13 +450,13 @@ class Applier:
     def _define(self, step: Ddl) -> None:
         """Run a schema change, and load the new schema."""
         self._flush()
-        if self._is_statement_mode:
-            self._enter_row_mode()
+        if self._is_repeating:
+            self._for_rows()
         with self._pragmas_of(step):
             self._connection.execute(step.sql).fetchall()
         self._recording.load_schema(after=step.sql)
         self._recording.capture.stop()
-        self._clear_table_cache()
+        self._refresh_schema()
 
     @contextmanager
     def _pragmas_of(self, step: Statement | Ddl) -> Iterator[None]:
@@ -478,12 +464,10 @@ class Applier:
 
         Turning `defer_foreign_keys` off again also clears the violations that it counted.
         """
-        step_pragmas = (
-            step.pragmas if isinstance(step, StatementWithPragmas | DdlWithPragmas) else {}
-        )
-        before = {name: self._connection.pragma(name) for name in step_pragmas}
+        wanted = step.pragmas if isinstance(step, StatementWithPragmas | DdlWithPragmas) else {}
+        before = {name: self._connection.pragma(name) for name in wanted}
         try:
-            for name, value in step_pragmas.items():
+            for name, value in wanted.items():
                 set_flag(self._connection, name, value)
             yield
         finally:
@@ -492,38 +476,38 @@ class Applier:
 
     # Switching between row and statement mode
 
-    def _enter_row_mode(self) -> None:
+    def _for_rows(self) -> None:
         """Turn triggers, constraints and the capture of changes off."""
         self._recording.capture.stop()
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 0)
         check_constraints(self._connection, are_checked=False)
-        self._is_statement_mode = False
+        self._is_repeating = False
 
-    def _enter_statement_mode(self) -> None:
+    def _for_statements(self) -> None:
         """Enforce triggers and constraints as the primary did, and capture the changed rows."""
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 1)
         foreign_keys = int(self._settings.foreign_keys)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)
         check_constraints(self._connection, are_checked=True)
         self._recording.capture.start(self._recording.schema.tables)
-        self._is_statement_mode = True
+        self._is_repeating = True
 
-    def _clear_table_cache(self) -> None:
+    def _refresh_schema(self) -> None:
         self._known.clear()
-        self._current_maps = ()
-        self._tables_by_number = {}
+        self._mapped = ()
+        self._numbered = {}
 
     def _give_up(self) -> None:
         """Roll back, and discard the queued changes and all that is cached about the schema."""
         if self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
         self._pending.clear()
-        self._current_row = None
+        self._suspect = None
         self._pending_sql = ""
         self._recording.forget_all()
-        self._clear_table_cache()
-        self._enter_row_mode()
+        self._refresh_schema()
+        self._for_rows()
 
     def _translated(self, error: apsw.Error) -> Exception:
         """Return the error that tells the caller whether to free space, retry or clone."""

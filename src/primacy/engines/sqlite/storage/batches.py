@@ -22,30 +22,25 @@ def name_of(header: Header) -> str:
 def joined(units: Iterable[Unit]) -> Iterator[Unit]:
     """Merge adjacent records that only change rows of the same tables.
 
-    This is the common case, in which the overhead per record exceeds the cost of its rows. A merged
-    record has the header of the last one.
+    This is the common case, in which the overhead per record exceeds the cost of its rows.
     """
-    for key, neighbours in groupby(units, _schema_and_tables):
-        if key is None:
+    for alike, neighbours in groupby(units, _schema_and_tables):
+        if alike is None:
             yield from neighbours
             continue
-        _, table_maps = key
         group = list(neighbours)
-        (_, first_steps), (last_header, _) = group[0], group[-1]
-        # The first step of each of these records is its `Rows`.
         rows = [row for _, steps in group if type(step := steps[0]) is Rows for row in step.rows]
-        # A second step shows a linked site, whose rows alternate between data and version tables.
-        if len(first_steps) > 1:
+        if len(group[0][1]) > 1:  # A linked site alternates between data and version tables.
             rows.sort(key=attrgetter("table"))
-        yield last_header, [Rows(table_maps, rows)]
+        yield group[-1][0], [Rows(alike[1], rows)]
 
 
 def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None:
     """The key by which records are merged, or None if this one does more than change rows."""
     header, steps = unit
     # A linked site's record also has a `Published` step, which replicas ignore.
-    has_one_data_step = len(steps) == 1 or (len(steps) == 2 and type(steps[1]) is Published)
-    if has_one_data_step and type(steps[0]) is Rows:
+    is_alone = len(steps) == 1 or (len(steps) == 2 and type(steps[1]) is Published)
+    if is_alone and type(steps[0]) is Rows:
         return header.schema_hash, steps[0].tables
     return None
 
@@ -75,6 +70,5 @@ def check_tail(records: Sequence[tuple[Header, bytes]], to: Point, end: Point) -
             hint="Read the log from the point to rewind to, up to the database's position.",
         )
 
-    # A large transaction counts only if its last part is there. `run_of` gives its parts' indexes.
     if any(h.kind is Kind.PART and h.index == run_of(h, data)[-1] for h, data in records):
         raise NotInvertible("a large transaction cannot be undone", hint=RECLONE)

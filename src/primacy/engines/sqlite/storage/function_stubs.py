@@ -133,17 +133,15 @@ class FunctionStubs:
         if not self.like.stays_deterministic and self._is_in_schema("like"):
             self.like.keep_deterministic()
         listing = self._connection.execute("PRAGMA function_list", can_cache=False)
-        existing_names = {folded(name) for name, *_ in listing}
+        taken = {folded(row[0]) for row in listing}
         # A function with a fixed number of arguments takes precedence, so it comes last.
-        for index, function in sorted(
-            enumerate(functions), key=lambda pair: pair[1].argument_count
-        ):
+        for index, function in sorted(enumerate(functions), key=lambda f: f[1].argument_count):
             name = folded(function.name)
-            if name in existing_names and is_configured(self._connection, name):
+            if name in taken and is_configured(self._connection, name):
                 continue
             if name in OPERATORS and function.kind == "scalar":
                 self._install_operator(index, name, function.argument_count)
-            elif name in existing_names:
+            elif name in taken:
                 raise Rejected(
                     f"the server's function {name} cannot be replaced", hint="Choose another name."
                 )
@@ -153,12 +151,10 @@ class FunctionStubs:
     def _install_operator(self, index: int, name: str, argument_count: int) -> None:
         """Replace the function behind LIKE or REGEXP. An `argument_count` of -1 means any."""
         call = partial(self._invoke, index, "call", 0)
-        for operator_count in OPERATORS[name]:
-            if argument_count in (-1, operator_count):
-                self._connection.create_scalar_function(
-                    name, call, operator_count, deterministic=True
-                )
-                self._installed.add((name, operator_count))
+        for each in OPERATORS[name]:
+            if argument_count in (-1, each):
+                self._connection.create_scalar_function(name, call, each, deterministic=True)
+                self._installed.add((name, each))
 
     def _install(self, index: int, name: str, function: Function) -> None:
         connection = self._connection
@@ -167,17 +163,17 @@ class FunctionStubs:
         # A removed function goes on hiding one of the same name that takes any number of arguments.
         self._counts_used.add(function.argument_count)
         counts = self._counts_used if function.argument_count < 0 else {function.argument_count}
-        for argument_count in counts:
+        for each in counts:
             if function.kind == "scalar":
                 call = partial(self._invoke, index, "call", 0)
-                connection.create_scalar_function(name, call, argument_count, flags=flags)
+                connection.create_scalar_function(name, call, each, flags=flags)
             elif function.kind == "aggregate":
                 start = partial(self._start_group, index, ("step", "finalize"))
-                connection.create_aggregate_function(name, start, argument_count, flags=flags)
+                connection.create_aggregate_function(name, start, each, flags=flags)
             else:
                 start = partial(self._start_group, index, ("step", "finalize", "value", "inverse"))
-                connection.create_window_function(name, start, argument_count, flags=flags)
-            self._installed.add((name, argument_count))
+                connection.create_window_function(name, start, each, flags=flags)
+            self._installed.add((name, each))
 
     def _start_group(self, index: int, methods: tuple[Method, ...]) -> Any:
         """Return what apsw expects: the first argument of the methods, and the methods."""

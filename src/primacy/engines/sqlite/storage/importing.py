@@ -77,8 +77,7 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
             set_flag(copy, "foreign_keys", 0)
             set_flag(copy, "writable_schema", 1)  # So that shadow tables can be checked too.
             problems = list(_problems(copy, rules, report))
-            # The indexes are repaired only if nothing else is wrong, and that may fail too.
-            if problems := problems or _repair_indexes(copy, baseline, report, warnings):
+            if problems := problems or _repair(copy, baseline, report, warnings):
                 listed = "".join(f"\n  - {each}" for each in problems)
                 raise Rejected(
                     f"a cluster cannot start from {source}:{listed}",
@@ -86,13 +85,8 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
                 )
             if copy.table_exists("main", schema.SITE):  # A copy must not reuse the site's origin.
                 copy.execute(f"UPDATE {schema.SITE} SET origin = 0")
-            changed_results, possible_changes = version_checks.compare(copy, baseline, report)
-            warnings += [
-                *_roll_back_prepared(copy),
-                *possible_changes,
-                *_warnings(copy),
-                *_foreign_key_warnings(copy),
-            ]
+            changed, doubts = version_checks.compare(copy, baseline, report)
+            warnings += [*_roll_back_prepared(copy), *doubts, *_warnings(copy), *_actions(copy)]
             warnings += _violated_checks(copy)
     except UnicodeDecodeError as error:
         shown = error.object[:DEFINITION_SHOWN_BYTES].decode(errors="backslashreplace")
@@ -106,12 +100,12 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
             hint="Check that `sqlite3` can open it. Load a SQL dump with `primacy sql` instead.",
         ) from error
     sync_file(target)
-    if changed_results:
-        listed = "".join(f"\n  - {each}" for each in changed_results)
+    if changed:
+        listed = "".join(f"\n  - {each}" for each in changed)
         raise ResultsDiffer(
             f"{source} was written by SQLite {baseline.version}, and would give other results"
             f" under the server's {apsw.sqlite_lib_version()}:{listed}",
-            warnings=[*warnings, *changed_results],
+            warnings=[*warnings, *changed],
         )
     return warnings
 
@@ -147,7 +141,7 @@ def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Itera
         yield error.what
 
 
-def _repair_indexes(
+def _repair(
     copy: apsw.Connection, baseline: version_checks.Baseline, report: Report, warnings: list[str]
 ) -> list[str]:
     """Rebuild the indexes that the server could not rely on, and return what remains wrong."""
@@ -158,11 +152,9 @@ def _repair_indexes(
         report(f"checking the indexes of {name}")
         try:
             if root_page:
-                rebuilt_indexes = version_checks.repair_indexes(
-                    copy, name, is_current=baseline.is_current
-                )
+                wrong = version_checks.repair_indexes(copy, name, is_current=baseline.is_current)
             else:
-                rebuilt_indexes = version_checks.repair_virtual_table(copy, name)
+                wrong = version_checks.repair_virtual_table(copy, name)
         except Rejected as error:
             problems.append(f"table {name}: {error.what}")
         except (apsw.SQLError, apsw.CorruptError) as error:
@@ -171,7 +163,7 @@ def _repair_indexes(
             warnings += [
                 f"index {each} was rebuilt, because its entries differ from those that SQLite"
                 f" {apsw.sqlite_lib_version()} computes; queries that use it may find other rows"
-                for each in rebuilt_indexes
+                for each in wrong
             ]
     return problems
 
@@ -210,13 +202,11 @@ def _check_table(copy: apsw.Connection, rules: Authorizer, name: str) -> str:
 def _check_virtual(copy: apsw.Connection, name: str) -> str:
     """Return why a virtual table cannot be replicated, or "". FTS4 keeps `automerge` in `_stat`."""
     copy.execute(_COLUMNS, (name, _ORDINARY)).fetchall()  # Loads its module.
-    stat_table = f"{name}_stat"
-    if copy.execute("SELECT type FROM pragma_table_list(?)", (stat_table,)).get != "shadow":
+    settings = f"{name}_stat"
+    if copy.execute("SELECT type FROM pragma_table_list(?)", (settings,)).get != "shadow":
         return ""
-    automerge = copy.execute(
-        f"SELECT value FROM {quoted(stat_table)} WHERE id = {AUTOMERGE_ROWID}"
-    ).get
-    return "automerge cannot be replicated; set it to 0" if automerge else ""
+    merges = copy.execute(f"SELECT value FROM {quoted(settings)} WHERE id = {AUTOMERGE_ROWID}").get
+    return "automerge cannot be replicated; set it to 0" if merges else ""
 
 
 def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
@@ -227,7 +217,7 @@ def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
     return [f"the changes of the prepared transaction {name} are left out" for (name,) in names]
 
 
-def _foreign_key_warnings(copy: apsw.Connection) -> Iterator[str]:
+def _actions(copy: apsw.Connection) -> Iterator[str]:
     """Warn of foreign key actions, which surprise an application that never had them enabled."""
     tables = [name for (name,) in copy.execute(_WITH_ACTIONS)]
     if tables:

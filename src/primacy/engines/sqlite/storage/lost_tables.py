@@ -60,8 +60,8 @@ def image_of_lost(names: tuple[str, ...]) -> Image:
 
 def explain_loss(error: apsw.Error, temporary: TemporaryDatabase, sql: str = "") -> None:
     """Raise a clear error if this one comes from the use of a lost table."""
-    if match := _ERROR.search(str(error)):
-        name = bytes.fromhex(match[1]).decode(errors="replace")
+    if missing := _ERROR.search(str(error)):
+        name = bytes.fromhex(missing[1]).decode(errors="replace")
     elif _NOT_A_TABLE.search(str(error)):
         names = map(name_of, code_tokens(sql))
         name = next((each for each in names if _is_lost(each, temporary)), "")
@@ -126,12 +126,11 @@ def replaced_placeholders(sql: str, temporary: TemporaryDatabase) -> list[str]:
     lost = [each for each in temporary.entries if _is_lost(each, temporary)]
     if words[1] == "index":
         # If a new index has that name by now, the statement drops that one.
-        kind, _ = temporary.entries.get(name, ("", ""))
-        is_replaced = kind == "index"
+        is_replaced = temporary.entries.get(name, ("", ""))[0] == "index"
         prefix = temporary_notes.index_prefix(name)
         return [each for each in lost if each.startswith(prefix) and not is_replaced]
-    expects_old_rows = "if not exists" in head[0] and name not in temporary.image.reported_losses
-    if name not in lost or expects_old_rows:
+    is_unaware = "if not exists" in head[0] and name not in temporary.image.reported_losses
+    if name not in lost or is_unaware:
         return []
     return [name, *(each for each in lost if each.endswith(temporary_notes.table_suffix(name)))]
 

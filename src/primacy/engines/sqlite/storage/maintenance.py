@@ -23,22 +23,21 @@ def vacuum(
 ) -> None:
     """Call it outside a transaction. The data is unchanged whether or not it succeeds."""
     path = Path(connection.filename)
-    used_pages = connection.pragma("page_count") - connection.pragma("freelist_count")
-    needed_bytes = 2 * used_pages * connection.pragma("page_size") + settings.reserve_bytes
+    pages = connection.pragma("page_count") - connection.pragma("freelist_count")
+    needed_bytes = 2 * pages * connection.pragma("page_size") + settings.reserve_bytes
     if free_bytes(path.parent) < needed_bytes:
         raise Rejected(
             f"VACUUM needs {needed_bytes >> 20} MiB of free space in {path.parent}",
             hint="Free some space first. Deleted rows' pages are reused without VACUUM.",
         )
-    # VACUUM INTO attaches its target, which the writer's connection is otherwise not allowed to do.
-    attached_limit = connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
+    limit = connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
     recording.capture.stop()
     try:
         _write_copy(connection, scratch_of(path))
         with closing(open_copy(scratch_of(path))) as copy:
             if recording.schema.has_counters and not copy.table_exists("main", SEQUENCE):
                 _restore_counters(connection, copy)
-            if _invariants(copy, recording.schema) != _invariants(connection, recording.schema):
+            if _identity(copy, recording.schema) != _identity(connection, recording.schema):
                 raise Rejected(
                     "VACUUM would change rowids or the text of the schema",
                     hint="Nothing was changed. Start a new cluster from `primacy export` instead.",
@@ -47,7 +46,7 @@ def vacuum(
                 backup.step()
     finally:
         recording.capture.start(recording.schema.tables)
-        connection.limit(apsw.SQLITE_LIMIT_ATTACHED, attached_limit)
+        connection.limit(apsw.SQLITE_LIMIT_ATTACHED, limit)
         scratch_of(path).unlink(missing_ok=True)
     recording.load_schema()
     with suppress(apsw.BusyError):  # A long read defers the shrinking to a later checkpoint.
@@ -75,19 +74,17 @@ def scratch_of(path: Path) -> Path:
     return path.with_name(f"{path.name}-vacuum")
 
 
-def _invariants(connection: apsw.Connection, schema: Schema) -> list[object]:
+def _identity(connection: apsw.Connection, schema: Schema) -> list[object]:
     """What VACUUM must not change: the schema's text, and each table's first and last rowid.
 
     Renumbering would make the rowids run from 1 without gaps, and so change one of the two.
     """
-    rowid_names = {
-        name: each.rowid_name for name, each in schema.tables.items() if not each.is_keyed
-    }
+    rowids = {name: each.rowid_name for name, each in schema.tables.items() if not each.is_keyed}
     if schema.has_counters:
-        rowid_names[SEQUENCE] = "rowid"
+        rowids[SEQUENCE] = "rowid"
     queries = ["SELECT name, tbl_name, sql FROM sqlite_schema ORDER BY type, name"] + [
-        f"SELECT {function}({quoted(rowid)}) FROM {quoted(name)}"
-        for name, rowid in rowid_names.items()
-        for function in ("min", "max")
+        f"SELECT {end}({quoted(rowid)}) FROM {quoted(name)}"
+        for name, rowid in rowids.items()
+        for end in ("min", "max")
     ]
     return [connection.execute(sql, can_cache=False).fetchall() for sql in queries]

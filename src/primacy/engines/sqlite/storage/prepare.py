@@ -56,8 +56,8 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
     finally:
         actions, rules.actions = rules.actions, None
         cursor.close(force=True)  # Do not raise the abort again.
-    first_statement, is_readonly, is_explain, columns = prepared[0]
-    if not is_blank(sql[len(first_statement) :]):
+    first, is_readonly, is_explain, columns = prepared[0]
+    if not is_blank(sql[len(first) :]):
         raise SeveralStatements
     return Facts(
         sql=sql,
@@ -88,13 +88,11 @@ def describe(connection: apsw.Connection, rules: Authorizer, sql: str) -> Descri
     if not is_blank(info.query_remaining or ""):
         raise SeveralStatements
     # apsw leaves out the prefixes, such as the colon, so find each name in the text again.
-    unmatched_names = parameter_names(sql)
+    unused = parameter_names(sql)
     parameters = []
-    for bare_name in info.bindings_names:
-        parameters.append(
-            next((each for each in unmatched_names if each[1:] == bare_name), bare_name)
-        )
-        unmatched_names = [each for each in unmatched_names if each != parameters[-1]]
+    for bare in info.bindings_names:
+        parameters.append(next((each for each in unused if each[1:] == bare), bare))
+        unused = [each for each in unused if each != parameters[-1]]
     return Description(
         parameters,
         [column for column, _ in info.description],
@@ -111,9 +109,7 @@ def is_bounded(connection: apsw.Connection, sql: str, params: Params, plan: Plan
     table, and RETURNING reads a temporary table of the rows that were written.
     """
     has_returning = plan.form is Form.WRITE and bool(plan.columns)
-    opcodes = [
-        opcode for _, opcode, *_ in connection.execute(sql, params, explain=1, can_cache=False)
-    ]
+    opcodes = [row[1] for row in connection.execute(sql, params, explain=1, can_cache=False)]
     return (
         len(opcodes) <= _BOUNDED_OPCODES_MAX
         # Each loop has one `Next`. Allow one for AUTOINCREMENT and one for RETURNING.

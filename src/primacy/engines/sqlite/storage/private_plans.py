@@ -43,8 +43,8 @@ def check_definition(sql: str, client: ClientContext) -> None:
     # A trigger or a query is not part of a table's or an index's definition.
     if words[1] == "TRIGGER" or "SELECT" in words or "VALUES" in words:
         return
-    if used_client_functions := used & client.stubs.names:
-        raise _refusal(min(used_client_functions), "a table or an index cannot be defined with it")
+    if private := used & client.stubs.names:
+        raise _refusal(min(private), "a table or an index cannot be defined with it")
     # Only the ordinary LIKE is used. It must stay marked as deterministic for the schema's sake.
     client.stubs.protect_schema(will_use_like=True)
 
@@ -57,9 +57,7 @@ def restricted(plan: Plan, facts: Facts, schema: Schema, client: ClientContext) 
     called = {each.second.lower() for each in facts.actions if each.code == apsw.SQLITE_FUNCTION}
     reason = ""
     for name in sorted(client.stubs.names):
-        if tables := _tables_evaluated(
-            plan, facts, schema.tables_using(name), is_called=name in called
-        ):
+        if tables := _evaluated(plan, facts, schema.tables_using(name), is_called=name in called):
             raise _refusal(name, f"table {min(tables)} or one of its indexes is defined with it")
         if name in called:
             reason = f"it uses this connection's own {name}()"
@@ -67,16 +65,16 @@ def restricted(plan: Plan, facts: Facts, schema: Schema, client: ClientContext) 
                 reason = "it uses LIKE while PRAGMA case_sensitive_like is on"
     if client.temporary.is_named_in(facts.sql):
         reason = "it uses a temporary table"
-        maintains_something = any(each.code in _MAINTAINING for each in facts.actions)
-        # An ANALYZE or REINDEX of a temporary table with nothing to do must not be logged.
-        if first_word(facts.sql) in ("ANALYZE", "REINDEX") and not maintains_something:
+        has_effect = any(each.code in _MAINTAINING for each in facts.actions)
+        # It concerns only the temporary database, so nothing is logged.
+        if first_word(facts.sql) in ("ANALYZE", "REINDEX") and not has_effect:
             return Plan(form=Form.DEFINE_TEMPORARY, writes_temporary=True)
     if not reason:
         return plan
     return replace(plan, is_replayable=False, is_order_free=False, why_not_replayable=reason)
 
 
-def _tables_evaluated(
+def _evaluated(
     plan: Plan, facts: Facts, tables: frozenset[str], *, is_called: bool
 ) -> frozenset[str]:
     """Those of the tables whose stored expressions the statement may evaluate or rely on."""

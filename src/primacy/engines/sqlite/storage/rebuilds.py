@@ -42,25 +42,22 @@ class RebuildGuard:
 
     def note_drop(self, index: int, name: str, *, copies: set[str], changed: set[str]) -> None:
         """Refuse a DROP that has changed other tables, if its table has a copy. Else note it."""
-        # A table that the DROP has changed is a child, even if it looks like a copy.
         if changed and copies - changed:
             raise _refused(name, changed)
         self.drops.append((index, name, changed))
 
     def roll_back_to(self, index: int) -> None:
         """Forget the DROPs from the place `index` on, which have been rolled back."""
-        self.drops = [
-            (place, name, changed) for place, name, changed in self.drops if place < index
-        ]
+        self.drops = [each for each in self.drops if each[0] < index]
 
     def check_commit(self, schema: Schema) -> None:
         """Refuse the transaction if it has reused the name of a table whose DROP changed others."""
         drops, self.drops = self.drops, []
         for place, (_, name, changed) in enumerate(drops):
             # Child tables that are dropped afterwards were not meant to keep their rows.
-            harmed_children = changed - {later for _, later, _ in drops[place + 1 :]}
-            if harmed_children and name.lower() in schema.texts:
-                raise _refused(name, harmed_children)
+            kept = changed - {later for _, later, _ in drops[place + 1 :]}
+            if kept and name.lower() in schema.texts:
+                raise _refused(name, kept)
 
     def _is_copy(self, old: Table, new: Table) -> bool:
         """Guess whether `new` is a copy of `old`.
@@ -68,22 +65,20 @@ class RebuildGuard:
         If a statement has copied rows between them, similar or equally many columns are enough.
         Otherwise the first rows must also agree in the columns that they share.
         """
-        old_columns, new_columns = (
-            {each.lower() for each in table.map.columns} for table in (old, new)
-        )
-        shared = old_columns & new_columns
-        is_similar = 2 * len(shared) >= min(len(old_columns), len(new_columns))
+        ours, theirs = ({each.lower() for each in table.map.columns} for table in (old, new))
+        shared = ours & theirs
+        is_similar = 2 * len(shared) >= min(len(ours), len(theirs))
         if (old.name, new.name) in self._copies:
-            return is_similar or len(old_columns) == len(new_columns)
-        if not is_similar or (len(shared) < 2 and old_columns != new_columns):
+            return is_similar or len(ours) == len(theirs)
+        if not is_similar or (len(shared) < 2 and ours != theirs):
             return False
         columns = ", ".join(quoted(each) for each in old.map.columns if each.lower() in shared)
-        old_rows, new_rows = (
+        first, second = (
             f"SELECT * FROM (SELECT {columns} FROM main.{quoted(table.name)} NOT INDEXED "
             f"LIMIT {ROWS_COMPARED_MAX})"
             for table in (old, new)
         )
-        return not self._connection.execute(f"SELECT EXISTS ({old_rows} EXCEPT {new_rows})").get
+        return not self._connection.execute(f"SELECT EXISTS ({first} EXCEPT {second})").get
 
 
 def _refused(name: str, children: set[str]) -> Rejected:

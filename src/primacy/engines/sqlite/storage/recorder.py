@@ -18,7 +18,8 @@ Work that was rolled back is not logged, and neither is an update from 0.0 to -0
 table's number and its rowid (`RowTuple` in `images.py`). `since` is an earlier count of events.
 
 A *group* is the SQLite transaction in which several clients' transactions commit together. A
-*keyed* table is one WITHOUT ROWID.
+*keyed* table is one WITHOUT ROWID. The fourth field of an insert is the row's values. An opaque row
+has its new rowid there, and SQLite's operation code after it.
 """
 
 from typing import Protocol
@@ -88,13 +89,13 @@ class ChangeRecorder:
         # Counts the loads of the schema. Each group begins at 1, so a higher count means a change.
         self._schema_loads = 0
         # By table number, the encoded description of each table and its name.
-        self._encoded_maps = self.capture.maps
+        self._raws = self.capture.maps
         self.names: dict[int, str] = {}
         self._counters: counters.State | None = None
         self._data_version: object = None
         """The last `PRAGMA data_version`. It counts only foreign commits but costs a statement."""
         self._schema_version: object = None
-        self._own_data_version: int | None = None
+        self._own_version: int | None = None
         """The pager's data version after this connection's last commit. It counts all commits."""
         self._observer: Observer | None = None
         self.schema = Schema()
@@ -118,7 +119,7 @@ class ChangeRecorder:
         self._schema_loads += 1
         for table in self.schema.tables.values():
             if table.number >= first_new:
-                self._encoded_maps[table.number] = table.raw
+                self._raws[table.number] = table.raw
                 self.names[table.number] = table.name
         self.capture.start(self.schema.tables)
         if self._observer is not None:
@@ -137,10 +138,9 @@ class ChangeRecorder:
 
     def _sets_automerge(self, row: images.RowTuple) -> bool:
         """Whether an inserted row sets `automerge` to anything but 0 in an FTS `_stat` table."""
-        _, table_number, rowid, values = row
-        if rowid != AUTOMERGE_ROWID or values in ((AUTOMERGE_ROWID, 0), [AUTOMERGE_ROWID, 0]):
+        if row[2] != AUTOMERGE_ROWID or row[3] in ((AUTOMERGE_ROWID, 0), [AUTOMERGE_ROWID, 0]):
             return False
-        name = self.names[table_number].lower()  # type: ignore[index]  # A number.
+        name = self.names[row[1]].lower()  # type: ignore[index]  # A number.
         return name.endswith("_stat") and name.removesuffix("_stat") in self.schema.virtual
 
     def begin_group(self) -> None:
@@ -154,7 +154,7 @@ class ChangeRecorder:
         if len(self.names) > len(self.schema.tables):
             kept = {table.number for table in self.schema.tables.values()}
             for number in self.names.keys() - kept:
-                del self._encoded_maps[number], self.names[number]
+                del self._raws[number], self.names[number]
         self._schema_loads = 1
 
     def mark(self) -> Mark:
@@ -206,24 +206,23 @@ class ChangeRecorder:
 
     def has_drawn_rowids(self, since: int) -> bool:
         """Whether SQLite may have chosen random rowids, as it does once the largest is taken."""
-        inserted_into = set[str]()
+        names = set[str]()
         # The tables in which this statement has touched the largest rowid, and may have removed it.
-        touched_largest = set[object]()
+        at_end = set[object]()
         for row in self.capture.rows_since(since):
-            table_number, changed_rowid = row[1:3]
-            if changed_rowid == ROWID_MAX:
-                touched_largest.add(table_number)
-            elif _is_insert(row):
-                inserted_into.add(self.names[table_number])  # type: ignore[index]  # A number.
-        for table in map(self.schema.tables.__getitem__, inserted_into):
+            if row[2] == ROWID_MAX:
+                at_end.add(row[1])
+            elif _adds(row):
+                names.add(self.names[row[1]])  # type: ignore[index]  # A number.
+        for table in map(self.schema.tables.__getitem__, names):
             if table.is_keyed or table.has_counter:
                 continue
-            if table.number in touched_largest:
+            if table.number in at_end:
                 return True
             name = images.quoted(table.name)
             rowid = images.quoted(table.rowid_name)
-            largest_row_query = f"SELECT 1 FROM main.{name} WHERE {rowid} = {ROWID_MAX}"
-            if self._connection.execute(largest_row_query).fetchall():
+            last = f"SELECT 1 FROM main.{name} WHERE {rowid} = {ROWID_MAX}"
+            if self._connection.execute(last).fetchall():
                 return True
         return False
 
@@ -231,34 +230,29 @@ class ChangeRecorder:
         """The digest of the changes after mark `since`, using current values for opaque rows."""
         rows = self.capture.rows_since(since)
         if self.capture.opaque_count:
-            rows = (
-                self._with_current_values(row) if row[0] == images.OPAQUE else row for row in rows
-            )
+            rows = (self._shown(row) if row[0] == images.OPAQUE else row for row in rows)
         return images.digest(rows, self.names)
 
-    def _with_current_values(self, row: images.RowTuple) -> images.RowTuple:
+    def _shown(self, row: images.RowTuple) -> images.RowTuple:
         """Return an opaque row's event with the row's current values added."""
-        _, table_number, _, new_rowid, _ = row
-        table = self.schema.tables[self.names[table_number]]  # type: ignore[index]  # A number.
+        table = self.schema.tables[self.names[row[1]]]  # type: ignore[index]  # A number.
         if table.is_keyed:
             return row  # It has no rowid by which to look it up.
         name = images.quoted(table.name)
         rowid = images.quoted(table.rowid_name)
-        current = self._connection.execute(
-            f"SELECT * FROM main.{name} WHERE {rowid} = ?", (new_rowid,)
-        )
-        return (*row, current.fetchall())
+        found = self._connection.execute(f"SELECT * FROM main.{name} WHERE {rowid} = ?", (row[3],))
+        return (*row, found.fetchall())
 
     def sees_others(self) -> bool:
         """Whether another connection has committed since the last call. False the first time."""
-        if self._connection.data_version() == self._own_data_version:
+        if self._connection.data_version() == self._own_version:
             return False
         before, self._data_version = self._data_version, self._connection.pragma("data_version")
         return before not in (None, self._data_version)
 
     def is_committed(self) -> None:
         """Record this connection's commit, so that any later change counts as foreign."""
-        self._own_data_version = self._connection.data_version()
+        self._own_version = self._connection.data_version()
 
     def take(self) -> Change | None:
         """End the transaction and return its changes. Raises `TooLarge`."""
@@ -274,9 +268,9 @@ class ChangeRecorder:
         if len(events) == 1 and type(first) is tuple:  # Fast path for a single row.
             number: int = first[1]  # type: ignore[assignment]  # A table's.
             # One `Rows` step, whose tag is 0.
-            payload = images.encode(((0, (self._encoded_maps[number],), events),))
+            payload = images.encode(((0, (self._raws[number],), events),))
         else:
-            payload = images.encode_events(events, self._encoded_maps)
+            payload = images.encode_events(events, self._raws)
             kind = images.kind_of(events)
         if len(payload) > PAYLOAD_BYTES_MAX:
             return self._take_spooled()
@@ -295,6 +289,6 @@ class ChangeRecorder:
         return Change(spool.kind, spool.joined(), self.schema.hash)
 
 
-def _is_insert(row: images.RowTuple) -> bool:
-    """Whether a captured row is an insert. An opaque row ends with SQLite's operation code."""
+def _adds(row: images.RowTuple) -> bool:
+    """Whether a captured row is an insert."""
     return row[0] == images.INSERT or (row[0] == images.OPAQUE and row[4] == apsw.SQLITE_INSERT)

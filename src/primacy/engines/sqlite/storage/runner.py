@@ -72,7 +72,7 @@ An application that uses parameters has a few hundred statements, and a long one
 values and is not repeated.
 """
 
-_FLUSH_VIRTUAL_TABLES = ("SAVEPOINT _primacy_f", "RELEASE _primacy_f")
+_FLUSH = ("SAVEPOINT _primacy_f", "RELEASE _primacy_f")
 """Virtual tables flush their buffered writes when a savepoint opens."""
 
 
@@ -143,7 +143,6 @@ class Runner:
         """Plan a statement. Those that primacy handles itself are recognized from their text."""
         temporary = self.client.temporary
         pragma = pragma_of(sql)
-        # `pragma` is the name and the argument, or None for any other statement.
         if pragma and (pragma[0] in PER_CLIENT or asks_for_reported_loss(sql, temporary)):
             return Plan(form=Form.PRAGMA)
         if "writable_schema" in self.client.overrides and loads_schema(sql):
@@ -235,7 +234,7 @@ class Runner:
             case Form.WRITE | Form.DEFINE_TEMPORARY:
                 return self._write_temporary(plan, sql, params, rows_max)
             case Form.READ | Form.SAVEPOINT:
-                self._fix_time_and_seed(plan)
+                self._freeze(plan)
                 rows = all_rows(self._connection, sql, params, rows_max)
                 return Result(plan.columns, rows, 0, self.client.last_rowid, plan.types)
             case Form.PRAGMA:
@@ -248,8 +247,7 @@ class Runner:
                         return self._define(plan, script, ())
                     finally:
                         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
-            # Other nodes repeat a schema change without the client's functions, so remove them.
-            case Form.DEFINE if not plan.dropped:
+            case Form.DEFINE if not plan.dropped:  # Other nodes repeat it, and lack the functions.
                 check_definition(sql, self.client)
                 with self.client.stubs.removed():
                     return self._define(plan, sql, params)
@@ -284,7 +282,7 @@ class Runner:
             if first_word(sql) == "DROP":
                 return
             plan = self._new_plan(sql, params)
-        self._fix_time_and_seed(plan)
+        self._freeze(plan)
         with valid_placeholders(sql, self._connection, temporary):
             all_rows(self._connection, sql, params, ROWS_MAX)
         temporary.refresh()
@@ -310,8 +308,8 @@ class Runner:
                 f"{table!r} has no values that can be written in part",
                 hint="Use an ordinary table with a rowid, and without VIRTUAL columns.",
             )
-        blob_handle = self._connection.blob_open("main", table, column, rowid, writeable=True)
-        with blob_handle as blob:
+        opened = self._connection.blob_open("main", table, column, rowid, writeable=True)
+        with opened as blob:
             blob.seek(offset)
             blob.write(data)
         self._read_blobs()
@@ -337,10 +335,10 @@ class Runner:
     def _write(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
         """Run a write, and leave either its rows or the statement among the captured changes."""
         connection, mark = self._connection, self._recording.capture.count
-        self._fix_time_and_seed(plan)
+        self._freeze(plan)
         if plan.is_opaque:
             self._check_opaque(plan, params)
-        previous_rowid = connection.last_insert_rowid()
+        last = connection.last_insert_rowid()
         capture = self._recording.capture
         may_replay = plan.is_opaque or self._may_replay(plan, params)
         capture.is_provisional = may_replay
@@ -352,27 +350,18 @@ class Runner:
         changes = connection.changes()
         if plan.is_virtual:
             rowid = connection.last_insert_rowid()
-            for each in _FLUSH_VIRTUAL_TABLES:
+            for each in _FLUSH:
                 self._cursor.execute(each)
             connection.set_last_insert_rowid(rowid)  # The flush set it to a shadow table's rowid.
             self._read_blobs()
             if self._recording.merges_unseen(mark):
-                self._refuse_merging()
+                self._forget_merging()
         self.check_captured(plan)
         capture.is_provisional = False
         if may_replay and capture.count > mark and self._is_logged_as_statement(plan, mark):
             now_ms = self._determinism.now_ms if plan.reads_time else 0
             seed = self._determinism.seed if plan.draws else 0
-            # These are the fields of a `Statement`, in their order.
-            step = (
-                sql,
-                plain_parameters(params),
-                now_ms,
-                seed,
-                previous_rowid,
-                changes,
-                self._digest(mark),
-            )
+            step = (sql, plain_parameters(params), now_ms, seed, last, changes, self._digest(mark))
             flags = self._replayed_flags()
             # Replace the statement's rows with the statement itself.
             capture.cut(mark)
@@ -381,7 +370,7 @@ class Runner:
             self._recording.note_counters()
         return Result(plan.columns, rows, changes, connection.last_insert_rowid(), plan.types)
 
-    def _refuse_merging(self) -> NoReturn:
+    def _forget_merging(self) -> NoReturn:
         """Roll back the group. After only a savepoint rollback, FTS would merge at COMMIT."""
         self._connection.execute("ROLLBACK")
         with self._rules.as_caller(Caller.OWN):
@@ -397,7 +386,7 @@ class Runner:
         except UnicodeDecodeError as error:
             raise _unloggable(error) from error
 
-    def _fix_time_and_seed(self, plan: Plan) -> None:
+    def _freeze(self, plan: Plan) -> None:
         """Fix the time and the random seed for the next statement, as far as it uses them."""
         self._determinism.next_statement(reads_time=plan.reads_time, draws=plan.draws)
 
@@ -481,14 +470,14 @@ class Runner:
 
     def _define(self, plan: Plan, sql: str, params: Params) -> Result:
         """Run a schema change, or another statement that is logged as its SQL."""
-        self._fix_time_and_seed(plan)
+        self._freeze(plan)
         rows: list[tuple[Value, ...]] = []
 
         def run() -> None:
             with valid_placeholders(sql, self._connection, self.client.temporary):
                 rows.extend(all_rows(self._connection, sql, params, ROWS_MAX))
             if self._recording.schema.virtual:
-                for each in _FLUSH_VIRTUAL_TABLES:  # Capture what triggers wrote to virtual tables.
+                for each in _FLUSH:  # Capture what triggers wrote to virtual tables.
                     self._cursor.execute(each)
                 self._read_blobs()
 

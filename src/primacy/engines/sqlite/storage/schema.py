@@ -57,7 +57,6 @@ WHERE l.schema = 'main' AND l.type IN ('table', 'shadow') ORDER BY l.name, x.cid
 
 _SINGLE_QUERIES_MAX = 20
 """For more tables than this, one query reads the columns of all."""
-_VIRTUAL, _STORED = 2, 3
 _ROWID_MIN = -(1 << 63)
 
 _PLAIN_KEYS = """
@@ -66,7 +65,7 @@ SELECT count(*) FROM pragma_index_list(?, 'main') WHERE origin = 'pk'"""
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 
 # The patterns below are searched for in SQL text, without parsing it.
-_ALTER_OR_DROP = re.compile(r"\b(?:alter|drop)\b", re.I)
+_CHANGES = re.compile(r"\b(?:alter|drop)\b", re.I)
 _CONFLICTS = re.compile(r"\b(?:rollback|fail|ignore|replace)\b", re.I)
 _DEFERRED = re.compile(r"\bdeferrable\b", re.I)
 _COMPUTED = re.compile(r"\|\||->|\bcast\b|\bas\b|\bdefault\s*\(", re.I)
@@ -144,20 +143,20 @@ class Schema:
         """The tables whose definitions or indexes call a function, given in lower case."""
         if function not in self._lower_text:
             return frozenset()
-        if function not in self._tables_by_function:
-            self._tables_by_function[function] = frozenset(
+        if function not in self._users:
+            self._users[function] = frozenset(
                 table
                 for kind, _, table, sql in self.hashed
                 if kind in ("table", "index") and uses_function(sql or "", function)
             )
-        return self._tables_by_function[function]
+        return self._users[function]
 
     @cached_property
     def _lower_text(self) -> str:
         return folded("\n".join(self.texts.values()))
 
     @cached_property
-    def _tables_by_function(self) -> dict[str, frozenset[str]]:
+    def _users(self) -> dict[str, frozenset[str]]:
         return {}
 
 
@@ -170,16 +169,15 @@ def load(connection: apsw.Connection, known: Schema | None = None, *, after: str
     known = known or Schema()
     count, last_rowid = connection.execute(_EXTENT).get
     extent = count, last_rowid or 0
-    known_count, known_last_rowid = known.extent
     # Rows were only appended if their count has risen by as much as the largest rowid.
     is_addition = (
         first_word(after, "sqlite") == "CREATE"
-        and _ALTER_OR_DROP.search(after) is None
-        and count - known_count == (last_rowid or 0) - known_last_rowid
+        and _CHANGES.search(after) is None
+        and count - known.extent[0] == extent[1] - known.extent[1]
         and connection.pragma("encoding") == "UTF-8"  # Python then sorts names as SQLite does.
     )
     if is_addition:
-        added: list[Entry] = list(connection.execute(_ENTRIES, (known_last_rowid,)))
+        added: list[Entry] = list(connection.execute(_ENTRIES, (known.extent[1],)))
         if all(name != SEQUENCE for _, name, _, _ in added):
             return _extended(connection, known, added, {}, extent)
     entries: list[Entry] = list(connection.execute(_ENTRIES, (_ROWID_MIN,)))
@@ -205,23 +203,17 @@ def _extended(
     virtual = {name for name, sql in table_sql.items() if sql[:14].upper() == "CREATE VIRTUAL"}
     stored = {name: sql for name, sql in table_sql.items() if name not in virtual}
     tables, next_number = _with_tables(connection, base, stored, reusable)
-    hashed_entries = [
-        (kind, name, table, sql)
-        for kind, name, table, sql in entries
-        if not table.startswith(OWN) and name != SEQUENCE
-    ]
-    # The entries are already sorted, so they need merging only if the base has some too.
-    hashed = base.hashed.copy() or hashed_entries
-    for entry in hashed_entries if base.hashed else ():
+    # The entries that count for the hash.
+    counted = [each for each in entries if not each[2].startswith(OWN) and each[1] != SEQUENCE]
+    hashed = base.hashed.copy() or counted
+    for entry in counted if base.hashed else ():
         insort(hashed, entry)
-    text = "\n".join(sql for *_, sql in hashed_entries if sql is not None)
+    text = "\n".join(sql for *_, sql in counted if sql is not None)
     all_text = "\n".join(sql for _, sql in defined).lower()
-    new_triggers = {
-        name.lower(): table.lower() for kind, name, table, _ in entries if kind == "trigger"
-    }
+    new_triggers = {name.lower(): on.lower() for kind, name, on, _ in entries if kind == "trigger"}
     triggers = base.triggers | new_triggers
     guarded = base.guarded.union(
-        table for name, table in new_triggers.items() if name.startswith(GUARD_PREFIX)
+        on for name, on in new_triggers.items() if name.startswith(GUARD_PREFIX)
     )
     return Schema(
         tables=tables,
@@ -231,12 +223,10 @@ def _extended(
         has_deferred_keys=base.has_deferred_keys or _DEFERRED.search(text) is not None,
         has_counters=base.has_counters,
         virtual=base.virtual.union(name.lower() for name in virtual if not name.startswith(OWN)),
-        triggered=base.triggered.union(
-            table for kind, _, table, _ in hashed_entries if kind == "trigger"
-        ),
+        triggered=base.triggered.union(on for kind, _, on, _ in counted if kind == "trigger"),
         enforced=base.enforced.union(word for word in ENFORCED if word in all_text),
         guarded=guarded,
-        guarded_triggers=frozenset(name for name, table in triggers.items() if table in guarded),
+        guarded_triggers=frozenset(name for name, on in triggers.items() if on in guarded),
         triggers=triggers,
         own_names=base.own_names.union(name for name, _ in defined if name.startswith(OWN)),
         hashed=hashed,
@@ -247,35 +237,30 @@ def _extended(
 
 _ColumnRow = tuple[str, str, int, int, str, str, int, int]
 """A row of `_COLUMNS`: the table's name, type and WITHOUT ROWID flag, and the column's position,
-name, type, place in the primary key and `hidden` value, such as `_VIRTUAL` or `_STORED`."""
+name, type, place in the primary key and `hidden` value, which is 2 if VIRTUAL and 3 if STORED."""
 
 
 def _with_tables(
-    connection: apsw.Connection,
-    base: Schema,
-    definitions: dict[str, str],
-    reusable: Mapping[str, Table],
+    connection: apsw.Connection, base: Schema, made: dict[str, str], reusable: Mapping[str, Table]
 ) -> tuple[dict[str, Table], int]:
-    """Return the tables of `base` with those of `definitions` added, and the next free number."""
+    """Return the tables of `base` and those that `made` defines, and the next free number."""
     tables = base.tables.copy()
-    for name, sql in definitions.items():
+    for name, sql in made.items():
         if name in reusable and reusable[name].sql == sql:
             tables[name] = reusable[name]
-    to_read = {
+    wanted = {
         name: sql
-        for name, sql in definitions.items()
+        for name, sql in made.items()
         if not (name in tables or name.lower().startswith("sqlite_") or name == LOCAL)
     }
     number = base.next_number
     # Query each table by name, or all at once, which None stands for.
-    for table_name in to_read if len(to_read) <= _SINGLE_QUERIES_MAX else [None]:
-        query = _COLUMNS if table_name is not None else _COLUMNS.replace("(?)", "")
-        rows: list[_ColumnRow] = list(
-            connection.execute(query, () if table_name is None else (table_name,))
-        )
+    for asked in wanted if len(wanted) <= _SINGLE_QUERIES_MAX else [None]:
+        query = _COLUMNS if asked is not None else _COLUMNS.replace("(?)", "")
+        rows: list[_ColumnRow] = list(connection.execute(query, () if asked is None else (asked,)))
         for name, columns in groupby(rows, key=itemgetter(0)):
-            if name in to_read:
-                tables[name] = _table(connection, number, list(columns), to_read[name], base)
+            if name in wanted:
+                tables[name] = _table(connection, number, list(columns), wanted[name], base)
                 number += 1
     return {name: tables[name] for name in sorted(tables)}, number
 
@@ -284,21 +269,19 @@ def _table(
     connection: apsw.Connection, number: int, columns: list[_ColumnRow], sql: str, base: Schema
 ) -> Table:
     """Describe a table from its rows of `_COLUMNS`."""
-    name, is_without_rowid = columns[0][0], bool(columns[0][2])  # Every row repeats these two.
+    name, is_without_rowid = columns[0][0], bool(columns[0][2])
     # The primary key's columns, each as its place in the key and its position in the table.
-    keys = sorted((place, position) for _, _, _, position, _, _, place, _ in columns if place)
-    names = tuple(column for _, _, _, _, column, *_ in columns)
+    keys = sorted((pk, cid) for _, _, _, cid, _, _, pk, _ in columns if pk)
+    names = tuple(column[4] for column in columns)
     alias = None if is_without_rowid else _alias(connection, name, columns, keys)
     table = TableMap(
         number=number,
         name=name,
         columns=names,
-        key=tuple(position for _, position in keys) if is_without_rowid else (),
-        stored=tuple(position for _, _, _, position, *_, hidden in columns if hidden == _STORED),
+        key=tuple(cid for _, cid in keys) if is_without_rowid else (),
+        stored=tuple(cid for _, _, _, cid, _, _, _, hidden in columns if hidden == 3),
         alias=alias,
-        primary=()
-        if is_without_rowid or alias is not None
-        else tuple(position for _, position in keys),
+        primary=() if is_without_rowid or alias is not None else tuple(cid for _, cid in keys),
     )
     return Table(
         name=name,
@@ -307,7 +290,7 @@ def _table(
         is_keyed=is_without_rowid,
         raw=table_bytes(table),
         rowid_name="" if is_without_rowid else _rowid_name(name, names, alias),
-        is_opaque=any(hidden == _VIRTUAL for *_, hidden in columns),
+        is_opaque=any(column[7] == 2 for column in columns),
         is_plain=_COMPUTED.search(sql) is None,
         has_counter=base.has_counters and _AUTOINCREMENT.search(sql) is not None,
         sql=sql,
@@ -318,7 +301,7 @@ def _alias(
     connection: apsw.Connection, name: str, columns: list[_ColumnRow], keys: list[tuple[int, int]]
 ) -> int | None:
     """Find the rowid alias: an INTEGER PRIMARY KEY, unless SQLite indexes it (as with DESC)."""
-    # `keys[0][1]` is the key column's position, and item 5 of its row is its declared type.
+    # Item 5 of a row is the column's declared type.
     if len(keys) != 1 or columns[keys[0][1]][5].upper() != "INTEGER":
         return None
     indices: int = connection.execute(_PLAIN_KEYS, (name,)).get
@@ -330,9 +313,9 @@ def _rowid_name(name: str, columns: tuple[str, ...], alias: int | None) -> str:
     if alias is not None:
         return columns[alias]
     taken = {column.lower() for column in columns}
-    for candidate in _ROWID_NAMES:
-        if candidate not in taken:
-            return candidate
+    for free in _ROWID_NAMES:
+        if free not in taken:
+            return free
     raise Rejected(
         f"table {name} has columns rowid, _rowid_ and oid and no INTEGER PRIMARY KEY, so its rows"
         " cannot be identified",

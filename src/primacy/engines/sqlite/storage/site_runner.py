@@ -47,9 +47,8 @@ class SiteRunner(Runner):
 
     def is_quick(self, sql: str, params: Params) -> bool:
         """Whether a statement is known to do bounded, deterministic work. `SITE_CALL` never is."""
-        if (cached := self._quick.get(sql)) is not None:
-            return cached
-        return sql != SITE_CALL and super().is_quick(sql, params)
+        known = self._quick.get(sql)
+        return sql != SITE_CALL and super().is_quick(sql, params) if known is None else known
 
     def carry_out(self, plan: Plan, sql: str, params: Params, *, rows_max: int) -> Result:
         """Run a statement as `Runner` does, and at a linked site also generate keys and publish."""

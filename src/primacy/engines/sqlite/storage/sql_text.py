@@ -47,12 +47,13 @@ def sql_of_record(header: Header, payload: bytes) -> Iterator[str]:
     if header.kind in DATA:
         yield from sql_of(payload)
     elif header.kind is Kind.PART:
-        indexes = run_of(header, payload)  # The log indexes of all parts of the transaction.
-        yield f"-- part {header.index - indexes[0] + 1} of {len(indexes)}; void without the last"
-        if header.index == indexes[0]:
+        # The run is the range of log indexes that the transaction's parts occupy.
+        run = run_of(header, payload)
+        yield f"-- part {header.index - run[0] + 1} of {len(run)}; void without the last"
+        if header.index == run[0]:
             yield "BEGIN;"
         yield from sql_of(payload[PART_PREFIX.size :])
-        if header.index == indexes[-1]:
+        if header.index == run[-1]:
             yield "COMMIT;"
 
 
@@ -60,7 +61,7 @@ def lines_of(steps: Iterable[Step]) -> Iterator[str]:
     for step in steps:
         if isinstance(step, StatementWithPragmas | DdlWithPragmas):
             for name, value in step.pragmas.items():
-                yield _one_line(f"-- ran with PRAGMA {name} = {value}")
+                yield _safe(f"-- ran with PRAGMA {name} = {value}")
         match step:
             case Rows():
                 maps = step.maps
@@ -69,7 +70,7 @@ def lines_of(steps: Iterable[Step]) -> Iterator[str]:
             case Statement():
                 yield from _statement(step)
             case Ddl():
-                yield _terminated(step.sql)
+                yield _ended(step.sql)
             case Counters():
                 yield from _counters(step)
             case Published():
@@ -98,39 +99,29 @@ def _row(row: Row, table: TableMap) -> str:
     name = quoted(table.name)
     match row:
         case Insert():
-            pairs = [
-                (position, value)
-                for position, value in enumerate(row.values)
-                if position not in table.stored
-            ]
-            columns = [quoted(table.columns[position]) for position, _ in pairs]
+            pairs = [pair for pair in enumerate(row.values) if pair[0] not in table.stored]
+            columns = [quoted(table.columns[at]) for at, _ in pairs]
             values = [literal(value) for _, value in pairs]
             if table.alias is None and not table.key:
                 columns.insert(0, _rowid_name(table))
                 values.insert(0, literal(row.rowid))
             return f"INSERT INTO {name}({', '.join(columns)}) VALUES({', '.join(values)});"
         case Delete():
-            comment = "" if row.old is None else f" -- was {', '.join(map(literal, row.old))}"
-            where = _row_condition(row.rowid, row.old, table)
-            return f"DELETE FROM {name} WHERE {where};{_one_line(comment)}"
+            was = "" if row.old is None else f" -- was {', '.join(map(literal, row.old))}"
+            return f"DELETE FROM {name} WHERE {_key(row.rowid, row.old, table)};{_safe(was)}"
         case Update():
             changed = zip(row.columns, row.values, strict=True)
-            pairs = [
-                (position, value) for position, value in changed if position not in table.stored
-            ]
-            sets = [
-                f"{quoted(table.columns[position])} = {literal(value)}" for position, value in pairs
-            ]
+            pairs = [(at, value) for at, value in changed if at not in table.stored]
+            sets = [f"{quoted(table.columns[at])} = {literal(value)}" for at, value in pairs]
             if row.rowid != row.rowid_new and table.alias is None:
                 sets.append(f"{_rowid_name(table)} = {row.rowid_new}")
-            where = _row_condition(row.rowid, row.old, table)
-            comment = _old_values_comment(row, table)
-            return f"UPDATE {name} SET {', '.join(sets)} WHERE {where};{_one_line(comment)}"
+            where = _key(row.rowid, row.old, table)
+            return f"UPDATE {name} SET {', '.join(sets)} WHERE {where};{_safe(_was(row, table))}"
         case _:
             assert_never(row)
 
 
-def _old_values_comment(row: Update, table: TableMap) -> str:
+def _was(row: Update, table: TableMap) -> str:
     """Return a comment with the old values of the changed columns, if the log has them."""
     if row.old is None:
         return ""
@@ -138,7 +129,7 @@ def _old_values_comment(row: Update, table: TableMap) -> str:
     return f" -- was {', '.join(old)}"
 
 
-def _row_condition(rowid: int, old: tuple[Cell, ...] | None, table: TableMap) -> str:
+def _key(rowid: int, old: tuple[Cell, ...] | None, table: TableMap) -> str:
     """Return the condition that identifies a row: its primary key, or else its rowid."""
     if table.key and old is not None:
         parts = (f"{quoted(table.columns[at])} = {literal(old[at])}" for at in table.key)
@@ -156,9 +147,9 @@ def _statement(step: Statement) -> Iterator[str]:
     if step.params:
         named = step.params.items() if isinstance(step.params, dict) else enumerate(step.params, 1)
         values = ", ".join(f"{name}: {literal(value)}" for name, value in named)
-        yield _one_line(f"-- parameters {values}")
+        yield _safe(f"-- parameters {values}")
     yield f"-- at {step.now_ms} ms since 1970, seed {step.seed}, rows {step.rows_affected}"
-    yield _terminated(step.sql)
+    yield _ended(step.sql)
 
 
 def _counters(step: Counters) -> Iterator[str]:
@@ -166,16 +157,16 @@ def _counters(step: Counters) -> Iterator[str]:
     for counter in step.counters:
         new = "gone" if counter.new is None else f"{counter.new[0]} {literal(counter.new[1])}"
         old = "none" if counter.old is None else f"{counter.old[0]} {literal(counter.old[1])}"
-        yield _one_line(f"-- counter of AUTOINCREMENT: {new}, was {old}")
+        yield _safe(f"-- counter of AUTOINCREMENT: {new}, was {old}")
 
 
-def _terminated(sql: str) -> str:
+def _ended(sql: str) -> str:
     """Add a missing semicolon outside any comment that the text ends with."""
     stripped = sql.rstrip()
     ending = next((each for each in ("", "\n;", " */;") if apsw.complete(stripped + each)), "\n;")
     return stripped + ending
 
 
-def _one_line(remark: str) -> str:
+def _safe(remark: str) -> str:
     """Escape line breaks, which would end the comment and turn the rest into executable SQL."""
     return remark.replace("\r", "\\r").replace("\n", "\\n")

@@ -164,49 +164,44 @@ It allows only parameters, numbers and simple strings, and nothing that turns by
 """
 
 _RANDOM_FUNCTIONS = re.compile(r"\brandom(?:blob)?\W*\(", re.I)
-_CALLS_CHANGES = re.compile(r"\b(?:total_)?changes\W*\(\W*\)", re.I)
+_OF_ONE_CONNECTION = re.compile(r"\b(?:total_)?changes\W*\(\W*\)", re.I)
 """Matched in table definitions, since the authorizer does not report a CHECK's functions."""
 
-_ZONE_MODIFIER = re.compile(r"localtime|utc", re.I)
+_OF_A_ZONE = re.compile(r"localtime|utc", re.I)
 _ZONE_IN_SQL = re.compile(r"""['"](?:localtime|utc)['"]""", re.I)
 """Matches only a quoted modifier, and not a column name such as `created_utc`."""
 
-_LOCAL_TABLE_PREFIXES = ("sqlite_", "pragma_", "dbstat")
+_OF_ONE_FILE = ("sqlite_", "pragma_", "dbstat")
 """The name prefixes of tables that describe the local file or connection."""
 
 # The message and the hint for statements that cannot run inside a group's transaction.
-_NOT_IN_TRANSACTION = {
+_NO_PLACE_HERE = {
     "VACUUM": (
         "VACUUM is not supported in a transaction or batch, or with INTO",
         "Commit first and run VACUUM alone. For a copy, use `primacy export FILE`.",
     ),
     "BEGIN": ("cannot start a transaction within a transaction", "Use SAVEPOINT to nest."),
 }
-_ENDS_TRANSACTION = (
-    "COMMIT, END and ROLLBACK cannot be sent as statements",
-    "Call commit() or rollback().",
-)
+_ENDS_IT = ("COMMIT, END and ROLLBACK cannot be sent as statements", "Call commit() or rollback().")
 
 
 def words_of(sql: str) -> list[str]:
     """A statement's keywords and names in upper case, without strings and comments."""
-    tokens = (match.group() for match in _TOKENS.finditer(sql))
-    return [word.upper() for word in tokens if word[0].isalpha() or word[0] == "_"]
+    found = (match.group() for match in _TOKENS.finditer(sql))
+    return [word.upper() for word in found if word[0].isalpha() or word[0] == "_"]
 
 
 def plan_of(facts: Facts, schema: Schema) -> Plan:
     """Classify a statement. Raises `Rejected` if it cannot run in a client's transaction."""
 
-    def direct_objects(*codes: int) -> set[str]:
+    def named(*codes: int) -> set[str]:
         """The objects of the statement's own actions, outside triggers and views."""
         return {each.first for each in facts.actions if each.code in codes and not each.inside}
 
-    sources = direct_objects(apsw.SQLITE_READ) if direct_objects(apsw.SQLITE_SELECT) else set()
+    sources = named(apsw.SQLITE_READ) if named(apsw.SQLITE_SELECT) else set()
     plan = _plan_by_form(facts, schema)
     targets = (
-        set()
-        if plan.writes_temporary
-        else direct_objects(apsw.SQLITE_INSERT, apsw.SQLITE_CREATE_TABLE)
+        set() if plan.writes_temporary else named(apsw.SQLITE_INSERT, apsw.SQLITE_CREATE_TABLE)
     )
     return replace(
         plan,
@@ -214,7 +209,7 @@ def plan_of(facts: Facts, schema: Schema) -> Plan:
         reads_changes=any(
             each.code == apsw.SQLITE_FUNCTION and each.second == "changes" for each in facts.actions
         ),
-        dropped=min(direct_objects(apsw.SQLITE_DROP_TABLE), default=""),
+        dropped=min(named(apsw.SQLITE_DROP_TABLE), default=""),
         copies=tuple(product(sources, targets)),
     )
 
@@ -246,7 +241,7 @@ def _plan_by_form(facts: Facts, schema: Schema) -> Plan:
                 may_end_group=words[0] == "DROP" and schema.has_conflict_clauses,
             )
         case Form.WRITE:
-            return _plan_write(facts, words, schema)
+            return _written(facts, words, schema)
 
 
 def _writes_temporary(facts: Facts, words: list[str]) -> bool:
@@ -281,11 +276,11 @@ def _form(facts: Facts, words: list[str]) -> Form:
     codes = {action.code for action in facts.actions}
     if facts.is_explain:
         return Form.READ
-    if words and words[0] in _NOT_IN_TRANSACTION:
-        what, hint = _NOT_IN_TRANSACTION[words[0]]
+    if words and words[0] in _NO_PLACE_HERE:
+        what, hint = _NO_PLACE_HERE[words[0]]
         raise Rejected(what, hint=hint)
     if apsw.SQLITE_TRANSACTION in codes:
-        raise Rejected(_ENDS_TRANSACTION[0], hint=_ENDS_TRANSACTION[1])
+        raise Rejected(_ENDS_IT[0], hint=_ENDS_IT[1])
     if apsw.SQLITE_SAVEPOINT in codes:
         return Form.SAVEPOINT
     if apsw.SQLITE_CREATE_TABLE in codes and apsw.SQLITE_SELECT in codes:
@@ -320,43 +315,39 @@ def _is_header_pragma(action: Action) -> bool:
     return action.code == apsw.SQLITE_PRAGMA and action.first.lower() in PRAGMAS_WRITTEN
 
 
-def _plan_write(facts: Facts, words: list[str], schema: Schema) -> Plan:
+def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
     """Plan a write, including what its triggers and its tables' definitions do."""
     written = frozenset(each.first for each in facts.actions if each.code in _WRITING)
     _check_written(facts.actions)
     functions = {each.second.lower() for each in facts.actions if each.code == apsw.SQLITE_FUNCTION}
-    triggers_and_views = {each.inside.lower() for each in facts.actions if each.inside}
+    inside = {each.inside.lower() for each in facts.actions if each.inside}
     tables = [schema.tables[name] for name in written if name in schema.tables]
-    texts = [facts.sql, *(schema.texts.get(name, "") for name in sorted(triggers_and_views))]
+    texts = [facts.sql, *(schema.texts.get(name, "") for name in sorted(inside))]
     texts += [table.sql for table in tables]  # For their DEFAULTs.
     why_not = _why_not_replayable(facts.actions, functions, texts, schema)
-    if not why_not and any(_CALLS_CHANGES.search(table.sql) for table in tables):
+    if not why_not and any(_OF_ONE_CONNECTION.search(table.sql) for table in tables):
         why_not = "a CHECK constraint calls changes() or total_changes()"
     is_opaque = any(table.is_opaque for table in tables)
     is_counting = SEQUENCE in written or any(table.has_counter for table in tables)
     is_virtual = any(name.lower() in schema.virtual for name in written)
     needs_more_than_rows = facts.columns or not functions.isdisjoint(_TIME | _RANDOM | {"changes"})
     is_simple = not (is_opaque or is_counting or is_virtual or needs_more_than_rows)
-    has_special_constraints = schema.has_conflict_clauses or schema.has_deferred_keys
-    is_single_row = (
-        is_simple
-        and not (functions or triggers_and_views or has_special_constraints)
-        and len(tables) == 1
-        and tables[0].is_plain
-        and _SINGLE_ROW.fullmatch(facts.sql) is not None
-    )
     return Plan(
         form=Form.WRITE,
         columns=facts.columns,
         written=written,
         is_replayable=not why_not,
         why_not_replayable=why_not,
-        is_order_free=not why_not and not triggers_and_views and _is_order_free(words, functions),
+        is_order_free=not why_not and not inside and _is_order_free(words, functions),
         is_opaque=is_opaque,
         is_counting=is_counting,
         is_virtual=is_virtual,
         is_simple=is_simple,
-        is_single_row=is_single_row,
+        is_single_row=is_simple
+        and not (functions or inside or schema.has_conflict_clauses or schema.has_deferred_keys)
+        and len(tables) == 1
+        and tables[0].is_plain
+        and _SINGLE_ROW.fullmatch(facts.sql) is not None,
         returns_own_rows=_only_inserts(facts, words),
         may_end_group=schema.has_conflict_clauses or "ROLLBACK" in words,
         reads_time=not functions.isdisjoint(_TIME),
@@ -384,8 +375,8 @@ def _check_written(actions: Iterable[Action]) -> None:
                 "statistics tables can only be changed by ANALYZE",
                 hint="Run ANALYZE to renew them.",
             )
-        updates_other_column = action.code == apsw.SQLITE_UPDATE and action.second.lower() != "seq"
-        if action.first == SEQUENCE and updates_other_column:
+        is_name = action.code == apsw.SQLITE_UPDATE and action.second.lower() != "seq"
+        if action.first == SEQUENCE and is_name:
             raise Rejected(
                 f"{SEQUENCE} allows only inserts, deletes and updates of `seq`",
                 hint="Delete the row, and insert another.",
@@ -402,25 +393,21 @@ def _why_not_replayable(
         name = action.first.lower()
         if name in schema.virtual and action.code != apsw.SQLITE_FUNCTION:
             return f"{action.first} is a virtual table"
-        is_replicated = name == SEQUENCE or action.first in schema.tables
-        if (
-            action.code == apsw.SQLITE_READ
-            and name.startswith(_LOCAL_TABLE_PREFIXES)
-            and not is_replicated
-        ):
+        is_own = name == SEQUENCE or action.first in schema.tables
+        if action.code == apsw.SQLITE_READ and name.startswith(_OF_ONE_FILE) and not is_own:
             return f"it reads {action.first}"
         if action.code == apsw.SQLITE_PRAGMA:
             return "it reads a pragma"
     for text in texts:
         words = words_of(text)
-        if words.count("LIMIT") > _count_order_by(words):
+        if words.count("LIMIT") > _ordered(words):
             return "it has LIMIT without ORDER BY"
         if not functions.isdisjoint(_TIME) and _ZONE_IN_SQL.search(text):
             return "it uses the time zone of the host"
     return ""
 
 
-def _count_order_by(words: list[str]) -> int:
+def _ordered(words: list[str]) -> int:
     """Count the ORDER BY clauses."""
     return sum(1 for each in pairwise(words) if each == ("ORDER", "BY"))
 
@@ -445,4 +432,4 @@ def _is_order_free(words: list[str], functions: set[str]) -> bool:
 def zone_in(params: Params) -> bool:
     """Whether a parameter may be a modifier that uses the host's time zone, like 'localtime'."""
     values = params.values() if isinstance(params, dict) else params
-    return any(isinstance(each, str) and _ZONE_MODIFIER.search(each) for each in values)
+    return any(isinstance(each, str) and _OF_A_ZONE.search(each) for each in values)

@@ -31,14 +31,12 @@ class TableSql:
     def __init__(self, table: Table) -> None:
         self.table = table
         columns = table.map.columns
-        self._quoted_columns = [quoted(name) for name in columns]
-        self._written_columns = [at for at in range(len(columns)) if at not in table.map.stored]
-        # Generated columns are in the log too, but are never written.
-        self._writes_every_column = len(self._written_columns) == len(columns)
+        self._quoted = [quoted(name) for name in columns]
+        self._written = [at for at in range(len(columns)) if at not in table.map.stored]
+        # The table is *whole* if it has no generated column, so that every logged value is written.
+        self._is_whole = len(self._written) == len(columns)
         self._where = _where(table)
-        self.is_as_logged = self._writes_every_column and (
-            table.is_keyed or table.map.alias is not None
-        )
+        self.is_as_logged = self._is_whole and (table.is_keyed or table.map.alias is not None)
         """Whether a logged insert's values can be bound without conversion."""
         # The rowid is none of the declared columns, so it has to be written separately.
         self._has_rowid_column = not table.is_keyed and table.map.alias is None
@@ -46,13 +44,13 @@ class TableSql:
         # the rowid changes.
         self._updates: dict[tuple[tuple[int, ...], bool, bool], str] = {}
         name = quoted(table.name)
-        names = [self._quoted_columns[at] for at in self._written_columns]
+        names = [self._quoted[at] for at in self._written]
         if self._has_rowid_column:
             names.insert(0, table.rowid_name)
         marks = ", ".join("?" * len(names))
         self.insert = f"INSERT OR ABORT INTO {name}({', '.join(names)}) VALUES({marks})"
         self.delete = f"DELETE FROM {name} WHERE {self._where}"
-        self.delete_old = f"{self.delete}{self._old_values_condition()}"
+        self.delete_old = f"{self.delete}{self._same()}"
         self.exists = f"SELECT 1 FROM {name} WHERE {self._where}"
         self.inserted: Callable[[Insert], Binding] = self._make_inserted()
 
@@ -80,7 +78,7 @@ class TableSql:
             return self.delete, self.key(row.rowid, row.old)
         sql, binding = self.of(row)
         if isinstance(row, Update) and row.old:
-            sql, binding = sql.removesuffix(self._old_values_condition()), binding[: -len(row.old)]
+            sql, binding = sql.removesuffix(self._same()), binding[: -len(row.old)]
         return sql.replace("OR ABORT", "OR IGNORE", 1), binding
 
     def key(self, rowid: int, old: Binding | None) -> Binding:
@@ -91,8 +89,8 @@ class TableSql:
 
     def _make_inserted(self) -> Callable[[Insert], Binding]:
         """Return a function that gives the parameters of `insert` for a logged row."""
-        written = self._written_columns
-        if self._writes_every_column:
+        written = self._written
+        if self._is_whole:
             if self._has_rowid_column:
                 return lambda row: (row.rowid, *row.values)
             return lambda row: row.values
@@ -102,37 +100,35 @@ class TableSql:
 
     def _update(self, row: Update) -> tuple[str, Binding]:
         is_moved = row.rowid != row.rowid_new and self._has_rowid_column
-        cache_key = (row.columns, row.old is not None, is_moved)
-        sql = self._updates.get(cache_key)
+        shape = (row.columns, row.old is not None, is_moved)
+        sql = self._updates.get(shape)
         if sql is None:
             if len(self._updates) >= UPDATES_MAX:
                 self._updates.clear()
-            sql = self._updates[cache_key] = self._update_sql(*cache_key)
+            sql = self._updates[shape] = self._update_sql(*shape)
         values = row.values
         if stored := self.table.map.stored:
-            values = tuple(
-                value for at, value in zip(row.columns, values, strict=True) if at not in stored
-            )
+            values = tuple(v for at, v in zip(row.columns, values, strict=True) if at not in stored)
         rowid_new = (row.rowid_new,) if is_moved else ()
         return sql, (*values, *rowid_new, *self.key(row.rowid, row.old), *(row.old or ()))
 
-    def _update_sql(self, columns: tuple[int, ...], has_old: bool, is_moved: bool) -> str:  # noqa: FBT001  # The cache key.
+    def _update_sql(self, columns: tuple[int, ...], has_old: bool, is_moved: bool) -> str:  # noqa: FBT001  # The shape.
         stored = self.table.map.stored
-        sets = [f"{self._quoted_columns[at]} = ?" for at in columns if at not in stored]
+        sets = [f"{self._quoted[at]} = ?" for at in columns if at not in stored]
         if is_moved:
             sets.append(f"{self.table.rowid_name} = ?")
-        old_values = self._old_values_condition() if has_old else ""
+        same = self._same() if has_old else ""
         name = quoted(self.table.name)
-        return f"UPDATE OR ABORT {name} SET {', '.join(sets)} WHERE {self._where}{old_values}"
+        return f"UPDATE OR ABORT {name} SET {', '.join(sets)} WHERE {self._where}{same}"
 
-    def _old_values_condition(self) -> str:
+    def _same(self) -> str:
         """The conditions that compare a row with its old image.
 
         They are grouped because SQLite limits expression depth to 1000. The comparison is binary
         because a key may distinguish 'a' from 'A' even if its column does not.
         """
-        comparisons = [f"{name} IS ? COLLATE BINARY" for name in self._quoted_columns]
-        groups = (comparisons[at : at + 100] for at in range(0, len(comparisons), 100))
+        same = [f"{name} IS ? COLLATE BINARY" for name in self._quoted]
+        groups = (same[at : at + 100] for at in range(0, len(same), 100))
         return "".join(f" AND ({' AND '.join(group)})" for group in groups)
 
 

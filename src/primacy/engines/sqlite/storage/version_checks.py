@@ -90,36 +90,26 @@ def baseline_of(source: Path, copy: Path, report: Report) -> Baseline:
     baseline = Baseline(f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}")
     if baseline.is_current:
         return baseline
-    with closing(
-        sqlite3.connect(f"{copy.resolve().as_uri()}?immutable=1", uri=True)
-    ) as python_sqlite:
-        for name, query, limit_s in _computed_results(python_sqlite):
+    with closing(sqlite3.connect(f"{copy.resolve().as_uri()}?immutable=1", uri=True)) as old:
+        for name, query, limit_s in _computed_results(old):
             report(f"reading {name}")
             is_late = _timer(limit_s)
-            python_sqlite.set_progress_handler(is_late, 10_000)
+            old.set_progress_handler(is_late, 10_000)
             try:
-                baseline.results[name] = query, _digest(python_sqlite.execute(query))
+                baseline.results[name] = query, _digest(old.execute(query))
             except sqlite3.Error:  # It needs a function of the application, for example.
                 baseline.too_slow += [name] if is_late() else []
     return baseline
 
 
-def _computed_results(python_sqlite: sqlite3.Connection) -> list[tuple[str, str, float]]:
+def _computed_results(old: sqlite3.Connection) -> list[tuple[str, str, float]]:
     """The name, query and time limit of everything that SQLite computes while it reads."""
     try:
-        views = dict(python_sqlite.execute(_USER_OBJECTS, ("view",)))
-        tables = [
-            name
-            for name, sql in python_sqlite.execute(_USER_OBJECTS, ("table",))
-            if not _is_virtual(sql)
-        ]
+        views = dict(old.execute(_USER_OBJECTS, ("view",)))
+        tables = [n for n, sql in old.execute(_USER_OBJECTS, ("table",)) if not _is_virtual(sql)]
         # Rows that are older than their column get its default from the schema's text.
         computed = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 2 OR dflt_value GLOB ?"
-        columns = [
-            (table, column)
-            for table in tables
-            for (column,) in python_sqlite.execute(computed, (table, "*[0-9].[0-9]*"))
-        ]
+        columns = [(t, c) for t in tables for (c,) in old.execute(computed, (t, "*[0-9].[0-9]*"))]
     except sqlite3.Error:  # The schema is too new for it.
         return []
     return [
@@ -128,26 +118,26 @@ def _computed_results(python_sqlite: sqlite3.Connection) -> list[tuple[str, str,
     ] + [
         (f"view {name}", f"SELECT * FROM {quoted(name)}", VIEW_LIMIT_S)
         for name in views
-        if not _varies(python_sqlite, name, views)
+        if not _varies(old, name, views)
     ]
 
 
-def _varies(python_sqlite: sqlite3.Connection, view: str, texts: dict[str, str]) -> bool:
+def _varies(old: sqlite3.Connection, view: str, texts: dict[str, str]) -> bool:
     """Whether the view is invalid, or it or a view inside it matches `_VARIES`."""
     used = {view}
 
-    def record_view(_code: int, *names: str | None) -> int:
+    def note(_code: int, *names: str | None) -> int:
         # The authorizer's last argument is the view inside which an access happens.
         used.add(names[-1] or view)
         return sqlite3.SQLITE_OK
 
-    python_sqlite.set_authorizer(record_view)
+    old.set_authorizer(note)
     try:
-        python_sqlite.execute(f"EXPLAIN SELECT * FROM {quoted(view)}").close()
+        old.execute(f"EXPLAIN SELECT * FROM {quoted(view)}").close()
     except sqlite3.Error:
         return True
     finally:
-        python_sqlite.set_authorizer(None)
+        old.set_authorizer(None)
     return any(_VARIES.search(texts.get(name, "")) for name in used)
 
 
@@ -161,11 +151,8 @@ def repair_indexes(copy: apsw.Connection, table: str, *, is_current: bool) -> li
         return []
     faults = [line for line in integrity_faults(copy, table) if "index" in line]
     names = [name for (name,) in copy.execute("SELECT name FROM pragma_index_list(?)", (table,))]
-    wrong_indexes = [
-        name for name in names if any(f"index {name} " in f"{line} " for line in faults)
-    ]
-    # Rebuild more than the check has named, because it stops after some faults and tolerates small
-    # differences in numbers: all indexes after any fault, and otherwise the computed ones.
+    wrong = [name for name in names if any(f"index {name} " in f"{line} " for line in faults)]
+    # The check stops after some faults, and tolerates small differences in numbers.
     for name in names if faults else computed:
         try:
             copy.execute(f"REINDEX main.{quoted(name)}")
@@ -174,11 +161,9 @@ def repair_indexes(copy: apsw.Connection, table: str, *, is_current: bool) -> li
                 f"index {name} is not unique under SQLite {apsw.sqlite_lib_version()}: {error}",
                 hint="Change the rows or the index.",
             ) from error
-    if faults and (remaining_faults := integrity_faults(copy, table)):
-        raise Rejected(
-            f"PRAGMA integrity_check reports: {remaining_faults[0]}", hint="Repair the file."
-        )
-    return wrong_indexes
+    if faults and (left := integrity_faults(copy, table)):
+        raise Rejected(f"PRAGMA integrity_check reports: {left[0]}", hint="Repair the file.")
+    return wrong
 
 
 def repair_virtual_table(copy: apsw.Connection, table: str) -> list[str]:
@@ -247,9 +232,7 @@ def _stale_stored_columns(copy: apsw.Connection, report: Report) -> Iterator[str
             text = parse_table(sql).columns[fold(column)]
             # A part in parentheses is one token, so this is the whole expression after AS.
             formula = next(
-                token
-                for previous, token in pairwise(tokens_of(text))
-                if (previous.word, token.word) == ("as", "(")
+                b for a, b in pairwise(tokens_of(text)) if (a.word, b.word) == ("as", "(")
             )
             differs = f"{quoted(column)} IS NOT +{text[formula.start : formula.end]} COLLATE BINARY"
             if count := copy.execute(f"SELECT count(*) FROM {quoted(table)} WHERE {differs}").get:
@@ -290,11 +273,7 @@ def _digest(rows: Iterable[tuple[Cell, ...]]) -> Digest:
         exact += (hashed := _hash(row))
         if float in map(type, row):
             digits = f".{SIGNIFICANT_DIGITS}g"
-            hashed = _hash(
-                tuple(
-                    float(format(value, digits)) if type(value) is float else value for value in row
-                )
-            )
+            hashed = _hash(tuple(float(format(v, digits)) if type(v) is float else v for v in row))
         rounded += hashed
     return Digest(exact, rounded)
 

@@ -20,7 +20,7 @@ _TRANSACTION_MODES = (
     "TRANSACTION_ISOLATION",
     "TRANSACTION_READ_ONLY",
 )
-_LIST_VARIABLES = ("SQL_MODE", "SESSION_TRACK_SYSTEM_VARIABLES")
+_LISTS = ("SQL_MODE", "SESSION_TRACK_SYSTEM_VARIABLES")
 """Drivers add to these with `CONCAT(@@sql_mode, ...)`."""
 # After SET, these words begin statements that assign no variable of the session.
 _OTHER_STATEMENTS = ("PASSWORD", "ROLE", "DEFAULT", "RESOURCE", "STATEMENT")
@@ -71,14 +71,12 @@ def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, 
     words = [each.keyword for each in tokens[1:]] + ["", ""]
     if words[0] in _OTHER_STATEMENTS:
         return None
-    if words[1 if words[0] in _SCOPES else 0] == "TRANSACTION":  # SET [SESSION] TRANSACTION ...
+    if words[1 if words[0] in _SCOPES else 0] == "TRANSACTION":
         prefix = b"tx_" if syntax.engine == "mariadb" else b"transaction_"
-        keywords_by_mode = {b"isolation": ("ISOLATION",), b"read_only": ("ONLY", "WRITE")}
+        modes = {b"isolation": ("ISOLATION",), b"read_only": ("ONLY", "WRITE")}
         scope = _SCOPES.get(words[0], Scope.NEXT_TRANSACTION)
         named_modes = (
-            mode
-            for mode, keywords in keywords_by_mode.items()
-            if any(each in words for each in keywords)
+            mode for mode, signs in modes.items() if any(each in words for each in signs)
         )
         return tuple(
             Assignment(scope, prefix + mode, b"", is_constant=True) for mode in named_modes
@@ -128,10 +126,10 @@ def _assignment(clause: list[Token], scope: Scope) -> Assignment:
         scope = _SCOPES.get(target[2].upper(), scope) if len(target) > 3 else scope
     if len(value) == 1 and value[0].kind in ("word", "quoted"):
         return Assignment(scope, name, _joined(value), is_constant=True)
-    return _expression_assignment(scope, name, value)
+    return _computed(scope, name, value)
 
 
-def _expression_assignment(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
+def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
     """Return the assignment of an expression.
 
     It is constant if it uses only literals, CONCAT, REPLACE and the variable's own former value.
@@ -141,12 +139,13 @@ def _expression_assignment(scope: Scope, name: bytes, value: list[Token]) -> Ass
     while index < len(value):
         next_words = [token.text.upper() for token in value[index : index + 5]]
         # `@@session.name` has five tokens, and `@@name` three.
-        token_count = 5 if next_words[2:4] == ["SESSION", "."] else 3
-        is_system_variable = next_words[:2] == ["@", "@"] and len(next_words) >= token_count
-        variable = next_words[token_count - 1] if is_system_variable else ""
-        if variable in _LIST_VARIABLES and variable.lower().encode() == name:
+        size = 5 if next_words[2:4] == ["SESSION", "."] else 3
+        variable = (
+            next_words[size - 1] if next_words[:2] == ["@", "@"] and len(next_words) >= size else ""
+        )
+        if variable in _LISTS and variable.lower().encode() == name:
             parts.append(b"@@" + name)
-            reads_itself, index = True, index + token_count
+            reads_itself, index = True, index + size
             continue
         is_known = next_words[0] in ("CONCAT", "REPLACE", "(", ")", ",", "-", "+")
         is_constant &= is_known or _is_literal(value[index : index + 1])

@@ -76,8 +76,8 @@ class Reader:
 
     def terms(self, code: bytes, *, is_distinct: bool = False) -> list[Term]:
         """List the terms of the code in order. `is_distinct` leaves repetitions out."""
-        matches = self._terms.findall(code)
-        return [_term(*each) for each in (dict.fromkeys(matches) if is_distinct else matches)]
+        found = self._terms.findall(code)
+        return [_term(*each) for each in (dict.fromkeys(found) if is_distinct else found)]
 
     def pieces(self, normalised: bytes) -> list[bytes]:
         """Split text or code at its semicolons."""
@@ -91,26 +91,23 @@ class Reader:
         """
         if self.charset in _MULTIBYTE:
             part = _MULTIBYTE[self.charset].sub(REPLACEMENT, part)
-        complete_tokens = self._closed.match(part)
-        end = complete_tokens.end() if complete_tokens else 0
+        closed = self._closed.match(part)
+        end = closed.end() if closed else 0
         # The part ends inside a comment, a string or a quoted name. Carry its opening over, and a
         # last byte that may affect the next one: the `*` of `*/`, a backslash, or half a character.
-        if unfinished := part[end:]:
-            if unfinished.startswith((b"/*", b"--", b"#")):
-                return part[:end], unfinished[:2] + b" " + unfinished[2:][-1:]
-            is_escaping = (len(unfinished) - len(unfinished.rstrip(b"\\"))) % 2
-            non_ascii_end = unfinished[-1:] if unfinished[-1] > 0x80 else b""
-            last = b"\\" if is_escaping else non_ascii_end
-            return part[:end], unfinished if len(unfinished) <= CARRIED_BYTES_MAX else unfinished[
-                :1
-            ] + last
+        if rest := part[end:]:
+            if rest.startswith((b"/*", b"--", b"#")):
+                return part[:end], rest[:2] + b" " + rest[2:][-1:]
+            is_escaping = (len(rest) - len(rest.rstrip(b"\\"))) % 2
+            last = b"\\" if is_escaping else rest[-1:] if rest[-1] > 0x80 else b""
+            return part[:end], rest if len(rest) <= CARRIED_BYTES_MAX else rest[:1] + last
         # Match backwards from the end, to find a word that the next part may continue.
         word = _LAST_WORD.match(part[: -CARRIED_BYTES_MAX - 1 : -1])
-        word_bytes = word.end() if word and not part.endswith(b"*/") else 0
-        if word_bytes == CARRIED_BYTES_MAX:
+        size = word.end() if word and not part.endswith(b"*/") else 0
+        if size == CARRIED_BYTES_MAX:
             # This stands for the beginning of a long hexadecimal literal.
             return part, b"0x0"
-        return part[: len(part) - word_bytes], part[len(part) - word_bytes :]
+        return part[: len(part) - size], part[len(part) - size :]
 
 
 @lru_cache(maxsize=200)
@@ -124,7 +121,8 @@ def reader_for(
 ) -> Reader:
     """Build the reader for one combination of server and settings.
 
-    `version` is written as in executable comments, such as 80402.
+    `version` is written as in executable comments, such as 80402. The four patterns are those of
+    `code`, `terms`, `pieces` and `cut`, in this order.
     """
     options = {"backslash_escapes": has_escapes, "ansi_quotes": has_ansi_quotes}
     # Only a routine in another language can have MySQL's dollar quotes, which would add a group.
@@ -142,14 +140,10 @@ def reader_for(
     block = rf"{rules.block_comment}|{rules.line_comment}(?=\n)|/\*M?!"
     # In Python 3.11, a possessive repeat matches wrongly if it contains a look-ahead.
     patterns = (
-        # `code`: a run of code, which is captured, and then the literals or comment that end it.
         rf"({plain}*+(?:(?:{ordinary}|(?!{data}).){plain}*+)*)(?:(?:{data}){more_values}|\Z)",
-        # `terms`: a user variable, or a word with its prefix; then the follower. See `_term`.
         rf"(?:(@(?!@))((?:{_WORD}|\.)++|{name}|{string})|(@@|\.|)\s*+({_WORD}++|{name}))"
         r"\s*+(\(|:?=|)",
-        # `pieces`: everything up to a semicolon that is outside quotes and comments.
         rf"""(?:[^;'"`/#-]++|{rules.not_code}|[^;])+""",
-        # `cut`: everything up to a string, quoted name or comment that is not closed.
         rf"""(?:[^'"`/#-]++|{string}|{name}|{block}|/(?!\*)|(?!{rules.line_comment})-)*""",
     )
     return Reader(

@@ -125,8 +125,8 @@ class Commands:
         self._awaited = awaited
         self._last_prepared: Statement | None = None
         # The ID that the client was given for the statement prepared last.
-        self._last_client_id = 0
-        self._long_statement: tuple[bytes, bytes] | None = None
+        self._last_id = 0
+        self._unread: tuple[bytes, bytes] | None = None
         """The first word of a long statement, and what has not been read of it."""
         self.facts = Facts(Origin())
         self.previous = Previous(self.facts.origin.engine)
@@ -181,12 +181,12 @@ class Commands:
         if kind == _QUERY:
             return self._on_query(payload, is_whole=is_whole)
         if kind in _WITH_STATEMENT:
-            return self._on_statement_command(kind, payload)
+            return self._on_statement(kind, payload)
         if kind == Command.PREPARE:
-            request = self._read_request(payload, is_whole=is_whole)
+            request = self._read(payload, is_whole=is_whole)
             if request.may_bypass_log and self._may_skip_unique_checks(request):
                 payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
-                request = self._read_request(payload, is_whole=is_whole)
+                request = self._read(payload, is_whole=is_whole)
             if is_whole and self._may_kill_hard(request, payload):
                 payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
             statement = self.facts.statements.new(payload[1:] if is_whole else None, request)
@@ -199,10 +199,10 @@ class Commands:
         elif kind == Command.CHANGE_USER and is_whole:
             return ChangeUser(payload)
         else:
-            self._on_rare_command(kind)
+            self._on_other(kind)
         return payload
 
-    def _on_rare_command(self, kind: int) -> None:
+    def _on_other(self, kind: int) -> None:
         """Expect the answer to a rare command. An unknown one makes the session opaque."""
         if kind == Command.FIELD_LIST:
             self._awaited.append(Awaited(Shape.RESULTS, ends_left=1))
@@ -214,27 +214,25 @@ class Commands:
         elif kind != Command.QUIT:
             self.is_opaque, self.is_replication = True, kind in _REPLICATION
 
-    def _read_request(self, payload: bytes, *, is_whole: bool) -> Request:
-        """Analyse a command's SQL. The unfinished end of a long one is kept for `on_more`."""
+    def _read(self, payload: bytes, *, is_whole: bool) -> Request:
         reader = self._reader()
         if is_whole:
             return sql_text.read(payload[1:], reader)
         text, rest = reader.cut(payload[1:])
         request = sql_text.read_beginning(text, reader)
-        self._long_statement = (request.steps[-1].kind, rest)
+        self._unread = (request.steps[-1].kind, rest)
         return request
 
     def on_more(self, part: bytes, *, is_last: bool) -> None:
         """Take a further part of a command that is too long to keep."""
-        if self._long_statement is None:
+        if self._unread is None:
             return
-        (kind, rest), reader = self._long_statement, self._reader()
+        (kind, rest), reader = self._unread, self._reader()
         text, rest = (rest + part, b"") if is_last else reader.cut(rest + part)
-        self._long_statement = None if is_last else (kind, rest)
+        self._unread = None if is_last else (kind, rest)
         self.facts.on_unseen(sql_text.continued(kind, text, reader))
 
     def _on_simple(self, kind: int, payload: bytes) -> bytes | Errand:
-        """Handle a command without SQL text, such as a ping or a change of database."""
         statements = self.facts.statements
         if kind == Command.INIT_DB and statements.postponed and payload[1:] != self.facts.database:
             return PrepareAgain(tuple(statements.postponed))
@@ -252,22 +250,20 @@ class Commands:
 
     def _on_query(self, payload: bytes, *, is_whole: bool) -> bytes | Errand:
         """Rewrite unsafe SET and KILL statements, and return the payload or an errand."""
-        request = self._read_request(payload, is_whole=is_whole)
+        request = self._read(payload, is_whole=is_whole)
         if request.may_bypass_log and self._may_skip_unique_checks(request):
             payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
-            request = self._read_request(payload, is_whole=is_whole)
-        # `number` is the match of a KILL's literal connection ID, which has to be translated. Its
-        # offsets are one less than in the payload, which begins with the command's code.
-        if (id_match := request.steps[0].number) and len(request.steps) == 1:
-            if (client_id := int(id_match[0])) not in self.kill_targets:
-                return TranslateKill(client_id)
-            if (server_id := self.kill_targets.pop(client_id)) is None:
-                payload = _REFUSED_KILL % client_id
+            request = self._read(payload, is_whole=is_whole)
+        if (kill := request.steps[0].number) and len(request.steps) == 1:
+            if (wanted := int(kill[0])) not in self.kill_targets:
+                return TranslateKill(wanted)
+            if (target := self.kill_targets.pop(wanted)) is None:
+                payload = _REFUSED_KILL % wanted
             else:
                 payload = b"%b%d%b" % (
-                    payload[: id_match.start() + 1],
-                    server_id,
-                    payload[id_match.end() + 1 :],
+                    payload[: kill.start() + 1],
+                    target,
+                    payload[kill.end() + 1 :],
                 )
         if is_whole and not request.is_ordinary and self._may_kill_hard(request, payload):
             payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
@@ -278,7 +274,6 @@ class Commands:
         return is_mariadb and any(step.may_skip_unique_checks for step in request.steps)
 
     def _may_kill_hard(self, request: Request, payload: bytes) -> bool:
-        """Whether the request may have a KILL on MariaDB, which can end a wait for replicas."""
         if self.facts.origin.engine != "mariadb":
             return False
         if request.is_block:
@@ -293,10 +288,10 @@ class Commands:
         # Resolving replaces each EXECUTE with the statement that it runs.
         resolved_request = request if request.is_ordinary else facts.resolved(request)
         if self.has_moved and (errand := self._errand_before(resolved_request)):
-            self._long_statement = None
+            self._unread = None
             return errand
         if self.guard is not None and not self.guard.lets_pass(resolved_request):
-            self._long_statement = None
+            self._unread = None
             return Review(resolved_request, statement, payload)
         previous.on_request(resolved_request)
         facts.on_sent(resolved_request)
@@ -314,15 +309,11 @@ class Commands:
         if postponed and not request.is_ordinary and _may_affect_preparing(request):
             return PrepareAgain(tuple(postponed))
         effects = request.effects
-        may_use_sequences = (
-            effects.sequences_read or effects.sequences_drawn or previous.sequence_readers
-        )
-        if may_use_sequences and (sequences := previous.unconfirmed(request, self.facts.database)):
+        may_matter = effects.sequences_read or effects.sequences_drawn or previous.sequence_readers
+        if may_matter and (sequences := previous.unconfirmed(request, self.facts.database)):
             return ConfirmSequences(frozenset(sequences))
-        asks_lost_row_count = (
-            request.asks and Value.ROW_COUNT in request.steps[0].asks & previous.lost
-        )
-        return RestoreRowCount() if asks_lost_row_count and previous.has_changed_one_row else None
+        is_counting = request.asks and Value.ROW_COUNT in request.steps[0].asks & previous.lost
+        return RestoreRowCount() if is_counting and previous.has_changed_one_row else None
 
     def _statement_of(self, payload: bytes) -> Statement | None:
         client_id = number(payload, 1, 4)
@@ -330,7 +321,7 @@ class Commands:
             return self._last_prepared
         return self.facts.statements.by_id.get(client_id)
 
-    def _on_statement_command(self, kind: int, payload: bytes) -> bytes | Errand:
+    def _on_statement(self, kind: int, payload: bytes) -> bytes | Errand:
         """Handle a command about a prepared statement, whose ID is in bytes 1 to 4."""
         statements, statement = self.facts.statements, self._statement_of(payload)
         client_id = number(payload, 1, 4)
@@ -344,9 +335,7 @@ class Commands:
             payload = payload[:1] + server_id.to_bytes(4, "little") + payload[5:]
         if kind == Command.CLOSE:
             is_last = client_id == LAST_STATEMENT
-            statements.forget(
-                statements.by_id.pop(self._last_client_id if is_last else client_id, None)
-            )
+            statements.forget(statements.by_id.pop(self._last_id if is_last else client_id, None))
             self._last_prepared = None if statement is self._last_prepared else self._last_prepared
         elif kind == Command.SEND_LONG_DATA:
             statements.with_long_data.update(filter(None, [statement]))
@@ -375,16 +364,13 @@ class Commands:
     # ---- from the server
 
     def on_error(self, awaited: Awaited, code: int) -> None:
-        """Record that a command has failed.
-
-        An error packet has no status flags. Without autocommit, a transaction is therefore assumed
-        to have begun.
-        """
+        """An error has no status. Without autocommit, a transaction may have begun."""
         self.previous.on_conditions()
         if awaited.shape is Shape.PREPARED:
             self.facts.statements.forget(awaited.statement)
-            if awaited.statement is self._last_prepared:
-                self._last_prepared = None
+            self._last_prepared = (
+                None if awaited.statement is self._last_prepared else self._last_prepared
+            )
             return
         if not self.status & packets.AUTOCOMMIT:
             self.status |= packets.IN_TRANSACTION
@@ -441,13 +427,13 @@ class Commands:
             statement.with_types(statement.early_execute)
             statement.early_execute = b""
         # Until the first move the client gets the server's IDs. Afterwards the router counts on.
-        self._last_client_id = self._last_client_id % (LAST_STATEMENT - 1) + 1
+        self._last_id = self._last_id % (LAST_STATEMENT - 1) + 1
         if not self.has_moved:
-            self._last_client_id = statement.server_id
-        statements.by_id[self._last_client_id] = statement
+            self._last_id = statement.server_id
+        statements.by_id[self._last_id] = statement
         if not self.has_moved:
             return head
-        return head[:1] + self._last_client_id.to_bytes(4, "little")[: len(head) - 1] + head[5:]
+        return head[:1] + self._last_id.to_bytes(4, "little")[: len(head) - 1] + head[5:]
 
 
 def _may_affect_preparing(request: Request) -> bool:

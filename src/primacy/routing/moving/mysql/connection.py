@@ -112,8 +112,8 @@ class ConnectionMode(SessionMode, ABC):
         """Look in all processes of this router."""
         if place := self._find_here(question):
             return place
-        answer = await context.siblings.find(msgspec.msgpack.encode(question), within_s=AUXILIARY_S)
-        return msgspec.msgpack.decode(answer, type=Whereabouts) if answer else None
+        found = await context.siblings.find(msgspec.msgpack.encode(question), within_s=AUXILIARY_S)
+        return msgspec.msgpack.decode(found, type=Whereabouts) if found else None
 
     async def answer(
         self, question: questions.Question, context: SessionContext
@@ -142,7 +142,7 @@ class ConnectionMode(SessionMode, ABC):
 class Connection(MovableSession):
     """A MySQL session's login to each of its servers.
 
-    A server's destination has an `epoch` only if it is the primary.
+    `found` is always the server's destination, which has an `epoch` only if it is the primary.
     """
 
     reads_idle_state = announces_end = False
@@ -163,7 +163,7 @@ class Connection(MovableSession):
         self._login: Login
 
     @abstractmethod
-    async def _restore(self, destination: Destination) -> None: ...
+    async def _restore(self, found: Destination) -> None: ...
 
     @abstractmethod
     def _first_database(self) -> bytes:
@@ -183,8 +183,8 @@ class Connection(MovableSession):
 
     def _ending_error(self, text: str) -> bytes:
         """Return the error packet, numbered as the answer to the client's next or held command."""
-        shortened = text.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore")
-        return packets.packet(self._tracker.answer_sequence, _KILLED + shortened.encode())
+        cut = text.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore")
+        return packets.packet(self._tracker.answer_sequence, _KILLED + cut.encode())
 
     def _login_error(self, text: str) -> bytes:
         """Return the error packet that refuses a client's login."""
@@ -195,9 +195,9 @@ class Connection(MovableSession):
         user, database = self._login.user, self._commands.facts.database
         return user.decode(errors="replace"), database.decode(errors="replace")
 
-    async def _is_accepting(self, destination: Destination) -> bool:
+    async def _is_accepting(self, found: Destination) -> bool:
         return (
-            await self._try_asking(destination.node, questions.CheckServer(), questions.Running)
+            await self._try_asking(found.node, questions.CheckServer(), questions.Running)
             is not None
         )
 
@@ -231,10 +231,10 @@ class Connection(MovableSession):
             return None
 
     async def _inspect(
-        self, destination: Destination, about: Callable[[int], questions.Question], kind: type[A]
+        self, found: Destination, about: Callable[[int], questions.Question], kind: type[A]
     ) -> A | None:
         """Ask the router beside the server about this session's connection."""
-        return await self._try_asking(destination.node, about(self._greeting.connection_id), kind)
+        return await self._try_asking(found.node, about(self._greeting.connection_id), kind)
 
     async def _answer_router(self) -> None:
         """Read one question from the other router that has connected, and answer it."""
@@ -244,13 +244,13 @@ class Connection(MovableSession):
                 question = await protocol.receive(client, questions.QUESTIONS, limit)
                 protocol.send(client, await self._mode.answer(question, self._context))
 
-    async def _inventory(self, destination: Destination, *, age_s: float = 0.0) -> Inventory:
+    async def _inventory(self, found: Destination, *, age_s: float = 0.0) -> Inventory:
         """Return the server's stored code, from a reading that sessions share.
 
         Raises `ConnectionError`.
         """
-        read = partial(self._read_inventory, destination.node)
-        return await self._mode.inventories.get(destination, read, self._context.clock, age_s=age_s)
+        read = partial(self._read_inventory, found.node)
+        return await self._mode.inventories.get(found, read, self._context.clock, age_s=age_s)
 
     async def _read_inventory(self, node: NodeId) -> Inventory:
         """Ask a node's router for the stored code, or failing that for a summary of it.
@@ -276,20 +276,20 @@ class Connection(MovableSession):
             return Whereabouts(is_outdated=True)
         return None
 
-    async def _translate_kill(self, client_id: int) -> int | None:
-        """Return the ID that the server should get in a KILL for `client_id`.
+    async def _translate_kill(self, wanted: int) -> int | None:
+        """Return the ID that the server should get in a KILL for `wanted`.
 
         The router's ID of a session on the same server is translated. The result is None for an ID
         that a session had on a former server. Any other stays as it is.
         """
-        question = FindConnection(client_id, self._login.user)
+        question = FindConnection(wanted, self._login.user)
         place = await self._mode.find(question, self._context)
         place = place or await self._find_elsewhere(question)
         if place is None or self._destination is None:
-            return client_id
+            return wanted
         if place.is_outdated:
             return None
-        return place.connection_id if place.node == self._destination.node else client_id
+        return place.connection_id if place.node == self._destination.node else wanted
 
     async def _find_elsewhere(self, question: FindConnection) -> Whereabouts | None:
         """Ask all other routers, since behind a load balancer the session may be at any."""
@@ -327,18 +327,18 @@ class Connection(MovableSession):
         """Take a new connection to a server. Nothing is sent, because the server speaks first."""
         self._channel = Channel(server)
 
-    async def _log_in(self, destination: Destination) -> None:
+    async def _log_in(self, found: Destination) -> None:
         """Relay a new client's login, or repeat a moving session's and restore its state."""
         client = Channel(self._client)
         try:
             self._greeting = packets.decode_greeting(await self._channel.read_answer())
             if not self._is_started:
-                return await self._log_in_first(client, destination)
+                return await self._log_in_first(client, found)
             await self._encrypt()
             await self._login.repeat(self._channel, self._greeting, self._first_database())
         except ServerError as error:
             return self._on_refusal(client, error)
-        return await self._restore(destination)
+        return await self._restore(found)
 
     def _on_refusal(self, client: Channel, error: ServerError) -> None:
         """Raise `Unmovable` if a moving session is refused for good, and otherwise the error.
@@ -352,7 +352,7 @@ class Connection(MovableSession):
             self._client.close()
         raise error
 
-    async def _log_in_first(self, client: Channel, destination: Destination) -> None:
+    async def _log_in_first(self, client: Channel, found: Destination) -> None:
         """Pass the server's greeting to a new client, and relay its login.
 
         A client answers the greeting of one server, so no other can be tried afterwards.
@@ -372,55 +372,51 @@ class Connection(MovableSession):
         await self._encrypt()
         self._channel.write(bytes(response))
         try:
-            ok_packet = await self._authenticate(self._login)
+            accepted = await self._authenticate(self._login)
         except ServerError as error:
-            raise await self._with_certificate_hint(error, destination) from None
-        client.write(await self._with_router_proof(ok_packet))
+            raise await self._explained(error, found) from None
+        client.write(await self._vouched(accepted))
 
     async def _authenticate(self, login: Login) -> bytes:
         """Relay the exchange that has begun, and return the server's OK packet."""
         greeting, response, logins = self._greeting, login.response, self._mode.logins
-        ok_packet = await login.relay(self._channel, greeting.scramble, logins.get(login.user))
+        accepted = await login.relay(self._channel, greeting.scramble, logins.get(login.user))
         self._login = logins[login.user] = login
         engine = "mariadb" if greeting.is_mariadb else "mysql"
         # Byte 8 of the client's response is the ID of its collation.
         origin = Origin(engine, greeting.version, response.head[8], response.database)
-        self._commands.begin(origin, packets.decode_ok(ok_packet)[0])
+        self._commands.begin(origin, packets.decode_ok(accepted)[0])
         with suppress(ServerError):  # As with an expired password.
             await self._learn_key()
-        return ok_packet
+        return accepted
 
-    async def _with_certificate_hint(
-        self, error: ServerError, destination: Destination
-    ) -> ServerError:
+    async def _explained(self, error: ServerError, found: Destination) -> ServerError:
         """Add a hint to "access denied" over TLS if any account requires a client certificate.
 
         The hint is the same for every user name, so that it does not show which exist.
         """
         if error.code == _ACCESS_DENIED and self._client.tls is not None:
             question = questions.CountCertifiedAccounts()
-            count = await self._try_asking(destination.node, question, questions.Count)
+            count = await self._try_asking(found.node, question, questions.Count)
             if count is not None and count.at_least:
                 return ServerError(error.payload + _NO_CERTIFICATE.encode())
         return error
 
-    async def _with_router_proof(self, ok_packet: bytes) -> bytes:
+    async def _vouched(self, accepted: bytes) -> bytes:
         """Return MariaDB's OK packet with a proof for the router's certificate.
 
         The server's proof is for its own certificate, which the client has not seen.
         """
-        if self._client.tls is None or not packets.has_certificate_proof(ok_packet):
-            return ok_packet
+        if self._client.tls is None or not packets.has_certificate_proof(accepted):
+            return accepted
         with suppress(ServerError):
-            account = await self._account_definition() if self._login.has_public_key else b""
-            fingerprint = encryption.fingerprint(self._context.server_tls)
-            if proof := self._login.certificate_proof(
-                account, self._greeting.scramble, fingerprint
-            ):
-                return packets.with_certificate_proof(ok_packet, proof)
-        return ok_packet
+            account = await self._account() if self._login.has_public_key else b""
+            own = encryption.fingerprint(self._context.server_tls)
+            if proof := self._login.certificate_proof(account, self._greeting.scramble, own):
+                return packets.with_certificate_proof(accepted, proof)
+        return accepted
 
-    async def _account_definition(self) -> bytes:
+    async def _account(self) -> bytes:
         """Return the account's definition, and leave ROW_COUNT() as a login does."""
         show = bytes([Command.QUERY]) + b"SHOW CREATE USER CURRENT_USER"
         shown, _ = await self._channel.run_all([show, bytes([Command.PING])])
@@ -431,26 +427,24 @@ class Connection(MovableSession):
 
         That needs the account's stored hash, which has to be read now, while the server is alive.
         """
-        login, hashes_by_user = self._login, self._mode.stored_hashes
+        login, known = self._login, self._mode.stored_hashes
         if login.needs_stored_hash:
-            login.learn(hashes_by_user.get(login.user, ()))
+            login.learn(known.get(login.user, ()))
         if login.needs_stored_hash:
-            hashes = _STORED_HASH.findall(await self._account_definition())
-            if len(hashes_by_user) >= USERS_KEPT:
-                hashes_by_user.clear()
-            hashes_by_user[login.user] = [bytes.fromhex(each.decode()) for each in hashes]
-            login.learn(hashes_by_user[login.user])
+            hashes = _STORED_HASH.findall(await self._account())
+            if len(known) >= USERS_KEPT:
+                known.clear()
+            known[login.user] = [bytes.fromhex(each.decode()) for each in hashes]
+            login.learn(known[login.user])
 
     async def _read_response(self, client: Channel, offered: Greeting) -> Response:
         """Read the client's answer to the greeting, starting TLS first if it asks for that."""
         payload = await client.read()
         if len(payload) == packets.SSL_REQUEST_BYTES and offered.capabilities & Capability.SSL:
             tls = self._context.server_tls
-            credentials = tls and Tls(tls.ca_file, tls.cert_file, tls.key_file)
+            own = tls and Tls(tls.ca_file, tls.cert_file, tls.key_file)
             self._client.start_tls(
-                TlsSession(credentials, is_server=True)
-                if credentials
-                else UnverifiedSession(is_server=True)
+                TlsSession(own, is_server=True) if own else UnverifiedSession(is_server=True)
             )
             payload = await client.read()
         return packets.decode_response(payload)

@@ -40,7 +40,7 @@ from primacy.routing.moving.mysql.statements import AS_AT_LOGIN, DATABASE, Conte
 from primacy.routing.moving.reasons import Ended, Unmovable
 
 _SYNTAX_ERROR = 1064
-_NON_WRITING_KINDS = frozenset(
+_READING = frozenset(
     b"select with values table show set use do begin start commit rollback".split()
 )
 _COLLATIONS = {
@@ -134,25 +134,21 @@ class Facts:
             raise Unmovable(Ended.CURSOR, "it has an open cursor")
         if self.statements.with_long_data:
             raise Unmovable(Ended.STATEMENT, "it has sent only a part of a statement's parameters")
-        for name, prepared in self.statements.by_name.items():
-            is_readable = prepared.context.is_known or prepared.context == self.statements.context
-            if prepared.text is None or not is_readable:
+        for name, each in self.statements.by_name.items():
+            is_readable = each.context.is_known or each.context == self.statements.context
+            if each.text is None or not is_readable:
                 detail = "from a computed or very long text, or under computed settings"
-                raise Unmovable(
-                    Ended.STATEMENT, f"it has run PREPARE {_for_message(name)} {detail}"
-                )
-        self._check_settings_and_counters()
+                raise Unmovable(Ended.STATEMENT, f"it has run PREPARE {_shown(name)} {detail}")
+        self._check_lasting()
 
-    def _check_settings_and_counters(self) -> None:
+    def _check_lasting(self) -> None:
         """Raise `Unmovable` for settings and statements whose effects cannot be carried over."""
         for name in sorted(self.chosen):
             if name not in catalog.VARIABLES:
-                raise Unmovable(
-                    Ended.SETTING, f"it has set {_for_message(name)}, which is not known"
-                )
+                raise Unmovable(Ended.SETTING, f"it has set {_shown(name)}, which is not known")
             # None marks a variable that has no value with which a session could move.
             if catalog.NEUTRAL_VALUES.get(name, b"") is None:
-                raise Unmovable(Ended.OTHER_STATE, f"it has set {_for_message(name)}")
+                raise Unmovable(Ended.OTHER_STATE, f"it has set {_shown(name)}")
         for counter in (b"binlog", b"set_resource_group"):
             if self.explained[counter]:
                 raise Unmovable(Ended.OTHER_STATE, f"it has used {catalog.HOLDING[counter][1]}")
@@ -172,15 +168,15 @@ class Facts:
 
     def on_use(self, database: bytes) -> None:
         context = self.statements.context
-        clauses = tuple((name, clause) for name, clause in context.clauses if name != DATABASE)
-        self.statements.context = Context(database, clauses)
+        kept = tuple(each for each in context.clauses if each[0] != DATABASE)
+        self.statements.context = Context(database, kept)
         self.possible.add_names(frozenset([folded(database)]))
         # In another character set, the router cannot be sure which name these bytes spell.
         if self._charset != b"utf8" and not database.isascii():
             self.statements.context = self.statements.context.forgetting(DATABASE)
 
     def on_sent(self, request: Request) -> None:
-        """Record what a request may do even if it fails. This is called as each one is sent."""
+        """Every request passes here as it is sent."""
         if not self.possible.names >= request.effects.names:
             self.possible.add_names(request.effects.names)
         # Beginning a transaction releases the locks of LOCK TABLES.
@@ -224,11 +220,10 @@ class Facts:
         """
         if self.origin.engine == "mariadb":  # It accepts any expression.
             return prepare.word(2) == b"from"
-        # MySQL accepts only a literal or a user variable after `PREPARE name FROM`.
         return prepare.inner is not None or [it.prefix for it in prepare.terms[3:]] == [b"@"]
 
     def on_unseen(self, request: Request) -> None:
-        """Record a request of which any part may or may not have run."""
+        """Any part of the request may or may not have run."""
         self.on_sent(request)
         self._note_locks(request)
         self.journal.on_unseen(request)
@@ -249,25 +244,19 @@ class Facts:
 
     def resolved(self, request: Request) -> Request:
         """Return the request with the statements that its EXECUTEs run in their place."""
-        executed = [step.kind == b"execute" and self.named_by(step) for step in request.steps]
-        if not any(executed):
+        inner = [step.kind == b"execute" and self.named_by(step) for step in request.steps]
+        if not any(inner):
             return request
-        pairs = zip(request.steps, executed, strict=True)
+        pairs = zip(request.steps, inner, strict=True)
         return of_steps(
-            [
-                resolved_step
-                for step, prepared in pairs
-                for resolved_step in (prepared.steps if prepared else [step])
-            ]
+            [run for step, named in pairs for run in (named.steps if named else [step])]
         )
 
     def _note_locks(self, request: Request) -> None:
         """Record the names given to GET_LOCK, or None if they cannot all be known or kept."""
         if Trait.LOCKS in request.effects.traits:
             has_room = len(self.lock_names) < ITEMS_MAX and self._charset == b"utf8"
-            self.lock_names.update(
-                request.lock_names if has_room and request.lock_names else [None]
-            )
+            self.lock_names.update((request.lock_names if has_room else ()) or (None,))
         elif b"release_all_locks" + CALLED in request.effects.names:
             self.lock_names.clear()
 
@@ -322,17 +311,14 @@ class Facts:
         elif name == b"sql_auto_is_null":
             self.may_find_inserted = assignment.word not in (b"0", b"off", b"false", b"default")
         elif name == b"sql_mode":
-            may_keep_mode = assignment.reads_itself or not assignment.is_constant
-            names_ansi = b"ansi" in assignment.word and self.origin.engine == "mysql"
-            self._has_ansi_quotes = names_ansi or (may_keep_mode and self._has_ansi_quotes)
+            is_kept = assignment.reads_itself or not assignment.is_constant
+            names_it = b"ansi" in assignment.word and self.origin.engine == "mysql"
+            self._has_ansi_quotes = names_it or (is_kept and self._has_ansi_quotes)
             self._reader = None
         elif name in (NAMES, b"character_set_client") and assignment.is_constant:
-            # The character set is the first word that is not a keyword, as in `NAMES 'gbk'`.
             words = assignment.value.lower().translate(None, b"'\"`").split()
             charset = next(
-                word
-                for word in (*words, b"?")
-                if word not in (NAMES, b"charset", b"character", b"set")
+                w for w in (*words, b"?") if w not in (NAMES, b"charset", b"character", b"set")
             )
             self._charset = b"utf8" if charset.startswith((b"utf8", b"default")) else charset
             self._reader = None
@@ -364,8 +350,8 @@ class Facts:
                 self.temporary |= {each.within(self.database) for each in step.effects.tables}
         elif step.kind != b"create" and self.temporary:  # The server knows if a name was misread.
             self.has_unseen_tables |= bool(step.effects.tables)
-            names = (name_at(step.terms, index) for index in range(len(step.terms)))
-            self.temporary -= {each.within(self.database) for each in names}
+            named = (name_at(step.terms, index) for index in range(len(step.terms)))
+            self.temporary -= {each.within(self.database) for each in named}
         is_dropping = step.kind == b"drop" and step.word(1) in (b"database", b"schema")
         if is_dropping and step.terms[-1].name == self.database:
             self.on_use(b"")
@@ -426,8 +412,8 @@ def _holding_counter(step: Step) -> bytes:
 
 
 def _may_write(step: Step) -> bool:
-    return step.kind not in _NON_WRITING_KINDS or Trait.WRITES in step.effects.traits
+    return step.kind not in _READING or Trait.WRITES in step.effects.traits
 
 
-def _for_message(name: bytes) -> str:
+def _shown(name: bytes) -> str:
     return name.decode(errors="replace")

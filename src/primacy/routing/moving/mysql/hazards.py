@@ -132,7 +132,7 @@ UNLOGGED_SETTINGS = {
 """The session variables that the binary log does not carry, and where each matters."""
 
 _ONLY_ON_MARIADB = (Kind.NEEDS_KEY, Kind.WRITING_FUNCTION, Kind.OWN_ROLE)
-_DATA_STATEMENT = re.compile(rb"\s*+(insert|replace|update|delete|select|show)\s", re.IGNORECASE)
+_DATA = re.compile(rb"\s*+(insert|replace|update|delete|select|show)\s", re.IGNORECASE)
 _STARTS = ("CREATE", "ALTER", "RENAME", "OPTIMIZE", "TRUNCATE", "GRANT", "REVOKE", "SHOW")
 _STORED = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER (\S+ ){2,6})?(AGGREGATE )?"
@@ -154,7 +154,7 @@ _TABLESPACE = re.compile(r"ALTER (?=.* TABLESPACE $).* (DISCARD|IMPORT) (PARTITI
 _KEY = re.compile(r" (PRIMARY|UNIQUE|SERIAL|AUTO_INCREMENT(?! = | 0 )) |(NULL|INT|\)) KEY ")
 """Anything that may give a table a unique key, including the short form `id INT KEY`."""
 _SPATIAL = re.compile(r"(^|[(,] |ADD |CREATE |REPLACE )SPATIAL ")
-_SESSION_FUNCTION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
+_OF_SESSION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
 """`CONNECTION_ID()`, or the time with a precision, as in `NOW(6)`. Any number is spelled 0."""
 _QUERY = re.compile(r"\b(SELECT|TABLE|WITH \S+ AS|VALUES \() ")
 _BEFORE_SOURCE = ("FROM", "JOIN", "STRAIGHT_JOIN", "TABLE", ",", "(")
@@ -195,20 +195,20 @@ def hazards_in(normalised: bytes, reader: Reader) -> tuple[Hazard, ...]:
 
     What follows the definition of stored code is left out, since it may be its body.
     """
-    scan, hazards = _RequestScan(reader.syntax), list[Hazard]()
+    walk, hazards = _Walk(reader.syntax), list[Hazard]()
     for piece in reader.pieces(normalised):
-        if _DATA_STATEMENT.match(piece):
+        if _DATA.match(piece):
             continue
-        code = scan.statement_in(piece)
+        code = walk.statement_in(piece)
         if _STORED.match(words := spelled(code)):
             break
-        hazards += scan.hazards_of(code, words)
+        hazards += walk.hazards_of(code, words)
     is_mariadb = reader.syntax.engine == "mariadb"
     return tuple(each for each in hazards if is_mariadb or each.kind not in _ONLY_ON_MARIADB)
 
 
 @dataclass(slots=True)
-class _RequestScan:
+class _Walk:
     """What the earlier statements of a request have done."""
 
     syntax: lexer.Syntax
@@ -228,69 +228,69 @@ class _RequestScan:
         if words[:1] == ["USE"]:
             self.database = leading_name(code[1:]).name
         elif words[:2] == ["SET", "STATEMENT"] and 3 < start < len(code):
-            self.for_statement = self._unlogged_assignments(
+            self.for_statement = self._assigned(
                 b"SET " + piece[code[1].end : code[start - 1].start]
             )
         elif words[:1] == ["SET"]:
-            self.lasting |= {each.name: each for each in self._unlogged_assignments(piece)}
+            self.lasting |= {each.name: each for each in self._assigned(piece)}
             return []
         elif words[:1] == ["DROP"] and "TABLE" in words[:3]:
-            self.temporary -= set(self._table_names(code[words.index("TABLE") + 1 :]))
+            self.temporary -= set(self._names(code[words.index("TABLE") + 1 :]))
         return code[start:]
 
-    def _unlogged_assignments(self, statement: bytes) -> tuple[Assignment, ...]:
-        assignments = assignments_of(statement, self.syntax) or ()
+    def _assigned(self, statement: bytes) -> tuple[Assignment, ...]:
+        given = assignments_of(statement, self.syntax) or ()
         return tuple(
-            it for it in assignments if it.scope is Scope.SESSION and it.name in UNLOGGED_SETTINGS
+            it for it in given if it.scope is Scope.SESSION and it.name in UNLOGGED_SETTINGS
         )
 
-    def _table_names(self, code: Sequence[Token]) -> list[TableName]:
+    def _names(self, code: Sequence[Token]) -> list[TableName]:
         """Return the table name at the start of each item of a comma-separated list."""
         return [leading_name(each).within(self.database) for each in split_at_commas(code)]
 
     def hazards_of(self, code: Sequence[Token], words: str) -> Iterator[Hazard]:
         """Yield the hazards of one statement, and note the tables that it creates."""
         if head := _TEMPORARY.match(words):
-            self.temporary.add(self._table_names(code[head[0].count(" ") :])[0])
+            self.temporary.add(self._names(code[head[0].count(" ") :])[0])
         elif head := _ABOUT_TABLE.match(words):
-            yield from self._table_hazards(code[head[0].count(" ") :], head[0], words)
+            yield from self._of_table(code[head[0].count(" ") :], head[0], words)
         elif _OWN_ROLE.match(words):
             yield Hazard(Kind.OWN_ROLE, is_certain=True)
         elif re.match(rf"(CREATE|ALTER) (OR REPLACE )?(DATABASE|SCHEMA|USER) |{_VIEW}", words):
-            yield self._settings_hazard(None, words)
+            yield self._of_settings(None, words)
 
-    def _settings_hazard(self, table: TableName | None, words: str) -> Hazard:
+    def _of_settings(self, table: TableName | None, words: str) -> Hazard:
         assignments = (*self.lasting.values(), *self.for_statement)
         is_mysql = self.syntax.engine == "mysql"
         return Hazard(
             Kind.SETTINGS, table, words=words, assignments=assignments, is_on_mysql=is_mysql
         )
 
-    def _table_hazards(self, rest: Sequence[Token], head: str, words: str) -> Iterator[Hazard]:
+    def _of_table(self, rest: Sequence[Token], head: str, words: str) -> Iterator[Hazard]:
         """Yield the hazards of a statement on a table.
 
         `head` has its words before the table's name, and `rest` has its tokens from that name on.
         """
-        names = self._table_names(rest)
+        names = self._names(rest)
         table, is_creation = names[0], head.startswith("CREATE") and head.endswith("TABLE ")
         if head.startswith("RENAME"):
             if self.syntax.engine == "mariadb":  # MySQL's statement ignores temporary tables.
-                yield from map(self._temporary_hazard, names)
+                yield from map(self._of_temporary, names)
             return
         if head.startswith("OPTIMIZE"):
-            yield from (self._settings_hazard(each, words) for each in names)
+            yield from (self._of_settings(each, words) for each in names)
             return
         # A change to a table that this request has made temporary is no hazard.
         if table in self.temporary and not is_creation:
             self.temporary -= {table} if " RENAME " in words else set()
             return
         if is_creation:
-            yield from self._creation_hazards(rest, words)
+            yield from self._of_creation(rest, words)
             self.created |= set() if " IF NOT EXISTS " in words else {table}
         else:
-            yield self._settings_hazard(table, words)
+            yield self._of_settings(table, words)
         if head.startswith("ALTER") and table not in self.created:
-            yield from _row_order_hazards(table, rest, words)
+            yield from _of_row_order(table, rest, words)
         if " DATA DIRECTORY " in words:
             yield Hazard(Kind.DIRECTORY, is_certain=True)
         if _TABLESPACE.match(words):
@@ -298,41 +298,41 @@ class _RequestScan:
         if _hides_rows(rest, words, is_creation=is_creation) and not _KEY.search(words):
             yield Hazard(Kind.NEEDS_KEY, table, is_certain=is_creation)
 
-    def _temporary_hazard(self, table: TableName) -> Hazard:
+    def _of_temporary(self, table: TableName) -> Hazard:
         return Hazard(Kind.TEMPORARY, table, is_certain=table in self.temporary)
 
-    def _creation_hazards(self, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+    def _of_creation(self, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
         """Yield the hazards of CREATE TABLE, including those of its LIKE clause or its query."""
         rest_words, source = spelled(rest), None
         if like := re.match(r"(IF NOT EXISTS )?\S+ (\. \S+ )?(\( )?LIKE ", rest_words):
-            source = self._table_names(rest[like[0].count(" ") :])[0]
-            yield self._temporary_hazard(source)
-        yield self._settings_hazard(source, words)
+            source = self._names(rest[like[0].count(" ") :])[0]
+            yield self._of_temporary(source)
+        yield self._of_settings(source, words)
         if query := _QUERY.search(rest_words):
             start = rest_words.count(" ", 0, query.start())
-            yield from _function_hazards(rest[start:], self.database)
-            yield from _copied_column_hazards(rest[start:], self.database)
-            yield from _declared_column_hazards(rest[:start], self.syntax.engine)
+            yield from _of_query(rest[start:], self.database)
+            yield from _of_copied_columns(rest[start:], self.database)
+            yield from _of_own_columns(rest[:start], self.syntax.engine)
 
 
-def _copied_column_hazards(code: Sequence[Token], database: str) -> Iterator[Hazard]:
+def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]:
     """Yield the hazards of the columns that CREATE TABLE ... SELECT copies from its query.
 
     A name that is mistaken for a table's only costs a question to the server.
     """
     selected, sources = set[bytes](), dict[TableName, None]()
     clauses = [""]  # The keyword of the current clause, for each open parenthesis.
-    for index, token in enumerate(code):
+    for at, token in enumerate(code):
         if token.text == "(":
             clauses.append(clauses[-1])
         elif token.text == ")" and len(clauses) > 1:
             clauses.pop()
         elif token.keyword in ("SELECT", "FROM", "TABLE", "WHERE", "GROUP", "ORDER"):
             clauses[-1] = token.keyword
-        elif clauses[-1] == "SELECT" and (token.text != "*" or code[index - 1].text != "("):
+        elif clauses[-1] == "SELECT" and (token.text != "*" or code[at - 1].text != "("):
             selected.add(folded(leading_name([token]).name.encode("latin-1")))
-        elif clauses[-1] in ("FROM", "TABLE") and code[index - 1].text.upper() in _BEFORE_SOURCE:
-            sources[leading_name(code[index : index + 3]).within(database)] = None
+        elif clauses[-1] in ("FROM", "TABLE") and code[at - 1].text.upper() in _BEFORE_SOURCE:
+            sources[leading_name(code[at : at + 3]).within(database)] = None
             selected |= {b"*"} if clauses[-1] == "TABLE" else set()
     if any(not each.text.isascii() and each.kind != "string" for each in code):
         yield Hazard(Kind.CHARACTER_SET)
@@ -340,7 +340,7 @@ def _copied_column_hazards(code: Sequence[Token], database: str) -> Iterator[Haz
         yield from (Hazard(kind, each, names=frozenset(selected)) for each in sources)
 
 
-def _declared_column_hazards(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
+def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
     """Yield the hazards of the definitions before the query of CREATE TABLE ... SELECT.
 
     A column's comment is no hazard of `LITERALS`, as it loses the same characters on all nodes.
@@ -348,38 +348,30 @@ def _declared_column_hazards(code: Sequence[Token], engine: str) -> Iterator[Haz
     if not all(each.text.isascii() for each in code):
         yield Hazard(Kind.CHARACTER_SET)
     # After these keywords, a literal has the same value on all nodes.
-    safe_keywords = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
+    is_kept = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
     for before, token in pairwise(code):
         text = before.text + token.text if before.keyword == "X" else token.text
         digits = _HEXADECIMAL.fullmatch(text) if engine == "mariadb" else None
         value = bytes.fromhex(digits[1]) if digits else text.encode("latin-1")
         # Invalid bytes are decoded as U+FFFD, and emoji lie above it.
-        if before.keyword not in safe_keywords and max(value.decode(errors="replace")) >= "\ufffd":
+        if before.keyword not in is_kept and max(value.decode(errors="replace")) >= "\ufffd":
             yield Hazard(Kind.LITERALS, is_certain=True)
 
 
-def _function_hazards(code: Sequence[Token], database: str) -> Iterator[Hazard]:
+def _of_query(code: Sequence[Token], database: str) -> Iterator[Hazard]:
     """Yield a hazard if the query of CREATE TABLE ... SELECT may call a stored function.
 
     Only a call of a function that is not built in makes it worth reading the stored code.
     """
     names = [folded(leading_name([each]).name.encode("latin-1")) for each in code]
-    triples = zip(code, names, code[1:], strict=False)
-    called = {
-        name
-        for token, name, after in triples
-        if after.text == "(" and token.kind in ("word", "quoted")
-    }
+    pairs = zip(code, names, code[1:], strict=False)
+    called = {n for it, n, after in pairs if after.text == "(" and it.kind in ("word", "quoted")}
     if called - catalog.FUNCTIONS.keys() - _BEFORE_PARENTHESIS:
-        reachable_names = {
-            *names,
-            *(each + CALLED for each in called),
-            folded(database.encode("latin-1")),
-        }
-        yield Hazard(Kind.WRITING_FUNCTION, names=frozenset(reachable_names))
+        reaching = {*names, *(each + CALLED for each in called), folded(database.encode("latin-1"))}
+        yield Hazard(Kind.WRITING_FUNCTION, names=frozenset(reaching))
 
 
-def _row_order_hazards(table: TableName, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
+def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterator[Hazard]:
     """Yield the hazards of an ALTER TABLE whose result depends on the order of the rows."""
     if re.match(r"ALTER (ONLINE )?IGNORE .* (UNIQUE|PRIMARY) ", words):
         yield Hazard(Kind.DUPLICATES, table)
@@ -409,7 +401,7 @@ def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool
         definition, _, expression = spelled(clause).partition(" AS ( ")
         expression = expression.partition(" SELECT ")[0]
         is_query = "SELECT " in definition or expression.startswith("SELECT ")
-        varies = is_volatile(expression.split()) or _SESSION_FUNCTION.search(f" {expression}")
+        varies = is_volatile(expression.split()) or _OF_SESSION.search(f" {expression}")
         if varies and not is_query:
             return True
     return False

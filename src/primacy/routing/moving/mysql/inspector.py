@@ -110,41 +110,33 @@ class Inspector:
         """Answer a router's question. Raises `ConnectionError` if the server cannot be read."""
         match question:
             case questions.ListVariables(connection_id):
-                names_by_connection = await self._variables.get(
-                    None, partial(self._run_as_admin, _read_variables), clock
-                )
-                names = names_by_connection.get(connection_id)
+                known = await self._variables.get(None, partial(self._run, _read_variables), clock)
+                names = known.get(connection_id)
                 return questions.Variables(None if names is None else tuple(names))
             case questions.ReadStoredCode() | questions.ReadInventory():
-                read = partial(self._run_as_admin, self._read_inventory)
+                read = partial(self._run, self._read_inventory)
                 inventory = await self._inventory.get(None, read, clock)
                 return inventory if question == questions.ReadInventory() else inventory.summary()
             case questions.CountTemporaryTables(connection_id):
-                counts = await self._counts.get(
-                    "tables", partial(self._run_as_admin, _count_tables), clock
-                )
+                counts = await self._counts.get("tables", partial(self._run, _count_tables), clock)
                 return questions.Count(counts[connection_id] if counts else 0, counts is not None)
             case questions.CountLocks():
-                counts = await self._counts.get(
-                    "locks", partial(self._run_as_admin, _count_locks), clock
-                )
+                counts = await self._counts.get("locks", partial(self._run, _count_locks), clock)
                 if counts is not None:
                     return questions.Count(counts[question.connection_id], is_exact=True)
-                return await self._run_as_admin(partial(_try_locks, question))
+                return await self._run(partial(_try_locks, question))
             case questions.ReadIsolation(connection_id):
                 levels = await self._levels.get(None, partial(self._read_levels, clock), clock)
                 return questions.Text(levels.get(connection_id, b""))
             case questions.CountCertifiedAccounts():
-                count_accounts = partial(self._run_as_admin, _count_certified)
+                count_accounts = partial(self._run, _count_certified)
                 return await self._certified.get(None, count_accounts, clock, age_s=1.0)
             case questions.CheckServer():
-                return await self._answers.get(
-                    None, partial(self._run_as_admin, _confirm_running), clock
-                )
+                return await self._answers.get(None, partial(self._run, _check), clock)
             case _:
                 assert_never(question)
 
-    async def _run_as_admin(self, query: Query[T]) -> T:
+    async def _run(self, query: Query[T]) -> T:
         session = Session("router", self._target)
         try:
             return await session.run(query, within_s=AUXILIARY_S)
@@ -154,8 +146,7 @@ class Inspector:
             session.reset()
 
     async def _read_levels(self, clock: Clock) -> dict[object, bytes]:
-        """Read the isolation levels, and retry while InnoDB's list of transactions is stale."""
-        read = partial(self._run_as_admin, _read_levels)
+        read = partial(self._run, _read_levels)
         return await wait_until(
             read, clock, within_s=TRANSACTIONS_WAIT_S, every_s=TRANSACTIONS_CACHED_S
         )
@@ -197,13 +188,10 @@ def _sequences(connection: Connection) -> dict[bytes, tuple[bytes, ...]]:
     names: dict[bytes, list[bytes]] = {}
     for row in rows(connection, _SEQUENCES):
         names.setdefault(_encoded(row["db"]), []).append(_encoded(row["name"]))
-    return {
-        database: tuple(sequence_names[:SEQUENCES_MAX])
-        for database, sequence_names in names.items()
-    }
+    return {database: tuple(own[:SEQUENCES_MAX]) for database, own in names.items()}
 
 
-def _confirm_running(_connection: Connection) -> questions.Running:
+def _check(_connection: Connection) -> questions.Running:
     """Confirm that the server runs. The login that precedes this call is the whole check."""
     return questions.Running()
 
@@ -217,7 +205,7 @@ def _read_variables(connection: Connection) -> dict[object, list[bytes]]:
     return variables
 
 
-def _connection_id(connection: Connection) -> object:
+def _own_id(connection: Connection) -> object:
     return integer(connection, "SELECT CONNECTION_ID()")
 
 
@@ -235,7 +223,7 @@ def _count_tables(connection: Connection) -> Counter[object] | None:
     listed = rows(connection, "SELECT name FROM information_schema.innodb_temp_table_info")
     owners = (_TEMPORARY_TABLE.fullmatch(_encoded(row["name"])) for row in listed)
     counts = Counter[object](int(owner[1], 16) for owner in owners if owner)
-    return counts if counts[_connection_id(connection)] else None
+    return counts if counts[_own_id(connection)] else None
 
 
 def _count_locks(connection: Connection) -> Counter[object] | None:
@@ -245,7 +233,7 @@ def _count_locks(connection: Connection) -> Counter[object] | None:
     """
     rows(connection, "DO GET_LOCK(CONCAT('primacy-router-', CONNECTION_ID()), 0)")
     counts = Counter[object](row["id"] for row in rows(connection, _LOCKS))
-    return counts if counts[_connection_id(connection)] else None
+    return counts if counts[_own_id(connection)] else None
 
 
 def _try_locks(question: questions.CountLocks, connection: Connection) -> questions.Count:
@@ -266,7 +254,7 @@ def _read_levels(connection: Connection) -> dict[object, bytes]:
         " FROM information_schema.innodb_trx"
     )
     levels = {row["id"]: _encoded(row["level"]) for row in rows(connection, query)}
-    return levels if _connection_id(connection) in levels else {}
+    return levels if _own_id(connection) in levels else {}
 
 
 def _count_certified(connection: Connection) -> questions.Count:

@@ -98,19 +98,17 @@ class Journal:
         # `Facts` keeps track of a mode that applies only to the next transaction.
         if all(each.scope is Scope.NEXT_TRANSACTION and each.is_constant for each in assignments):
             return None
-        text, targets = step.exact_text, frozenset((each.scope, each.name) for each in assignments)
+        text, names = step.exact_text, frozenset((each.scope, each.name) for each in assignments)
         is_repeatable = (
             all(map(_is_repeatable, assignments)) and Trait.LOCKS not in step.effects.traits
         )
         if text is None or not is_repeatable:
             return self.give_up()
         entry = _Entry(
-            key=targets,
+            key=names,
             payload=bytes([Command.QUERY]) + text,
-            changes_parsing=any(
-                scope is Scope.SESSION and name in _PARSING for scope, name in targets
-            ),
-            has_user_variable=any(scope is Scope.USER for scope, _ in targets),
+            changes_parsing=any(s is Scope.SESSION and name in _PARSING for s, name in names),
+            has_user_variable=any(scope is Scope.USER for scope, _ in names),
             reads_itself=any(each.reads_itself for each in assignments),
         )
         return self._add(entry)

@@ -70,9 +70,9 @@ class Login:
 
     def learn(self, hashes: Iterable[bytes]) -> None:
         """Recover the native method's key from the proof, if one of `hashes` is the account's."""
-        for stored_hash in hashes:
-            key = _xor(self._proof, _sha1(self._scramble + stored_hash))
-            if hmac.compare_digest(_sha1(key), stored_hash):
+        for stored in hashes:
+            key = _xor(self._proof, _sha1(self._scramble + stored))
+            if hmac.compare_digest(_sha1(key), stored):
                 self._secret = key
 
     def check_repeatable(self) -> None:
@@ -92,15 +92,14 @@ class Login:
 
         `account` is the result of SHOW CREATE USER, which only the methods with public keys need.
         """
-        stored_key = _sha1(self._secret) if self._plugin == NATIVE and self._secret else None
+        stored = _sha1(self._secret) if self._plugin == NATIVE and self._secret else None
         if self._plugin == b"client_ed25519" and (key := _ED25519.search(account)):
-            stored_key = base64.b64decode(key[1] + b"=")
+            stored = base64.b64decode(key[1] + b"=")
         elif self._plugin == b"parsec" and (key := _PARSEC.search(account)):
             parts = (base64.b64decode(each + b"==") for each in key.group(2, 3))
-            stored_key = b"P" + bytes([int(key[1])]) + b"".join(parts)
+            stored = b"P" + bytes([int(key[1])]) + b"".join(parts)
         return (
-            stored_key
-            and hashlib.sha256(stored_key + scramble + fingerprint).hexdigest().upper().encode()
+            stored and hashlib.sha256(stored + scramble + fingerprint).hexdigest().upper().encode()
         )
 
     async def relay(self, server: Channel, scramble: bytes, earlier: "Login | None") -> bytes:
@@ -116,10 +115,8 @@ class Login:
                 self._secret = self._secret if self._proof else b""
                 return answer
             if self._plugin == CACHING_SHA2 and answer in (_CACHED, _SEND_PASSWORD):
-                earlier_password = earlier._secret if earlier else None  # noqa: SLF001 - of the same class.
-                await self._get_password(
-                    server, earlier_password, is_needed=answer == _SEND_PASSWORD
-                )
+                known = earlier._secret if earlier else None  # noqa: SLF001 - of the same class.
+                await self._get_password(server, known, is_needed=answer == _SEND_PASSWORD)
                 continue
             reply = await self._ask(answer)
             # In a login, this marker asks the client to switch to another method.
@@ -129,16 +126,14 @@ class Login:
             server.write(reply)
         raise packets.violation("the login does not end")
 
-    async def _get_password(
-        self, server: Channel, earlier_password: bytes | None, *, is_needed: bool
-    ) -> None:
+    async def _get_password(self, server: Channel, known: bytes | None, *, is_needed: bool) -> None:
         """Obtain the password for `caching_sha2_password`, and send it on if `is_needed`.
 
-        The client is not asked if its proof fits `earlier_password`. Without TLS, it encrypts the
-        password with the router's public key. If it uses the server's key instead, the router
-        learns nothing, and the session cannot move. A client ends a password with a zero byte.
+        The client is not asked if its proof fits `known`, the password of an earlier login. Without
+        TLS, it encrypts the password with the router's public key. If it uses the server's key
+        instead, the router learns nothing, and the session cannot move.
         """
-        password = earlier_password
+        password = known
         if password is not None and self._is_proved(password):
             self._client.write(_CACHED)
         elif (reply := await self._ask(_SEND_PASSWORD)) == _SEND_KEY:
@@ -173,7 +168,7 @@ class Login:
             if answer[0] == OK:
                 return
             if answer[0] == EOF and _decode_switch(answer)[0] == self._plugin:
-                _, scramble = _decode_switch(answer)
+                scramble = _decode_switch(answer)[1]
                 server.write(prove(secret, scramble))
             elif answer == _SEND_PASSWORD and self._plugin == CACHING_SHA2:
                 await _send_password(server, secret, scramble)

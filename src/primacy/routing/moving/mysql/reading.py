@@ -47,10 +47,10 @@ A = TypeVar("A", bound=questions.Answer)
 LISTS_TEMPORARY_TABLES = 110200
 """From this version on, MariaDB shows a session its temporary tables."""
 
-_ALWAYS_RESTORED = (*catalog.CHARACTER_SETS, b"autocommit")
+_ALWAYS = (*catalog.CHARACTER_SETS, b"autocommit")
 """The client has chosen them at its login, or sees them in every answer."""
 _NO_LIMIT = b"%d" % (2**64 - 1)
-_OVERRIDES = {
+_PLAIN = {
     b"sql_mode": b"''",
     b"max_join_size": _NO_LIMIT,
     b"sql_big_selects": b"1",
@@ -111,25 +111,21 @@ class Reading:
 
     async def run(self) -> State:
         """Return the session's state. Raises `Unmovable` or `ServerError`."""
-        server, session_state = self._server, State(character_sets=self._facts.character_sets)
+        server, read = self._server, State(character_sets=self._facts.character_sets)
         query = state.select([b"ROW_COUNT()", b"FOUND_ROWS()", b"@@timestamp"])
-        first_result = await server.query(state.unlimited(query, self._engine))
-        if first_result.status & packets.IN_TRANSACTION:
+        first = await server.query(state.unlimited(query, self._engine))
+        if first.status & packets.IN_TRANSACTION:
             raise Unmovable(Ended.TRANSACTION, "a failed statement left a transaction open")
-        row_count, found_rows, timestamp = first_result.rows[0][:3]
-        session_state.row_count, session_state.found_rows = (
-            int(row_count or 0),
-            int(found_rows or 0),
-        )
-        overridden = await self._override_settings()
+        read.row_count, read.found_rows = (int(each or 0) for each in first.rows[0][:2])
+        overridden = await self._make_plain()
         await self._read_counters()
-        session_state.next_transaction = await self._read_next_transaction()
-        session_state.settings = await self._read_settings(overridden)
+        read.next_transaction = await self._read_next_transaction()
+        read.settings = await self._read_settings(overridden)
         await self._check_temporary_tables()
         await self._check_named_statements()
-        session_state.variables = await self._read_variables()
-        await self._read_remaining_values(session_state, earlier_time=timestamp)
-        return session_state
+        read.variables = await self._read_variables()
+        await self._read_rest(read, earlier_time=first.rows[0][2])
+        return read
 
     async def unused_sequences(self, sequences: Mapping[bytes, Sequence[bytes]]) -> set[Name]:
         """Return those in the session's databases from which it has not drawn. Call it last."""
@@ -141,16 +137,16 @@ class Reading:
                 unused.update(name for name, last in zip(names, row, strict=True) if last is None)
         return unused
 
-    async def _override_settings(self) -> dict[bytes, bytes]:
+    async def _make_plain(self) -> dict[bytes, bytes]:
         """Override the settings that could disturb the further queries, and return their values."""
-        overrides = {**_OVERRIDES, state.time_limit_of(self._engine): b"0"}
-        original_values = await state.read_settings(self._server, [*_ALWAYS_RESTORED, *overrides])
-        clauses = (b"@@session.%b = %b" % each for each in overrides.items())
+        plain = {**_PLAIN, state.time_limit_of(self._engine): b"0"}
+        own = await state.read_settings(self._server, [*_ALWAYS, *plain])
+        clauses = (b"@@session.%b = %b" % each for each in plain.items())
         # The router's own SET must not look like an unseen one of the session.
-        earlier_set_count = self._server.set_count
+        counted = self._server.set_count
         await self._server.query(b"SET NAMES utf8mb4, " + b", ".join(clauses))
-        self._facts.explained[b"set_option"] += self._server.set_count - earlier_set_count
-        return original_values
+        self._facts.explained[b"set_option"] += self._server.set_count - counted
+        return own
 
     async def _read_counters(self) -> None:
         """Read the `Com_` counters, and narrow `reach` by them.
@@ -200,7 +196,7 @@ class Reading:
         return b", ".join(clauses)
 
     async def _read_settings(self, overridden: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the system variables to restore. `overridden` is from `_override_settings`."""
+        """Return the system variables to restore. `overridden` is the result of `_make_plain`."""
         if self.has_unseen_assignments:
             await self._find_unseen_assignments(overridden)
         if b"max_join_size" in self.chosen:  # Assigning it changes the other.
@@ -208,29 +204,28 @@ class Reading:
         await self._check_neutral(sorted(self.chosen & catalog.NEUTRAL_VALUES.keys()))
         self.chosen = {name for name in self.chosen if catalog.VARIABLES[name] is Effect.MOVES}
         self.chosen -= catalog.READ_APART
-        names = sorted(self.chosen | set(_ALWAYS_RESTORED))
+        names = sorted(self.chosen | set(_ALWAYS))
         others = await state.read_settings(self._server, [n for n in names if n not in overridden])
         return {name: others.get(name) or overridden[name] for name in names}
 
     async def _find_unseen_assignments(self, overridden: dict[bytes, bytes]) -> None:
         """Add to `chosen` the variables that differ from the global ones, or that code names.
 
-        `overridden` has the session's own values, as `_override_settings` has read them.
+        `overridden` has the session's own values of the variables that `_make_plain` has read.
         """
-        named_in_code = self.reach.possible.settings
-        template = _CHANGED_ON_MARIADB if self._engine == "mariadb" else _CHANGED_ON_MYSQL
-        query = template % b"', '".join(named_in_code) + ALL_ROWS
-        changed_names = {row[0] or b"" for row in (await self._server.query(query)).rows}
-        global_values = await state.read_settings(self._server, list(overridden), b"global")
+        named = self.reach.possible.settings
+        changed = _CHANGED_ON_MARIADB if self._engine == "mariadb" else _CHANGED_ON_MYSQL
+        query = changed % b"', '".join(named) + ALL_ROWS
+        listed = {row[0] or b"" for row in (await self._server.query(query)).rows}
+        configured = await state.read_settings(self._server, list(overridden), b"global")
         # The listing shows the router's overrides, so judge those by the session's own values.
-        changed_names -= overridden.keys() - named_in_code
-        changed_names |= {
-            name for name, value in overridden.items() if value != global_values[name]
-        }
-        for name in sorted(changed_names):
+        listed -= overridden.keys() - named
+        listed |= {name for name, value in overridden.items() if value != configured[name]}
+        for name in sorted(listed):
             if name in catalog.VARIABLES:
-                if catalog.NEUTRAL_VALUES.get(name, b"") is not None:
-                    self.chosen.add(name)
+                self.chosen.update(
+                    [name] if catalog.NEUTRAL_VALUES.get(name, b"") is not None else []
+                )
             elif await self._is_session_variable(name):
                 raise Unmovable(
                     Ended.SETTING,
@@ -263,16 +258,16 @@ class Reading:
         """Raise `Unmovable` if the session has a temporary table, or may have one."""
         counters, origin, possible = self._counters, self._facts.origin, self.reach.possible
         if self._engine == "mysql":
-            creation_count = counters[b"create_table"]
+            may_have = counters[b"create_table"]
         else:
-            creation_count = counters[b"create_temporary_table"] + counters[b"create_sequence"]
-        if not creation_count:
+            may_have = counters[b"create_temporary_table"] + counters[b"create_sequence"]
+        if not may_have:
             return
         for table in sorted(possible.tables):
             if await self._is_temporary(table):
                 raise Unmovable(Ended.TEMPORARY, f"it has the temporary table {table}")
-        if (table_count := await self._list_temporary_tables()) is not None:
-            if table_count:
+        if (listed := await self._list_temporary_tables()) is not None:
+            if listed:
                 raise Unmovable(Ended.TEMPORARY, "it has a temporary table")
             return
         # MySQL has no counter for temporary tables alone, so there only computed SQL is an
@@ -307,17 +302,17 @@ class Reading:
         A statement's name cannot be computed, so trying to deallocate each name in the code finds
         all.
         """
-        names, statements_by_name = self.reach.possible.prepared, self._facts.statements.by_name
+        names, known = self.reach.possible.prepared, self._facts.statements.by_name
         is_unseen = self._is_unexplained(b"prepare_sql")
         if is_unseen and not names:
             raise Unmovable(Ended.STATEMENT, "stored code that is gone may have run PREPARE")
-        for name in sorted(names if is_unseen else names & statements_by_name.keys()):
+        for name in sorted(names if is_unseen else names & known.keys()):
             try:
                 await self._server.query(b"DEALLOCATE PREPARE " + quoted(name))
             except ServerError as error:
                 if error.code != _UNKNOWN_STATEMENT:
                     raise
-                self._facts.statements.forget(statements_by_name.pop(name, None))
+                self._facts.statements.forget(known.pop(name, None))
             else:
                 if is_unseen:
                     shown = name.decode(errors="replace")
@@ -348,10 +343,8 @@ class Reading:
         answer = await self._inspect(questions.ListVariables, questions.Variables)
         return answer.names if answer else None
 
-    async def _read_remaining_values(
-        self, session_state: State, earlier_time: bytes | None
-    ) -> None:
-        """Read the remaining values into `session_state`, and release its locks to count them.
+    async def _read_rest(self, read: State, earlier_time: bytes | None) -> None:
+        """Read the remaining values into `read`, and release the session's locks to count them.
 
         If `@@timestamp` has not advanced since `earlier_time`, the session has fixed it with SET.
         """
@@ -366,17 +359,16 @@ class Reading:
             self._server, [*expressions, state.position_of(self._engine), *state.IDENTITY]
         )
         lock_count, time, insert_id, finds_inserted, packet_bytes_max, position = row[:6]
-        session_state.position, session_state.identity = position or b"", tuple(row[6:])
-        # The command's code takes one byte.
-        request_bytes = 1 + len(state.set_variables(session_state.variables))
+        read.position, read.identity = position or b"", tuple(row[6:])
+        request_bytes = 1 + len(state.set_variables(read.variables))  # With the command's code.
         if request_bytes >= int(packet_bytes_max or 0):
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large")
         if lock_count != b"0":
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")
         # The third value of the identity is LAST_INSERT_ID().
-        if finds_inserted == b"1" and session_state.identity[2] != b"0":
+        if finds_inserted == b"1" and read.identity[2] != b"0":
             raise Unmovable(Ended.OTHER_STATE, "it has inserted a row under sql_auto_is_null")
         if time == earlier_time:
-            session_state.settings |= state.decode_settings([b"timestamp"], [time])
+            read.settings |= state.decode_settings([b"timestamp"], [time])
         if insert_id != b"0":
-            session_state.settings |= state.decode_settings([b"insert_id"], [insert_id])
+            read.settings |= state.decode_settings([b"insert_id"], [insert_id])

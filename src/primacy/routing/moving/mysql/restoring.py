@@ -63,8 +63,8 @@ async def read_login_names(server: Channel) -> bytes:
     """
     names = (b"@@session.character_set_client", b"@@session.collation_connection")
     charset, collation = (each or b"" for each in await state.values(server, names))
-    is_matching = collation.startswith(charset + b"_")
-    return b"NAMES " + quoted(charset) + (b" COLLATE " + quoted(collation) if is_matching else b"")
+    is_own = collation.startswith(charset + b"_")
+    return b"NAMES " + quoted(charset) + (b" COLLATE " + quoted(collation) if is_own else b"")
 
 
 async def restore_state(server: Channel, saved: State, engine: str, login_names: bytes) -> Result:
@@ -77,39 +77,37 @@ async def restore_state(server: Channel, saved: State, engine: str, login_names:
             query, (state.set_variables(saved.variables), state.select_variables(names))
         )
     check = state.select([*(b"@@session." + name for name in saved.settings), *state.IDENTITY])
-    setting_clauses = _clauses(
-        saved, (name for name in saved.settings if name not in CHARACTER_SETS)
-    )
+    others = _clauses(saved, (name for name in saved.settings if name not in CHARACTER_SETS))
     try:
-        assignment = query(b"SET " + b", ".join([character_sets, *setting_clauses]))
-        *results, _, check_result = await server.run_all([*commands, assignment, query(check)])
-        if not _differences(saved, results[-1], check_result):
-            return check_result
+        assignment = query(b"SET " + b", ".join([character_sets, *others]))
+        *results, _, checked = await server.run_all([*commands, assignment, query(check)])
+        if not _differences(saved, results[-1], checked):
+            return checked
     except ServerError as error:
         if error.code not in (_RESTRICTED, *TIMED_OUT):
             raise
     results = await _restore_stepwise(
         server, saved, [*commands, query(b"SET " + character_sets)], engine
     )
-    check_result = await server.query(check)
-    for name in _differences(saved, results[-1], check_result):
+    checked = await server.query(check)
+    for name in _differences(saved, results[-1], checked):
         raise Unmovable(Ended.STATE_REFUSED, f"that server gave it another {name}")
-    return check_result
+    return checked
 
 
-def _differences(saved: State, variables: Result, check_result: Result) -> list[str]:
+def _differences(saved: State, variables: Result, checked: Result) -> list[str]:
     """Name what differs from the saved state.
 
-    `variables` has the user variables, and `check_result` the settings followed by the identity.
+    `variables` has the user variables, and `checked` has the settings followed by the identity.
     """
     count, names = len(saved.settings), list(saved.variables)
-    settings = state.decode_settings(list(saved.settings), check_result.rows[0][:count])
+    settings = state.decode_settings(list(saved.settings), checked.rows[0][:count])
     values = state.decode_variables(names, variables) if names else {}
-    pairs = zip(_IDENTITY_NAMES, saved.identity, check_result.rows[0][count:], strict=True)
+    pairs = zip(_IDENTITY_NAMES, saved.identity, checked.rows[0][count:], strict=True)
     return [
         *(name.decode() for name in state.differences(saved.settings, settings)),
         *("@" + n.decode(errors="replace") for n in names if values[n] != saved.variables[n]),
-        *(name for name, expected, actual in pairs if expected != actual),
+        *(name for name, wanted, actual in pairs if wanted != actual),
     ]
 
 
@@ -121,13 +119,13 @@ async def _restore_stepwise(
     Only the variables that differ are assigned, since some need a privilege. The session's time
     limit is lifted meanwhile.
     """
-    limit_name = state.time_limit_of(engine)
-    await server.query(b"SET @@session.%b = 0" % limit_name)
+    limit = state.time_limit_of(engine)
+    await server.query(b"SET @@session.%b = 0" % limit)
     *results, _ = await server.run_all(commands)
     actual = await state.read_settings(server, list(saved.settings))
-    names_to_assign = {*state.differences(saved.settings, actual), limit_name, b"sql_big_selects"}
-    clauses = _clauses(saved, (name for name in saved.settings if name in names_to_assign))
-    await server.query(b", ".join([b"SET @@session.%b = DEFAULT" % limit_name, *clauses]))
+    needed = {*state.differences(saved.settings, actual), limit, b"sql_big_selects"}
+    clauses = _clauses(saved, (name for name in saved.settings if name in needed))
+    await server.query(b", ".join([b"SET @@session.%b = DEFAULT" % limit, *clauses]))
     return results
 
 
@@ -168,27 +166,27 @@ async def prepare_in_former_contexts(
 
     Call this first on a new connection. It leaves the variables as the login has set them.
     """
-    by_context: dict[Context, list[Statement]] = {}
+    groups: dict[Context, list[Statement]] = {}
     statements.postponed.clear()
     for statement in statements:
         statement.server_id = 0
         if statement.text is not None and statement.context == statements.context:
             statements.postponed.add(statement)
         elif statement.text is not None and statement.context.is_known:
-            by_context.setdefault(statement.context, []).append(statement)
-    if by_context and saved is not None:
+            groups.setdefault(statement.context, []).append(statement)
+    if groups and saved is not None:
         await server.run_all([query(_UTF8), query(_set_role(saved, origin.engine))])
-    for context in sorted(by_context, key=lambda each: each.database):
+    for context in sorted(groups, key=lambda each: each.database):
         clauses = [clause for _, clause in context.clauses if isinstance(clause, bytes)]
         await server.run_all([query(_UTF8), *_use(context.database)])
         for clause in clauses:
             await server.query(b"SET " + (login_names if clause == AS_AT_LOGIN else clause))
-        await _prepare_all(server, statements, by_context[context])
+        await _prepare_all(server, statements, groups[context])
         defaults = (
             b"@@session.%b = DEFAULT" % name for name, _ in context.clauses if name != NAMES
         )
         await server.query(b", ".join([_UTF8, *defaults]))
-    if by_context and saved is None:
+    if groups and saved is None:
         await server.run_all([*_use(origin.database), query(b"SET " + login_names)])
 
 
@@ -203,14 +201,12 @@ async def prepare_in_present_context(
     With `is_all`, every postponed statement is prepared.
     """
     named = set(statements.by_name.values())
-    needed_now = [
-        each
-        for each in statements.postponed
-        if is_all or each in named or (each.request and each.request.asks)
+    urgent = [
+        s for s in statements.postponed if is_all or s in named or (s.request and s.request.asks)
     ]
     statements.postponed -= named
-    await _prepare_all(server, statements, needed_now)
-    return bool(needed_now)
+    await _prepare_all(server, statements, urgent)
+    return bool(urgent)
 
 
 def found_rows_query(count: int, engine: str) -> bytes:

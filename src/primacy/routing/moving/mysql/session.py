@@ -102,15 +102,15 @@ class MySqlMovableSession(Connection):
         self._guard = self._commands.guard = unreplicated.ReplicationGuard(watch)
         self._recorded_s: dict[str, float] = {}
         """When each of the latest unlogged writes was recorded, by its description."""
-        self._noticed_position, self._noticed_at_s = 0, 0.0
+        self._activity = (0, 0.0)
         """The last noticed value of `_saved.position`, which grows with each request, and when."""
 
     # ---- before a planned stop
 
     def note_idle(self) -> None:
         super().note_idle()
-        if self._noticed_position != self._saved.position:
-            self._noticed_position, self._noticed_at_s = self._saved.position, self._now_s()
+        if self._activity[0] != self._saved.position:
+            self._activity = (self._saved.position, self._now_s())
 
     async def _stays_for_next_request(self) -> bool:
         """Wait for an open cursor, and for a client that may be about to ask for a value."""
@@ -126,7 +126,7 @@ class MySqlMovableSession(Connection):
     async def _follow_up_wait_s(self) -> float:
         """Return how much longer to wait for a follow-up. Zero or less means not at all."""
         self.note_idle()
-        previous, idle_s = self._commands.previous, self._now_s() - self._noticed_at_s
+        previous, idle_s = self._commands.previous, self._now_s() - self._activity[1]
         expected = previous.expected(has_sequences=False)
         may_have_drawn = previous.expected(has_sequences=True) is not expected
         if may_have_drawn and idle_s < self._context.policy.drain_s and not self._client.buffer:
@@ -149,7 +149,7 @@ class MySqlMovableSession(Connection):
         if previous.asks_follow_ups or facts.lock_names or await self._follow_up_wait_s() > 0:
             return False
         with suppress(Unmovable, ConnectionError):
-            return self._is_predictable(await self._check_without_reading())
+            return self._is_certain(await self._check_without_reading())
         return False
 
     async def _check_without_reading(self) -> Reach:
@@ -158,17 +158,17 @@ class MySqlMovableSession(Connection):
         Raises `ConnectionError` if the inventory cannot be read.
         """
         reach = (await self._recent_inventory()).reach(self._commands.facts.possible)
-        self._check_known_obstacles(reach)
+        self._check_known(reach)
         for table in sorted(self._commands.facts.temporary):
             raise Unmovable(Ended.TEMPORARY, f"it has the temporary table {table}")
         return reach
 
-    def _check_known_obstacles(self, reach: Reach) -> None:
+    def _check_known(self, reach: Reach) -> None:
         self._commands.facts.check_movable()
         self._login.check_repeatable()
         check_reach(reach)
 
-    def _is_predictable(self, reach: Reach) -> bool:
+    def _is_certain(self, reach: Reach) -> bool:
         """Whether nothing is left that only the session's own server connection can tell."""
         facts, possible = self._commands.facts, reach.possible
         assigned = facts.chosen | possible.settings
@@ -186,31 +186,27 @@ class MySqlMovableSession(Connection):
 
         Raises `Unmovable` if it would end.
         """
-        destination = self._destination
+        found = self._destination
         if self._commands.is_replication:
             raise Unmovable(Ended.REPLICATION, "it is a replication connection")
         if self.intent is Intent.RW:
             self._check_writes(Succession(keeps_commits=True, keeps_local_data=False))
-        if destination is None or not self._is_attached:
+        if found is None or not self._is_attached:
             return True
         try:
             reach = await self._check_without_reading()
         except ConnectionError:
             return False
-        return await self._has_no_locks(destination, reach) and self._is_predictable(reach)
+        return await self._has_no_locks(found, reach) and self._is_certain(reach)
 
-    async def _has_no_locks(self, destination: Destination, reach: Reach) -> bool:
+    async def _has_no_locks(self, found: Destination, reach: Reach) -> bool:
         """Whether the session certainly has no GET_LOCK lock. Raises `Unmovable` if it has one."""
         names = self._commands.facts.lock_names
         if not names and Trait.LOCKS not in reach.possible.traits:
             return True
-        literal_names = tuple(
-            sorted(name for name in names if name is not None and len(name) < 200)
-        )
-        question = questions.CountLocks(
-            self._greeting.connection_id, literal_names[:LOCK_NAMES_MAX]
-        )
-        count = await self._try_asking(destination.node, question, questions.Count)
+        known = tuple(sorted(name for name in names if name is not None and len(name) < 200))
+        question = questions.CountLocks(self._greeting.connection_id, known[:LOCK_NAMES_MAX])
+        count = await self._try_asking(found.node, question, questions.Count)
         if count is not None and count.at_least:
             raise Unmovable(Ended.LOCK, "it holds a lock of GET_LOCK")
         return count is not None and (count.is_exact or len(question.names) == len(names))
@@ -220,67 +216,60 @@ class MySqlMovableSession(Connection):
 
         Raises `Unmovable` if the state cannot be read or cannot move.
         """
-        facts, destination = self._commands.facts, self._destination
+        facts, found = self._commands.facts, self._destination
         self.note_idle()
         facts.check_movable()
-        if destination is None:
+        if found is None:
             return False
         try:  # Any inventory from after its last request has the code that it has run.
-            age_s = min(RECENT_S, self._now_s() - self._noticed_at_s)
-            inventory = await self._inventory(destination, age_s=age_s)
+            age_s = min(RECENT_S, self._now_s() - self._activity[1])
+            inventory = await self._inventory(found, age_s=age_s)
         except ConnectionError:
             return False
         reach = inventory.reach(facts.possible)
-        self._check_known_obstacles(reach)
-        reading = Reading(self._channel, facts, reach, partial(self._inspect, destination))
+        self._check_known(reach)
+        reading = Reading(self._channel, facts, reach, partial(self._inspect, found))
         try:
             async with self._mode.readings:
-                read_state = await reading.run()
+                read = await reading.run()
                 unused = await reading.unused_sequences(inventory.sequences)
         except Corrupt:
             raise Unmovable(Ended.OTHER_STATE, "its variables are too large") from None
         except (ServerError, LookupError, ValueError) as error:
             raise Unmovable(Ended.UNKNOWN_STATE, f"its state cannot be read: {error}") from None
         self._commands.previous.on_inventory(inventory)
-        self._adopt(read_state, reading, unused)
+        self._adopt(read, reading, unused)
         return True
 
-    def _adopt(self, read_state: state.State, reading: Reading, unused: set[Name]) -> None:
+    def _adopt(self, read: state.State, reading: Reading, unused: set[Name]) -> None:
         """Save the state that was read, and note the values that cannot be restored."""
         facts, previous, reach = self._commands.facts, self._commands.previous, reading.reach
-        unseen_settings = reach.possible.settings if reading.has_unseen_assignments else set()
-        is_unlogged = read_state.settings.get(b"sql_log_bin") in (b"0", b"OFF")
-        # Logging may have been turned off without the router seeing it.
-        facts.has_unlogged_writes |= b"sql_log_bin" in unseen_settings or (
-            is_unlogged and not facts.is_unlogged
-        )
-        set_by_code = unseen_settings & {
-            name for each in reach.code for name in each.effects.settings
-        }
-        # `sql_mode` does not count, because a routine restores it when it returns.
-        if set_by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}:
+        unseen = reach.possible.settings if reading.has_unseen_assignments else set()
+        is_unlogged = read.settings.get(b"sql_log_bin") in (b"0", b"OFF")
+        # The comparison is true if logging is off although the router has not seen it turned off.
+        facts.has_unlogged_writes |= b"sql_log_bin" in unseen or is_unlogged > facts.is_unlogged
+        by_code = unseen & {name for each in reach.code for name in each.effects.settings}
+        if by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}:  # A routine restores the SQL mode.
             facts.statements.forget_contexts()
             facts.check_movable()
         lost = {Value.LAST_GTID, *([Value.CONDITIONS] if previous.has_conditions else [])}
         is_counted = (
             b"sql_calc_found_rows" in facts.possible.names or Value.FOUND_ROWS in previous.asked
         )
-        if (read_state.found_rows or 0) > (COUNTED_ROWS_MAX if is_counted else FOUND_ROWS_MAX):
+        if (read.found_rows or 0) > (COUNTED_ROWS_MAX if is_counted else FOUND_ROWS_MAX):
             lost.add(Value.FOUND_ROWS)
-            read_state.found_rows = None
-        if read_state.row_count > 0:
+            read.found_rows = None
+        if read.row_count > 0:
             lost.add(Value.ROW_COUNT)
-            previous.has_changed_one_row = read_state.row_count == 1
+            previous.has_changed_one_row = read.row_count == 1
         if b"profiling" in reading.chosen:
             lost.add(Value.PROFILES)
         previous.on_departure(lost, unused)
-        facts.has_next_transaction = bool(read_state.next_transaction)
+        facts.has_next_transaction = bool(read.next_transaction)
         facts.on_state_read(
-            context_of(read_state.database, read_state.settings),
-            reading.chosen,
-            set(read_state.variables),
+            context_of(read.database, read.settings), reading.chosen, set(read.variables)
         )
-        self._state, self._is_recalled = read_state, False
+        self._state, self._is_recalled = read, False
 
     # ---- after a crash
 
@@ -299,17 +288,14 @@ class MySqlMovableSession(Connection):
                 return False
             detail = "it has run a statement whose effect only its former server knew"
             raise Unmovable(Ended.UNKNOWN_STATE, detail)
-        surviving_values = {
-            Value.CONNECTION_ID,
-            *([] if previous.has_conditions else [Value.CONDITIONS]),
-        }
-        previous.on_departure(set(Value) - surviving_values)
+        kept = {Value.CONNECTION_ID, *([] if previous.has_conditions else [Value.CONDITIONS])}
+        previous.on_departure(set(Value) - kept)
         self._is_recalled, previous.has_changed_one_row = True, False
         return True
 
-    async def _check_stored_code(self, destination: Destination) -> None:
+    async def _check_stored_code(self, found: Destination) -> None:
         """Raise `Unmovable` if stored code may have changed state that the journal lacks."""
-        inventory = await self._inventory(destination)
+        inventory = await self._inventory(found)
         reach = inventory.reach(self._commands.facts.possible)
         check_reach(reach)
         for code in reach.code:
@@ -331,7 +317,7 @@ class MySqlMovableSession(Connection):
         """
         return b"" if self._state is not None else self._login.response.database
 
-    async def _restore(self, destination: Destination) -> None:
+    async def _restore(self, found: Destination) -> None:
         """Recreate the session's state on the server that it has just logged in to.
 
         A replica must first have caught up with the session's former server. Raises `Unmovable` if
@@ -341,10 +327,10 @@ class MySqlMovableSession(Connection):
         engine = facts.origin.engine
         self._guard.is_reviewed = False
         if self._is_recalled:
-            await self._check_stored_code(destination)
+            await self._check_stored_code(found)
         try:
-            names = await self._login_names(destination)
-            if saved is not None and destination.epoch is None:
+            names = await self._login_names(found)
+            if saved is not None and found.epoch is None:
                 await self._catch_up(partial(state.has_reached, server, saved.position, engine))
             await restoring.prepare_in_former_contexts(
                 server, facts.statements, saved, facts.origin, names
@@ -360,41 +346,37 @@ class MySqlMovableSession(Connection):
         if saved is not None and b"insert_id" in saved.settings:  # It applies only once.
             facts.journal.give_up()
 
-    async def _login_names(self, destination: Destination) -> bytes:
-        key = (destination, self._login.user, self._commands.facts.origin.collation_id)
+    async def _login_names(self, found: Destination) -> bytes:
+        key = (found, self._login.user, self._commands.facts.origin.collation_id)
         read = partial(restoring.read_login_names, self._channel)
         return await self._mode.login_names.get(key, read, self._context.clock, age_s=RECENT_S)
 
-    async def _restore_rest(self, last_result: Result | None) -> None:
+    async def _restore_rest(self, last: Result | None) -> None:
         """Replay the journal, prepare statements, and finish with what any statement changes.
 
-        Those values are the warnings, FOUND_ROWS() and ROW_COUNT(). `last_result` is that of the
+        Those values are the warnings, FOUND_ROWS() and ROW_COUNT(). `last` is the result of the
         last statement that restored the state, if there was one.
         """
         server, facts = self._channel, self._commands.facts
-        saved = state.State() if self._state is None or self._is_recalled else self._state
+        read = state.State() if self._state is None or self._is_recalled else self._state
         option = (
             [bytes([Command.SET_OPTION]) + self._commands.option] if self._commands.option else []
         )
         results = await server.run_all([*facts.journal.commands, *option])
         has_prepared = await restoring.prepare_in_present_context(
-            server, facts.statements, is_all=bool(saved.next_transaction)
+            server, facts.statements, is_all=bool(read.next_transaction)
         )
-        final_commands = (
-            [query(b"SET TRANSACTION " + saved.next_transaction)] if saved.next_transaction else []
+        final = (
+            [query(b"SET TRANSACTION " + read.next_transaction)] if read.next_transaction else []
         )
-        is_clean = last_result and not (
-            last_result.warning_count or results or has_prepared or final_commands
-        )
-        # The check of the state was a query for one row, which has left FOUND_ROWS() at 1.
-        if not is_clean or saved.found_rows not in (1, None):
-            final_commands.append(
-                query(restoring.found_rows_query(saved.found_rows or 0, facts.origin.engine))
+        is_clean = last and not (last.warning_count or results or has_prepared or final)
+        if not is_clean or read.found_rows not in (1, None):
+            final.append(
+                query(restoring.found_rows_query(read.found_rows or 0, facts.origin.engine))
             )
-        # A ping sets ROW_COUNT() to 0.
-        if saved.row_count == 0:
-            final_commands.append(bytes([Command.PING]))
-        for result in filter(None, (last_result, *await server.run_all(final_commands))):
+        if read.row_count == 0:
+            final.append(bytes([Command.PING]))
+        for result in filter(None, (last, *await server.run_all(final))):
             self._commands.status = result.status
 
     # ---- between two requests
@@ -409,12 +391,12 @@ class MySqlMovableSession(Connection):
             return False
         self._borrow(server)
         try:
-            await self._run_errand(errand)
+            await self._do(errand)
         except Unmovable as obstacle:
             self._tracker.refuse(obstacle.with_traceback(None))
         return True
 
-    async def _run_errand(self, errand: commands.Errand) -> None:
+    async def _do(self, errand: commands.Errand) -> None:
         previous = self._commands.previous
         match errand:
             case commands.PrepareAgain():
@@ -429,7 +411,7 @@ class MySqlMovableSession(Connection):
                 self._commands.kill_targets = {wanted: await self._translate_kill(wanted)}
             case commands.ChangeUser(payload):
                 await self._drop_request()
-                await self._switch_user(payload)
+                await self._become(payload)
             case unreplicated.Review():
                 await self._review(errand)
             case _:
@@ -444,8 +426,9 @@ class MySqlMovableSession(Connection):
         guard, refuses = self._guard, self._context.policy.refuses_unreplicated
         if guard.is_logged is None:
             with suppress(ServerError):
-                row = await state.values(self._channel, [b"@@sql_log_bin + 0"])
-                guard.is_logged = row == [b"1"]
+                guard.is_logged = await state.values(self._channel, [b"@@sql_log_bin + 0"]) == [
+                    b"1"
+                ]
         refusal = ""
         if self._context.policy.refuses_replacement and unreplicated.replaces_table(review.request):
             refusal = unreplicated.REPLACEMENT
@@ -493,7 +476,7 @@ class MySqlMovableSession(Connection):
 
         A session that holds table locks has this one too, or else the sort fails.
         """
-        held_request = await self._drop_request()
+        held = await self._drop_request()
         needs_lock = (b"lock_tables", b"") not in self._commands.facts.held
         lock = packets.command(Command.QUERY, b"LOCK TABLES %b WRITE" % sorting.table)
         answer = await self._exchange(lock) if needs_lock else b""
@@ -501,7 +484,7 @@ class MySqlMovableSession(Connection):
         if not _is_error(answer):
             answer = await self._exchange(packets.command(Command.QUERY, sorting.statement))
         if not _is_error(answer):
-            answer = await self._exchange(held_request)
+            answer = await self._exchange(held)
         elif packets.decode_error(answer)[0] not in INTERRUPTED:
             answer = _PREVENTED + sorting.refusal.encode()
         self._client.write(packets.packet(1, answer))
@@ -532,12 +515,8 @@ class MySqlMovableSession(Connection):
 
     async def _record_unlogged(self, review: unreplicated.Review) -> bool:
         """Record a write beforehand, so that no crash hides it. Return whether it may be made."""
-        facts, destination, now_s = self._commands.facts, self._destination, self._now_s()
-        if (
-            destination is None
-            or destination.epoch is None
-            or self._context.view().feature_level < Level.V6
-        ):
+        facts, found, now_s = self._commands.facts, self._destination, self._now_s()
+        if found is None or found.epoch is None or self._context.view().feature_level < Level.V6:
             return True
         syntax = facts.reader(self._commands.status).syntax
         detail = unreplicated.describe_write(review, syntax, facts.database)
@@ -546,12 +525,12 @@ class MySqlMovableSession(Connection):
         }
         if detail not in self._recorded_s:
             question = questions.RecordUnlogged(detail)
-            if await self._try_asking(destination.node, question, questions.Running) is None:
+            if await self._try_asking(found.node, question, questions.Running) is None:
                 return False
             self._recorded_s[detail] = self._now_s()
         return True
 
-    async def _switch_user(self, payload: bytes) -> None:
+    async def _become(self, payload: bytes) -> None:
         """Run the client's COM_CHANGE_USER, which discards the session's state.
 
         If the change is refused, MariaDB still resets the session, and MySQL closes it.

@@ -65,10 +65,10 @@ async def read_settings(
 
 
 def decode_settings(names: Sequence[bytes], row: Sequence[bytes | None]) -> dict[bytes, bytes]:
-    return {name: _setting_expression(value) for name, value in zip(names, row, strict=True)}
+    return {name: _setting(value) for name, value in zip(names, row, strict=True)}
 
 
-def _setting_expression(value: bytes | None) -> bytes:
+def _setting(value: bytes | None) -> bytes:
     if value is None:
         return b"NULL"
     return value if value in _SWITCHES or _NUMBER.fullmatch(value) else text_literal(value)
@@ -91,17 +91,14 @@ def set_variables(variables: Mapping[bytes, bytes]) -> bytes:
 
 
 def decode_variables(names: Sequence[bytes], result: Result) -> dict[bytes, bytes]:
-    """Turn the result of `select_variables` into an SQL expression for each variable."""
     row = result.rows[0]
     return {
-        name: _variable_expression(
-            result.columns[3 * index], row[3 * index + 1], row[3 * index + 2] or b""
-        )
+        name: _variable(result.columns[3 * index], row[3 * index + 1], row[3 * index + 2] or b"")
         for index, name in enumerate(names)
     }
 
 
-def _variable_expression(column: bytes, value: bytes | None, collation: bytes) -> bytes:
+def _variable(column: bytes, value: bytes | None, collation: bytes) -> bytes:
     """Return an expression with a user variable's value, type and collation.
 
     `column` is a column definition packet, whose last six bytes begin with the type and the flags.
@@ -167,12 +164,10 @@ async def has_reached(server: Channel, position: bytes, engine: str) -> bool:
     """Whether the server has applied all transactions up to the GTID `position`."""
     variable = position_of(engine)
     if engine == "mysql":
-        is_subset = b"GTID_SUBSET(%b, %b)" % (text_literal(position), variable)
-        return await values(server, [is_subset]) == [b"1"]
+        return await values(
+            server, [b"GTID_SUBSET(%b, %b)" % (text_literal(position), variable)]
+        ) == [b"1"]
     # MariaDB's position has one `domain-server-sequence` for each domain.
     gtid = re.compile(rb"(\d+)-\d+-(\d+)")
-    sequence_by_domain = dict(gtid.findall((await values(server, [variable]))[0] or b""))
-    return all(
-        int(sequence_by_domain.get(domain, 0)) >= int(sequence)
-        for domain, sequence in gtid.findall(position)
-    )
+    reached = dict(gtid.findall((await values(server, [variable]))[0] or b""))
+    return all(int(reached.get(domain, 0)) >= int(n) for domain, n in gtid.findall(position))

@@ -50,29 +50,28 @@ class Context:
             return self
         # An assignment such as `sql_mode = concat(@@sql_mode, ...)` reads itself. The earlier value
         # is then written into it, so that the clause can stand alone.
-        former_clause = dict(self.clauses).get(name, b"= @@global." + name)
-        if assignment.reads_itself and isinstance(former_clause, bytes):
-            value = value.replace(b"@@" + name, former_clause.partition(b"= ")[2])
+        former = dict(self.clauses).get(name, b"= @@global." + name)
+        if assignment.reads_itself and isinstance(former, bytes):
+            value = value.replace(b"@@" + name, former.partition(b"= ")[2])
         is_known = assignment.is_constant and value.isascii() and len(value) <= CLAUSE_BYTES_MAX
-        if not is_known or (assignment.reads_itself and not isinstance(former_clause, bytes)):
+        if not is_known or (assignment.reads_itself and not isinstance(former, bytes)):
             return self.forgetting(name)
         if assignment.word == b"default":
             value = b"@@global." + name
-        return self._with_clause(
-            name, value if name == NAMES else b"@@session.%b = %b" % (name, value)
-        )
+        return self._with(name, value if name == NAMES else b"@@session.%b = %b" % (name, value))
 
     def forgetting(self, name: bytes) -> "Context":
         """Return a context that equals no earlier one, with an unknown value for `name`."""
-        return self._with_clause(name, next(_unknown_values))
+        return self._with(name, next(_unknown_values))
 
-    def _with_clause(self, name: bytes, clause: bytes | int) -> "Context":
+    def _with(self, name: bytes, clause: bytes | int) -> "Context":
         """Put the clause last, in place of the earlier ones that it overrides."""
-        overridden: tuple[bytes, ...] = (name,)
-        if name == NAMES:
-            overridden += (*catalog.CHARACTER_SETS, b"character_set_connection")
-        others = ((key, text) for key, text in self.clauses if key not in overridden)
-        return replace(self, clauses=(*others, (name, clause)))
+        # `SET NAMES` overrides all five of these. Any other clause overrides only the first.
+        replaced = (name, *catalog.CHARACTER_SETS, b"character_set_connection")
+        kept = (
+            each for each in self.clauses if each[0] not in replaced[: 5 if name == NAMES else 1]
+        )
+        return replace(self, clauses=(*kept, (name, clause)))
 
 
 def context_of(database: bytes, settings: Mapping[bytes, bytes]) -> Context:
@@ -116,10 +115,10 @@ class Statement:
             return execute
         # After the bitmap of NULLs, a flag says whether types follow, with two bytes each.
         flag_at = EXECUTE_HEAD_BYTES + (self.parameter_count + 7) // 8
-        server_lacks_types, self.lacks_types = self.lacks_types, False
+        lacked, self.lacks_types = self.lacks_types, False
         if number(execute, flag_at, 1):
             self.types = execute[flag_at + 1 : flag_at + 1 + 2 * self.parameter_count]
-        elif server_lacks_types and self.types:
+        elif lacked and self.types:
             return execute[:flag_at] + b"\1" + self.types + execute[flag_at + 1 :]
         return execute
 

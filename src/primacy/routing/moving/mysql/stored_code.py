@@ -104,16 +104,8 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
         for each in self.code:
             if not each.label.startswith("the trigger"):  # Its statement may draw by a default.
                 reached = list(self._reached({each.key, folded(each.database)}))
-                drawn = {
-                    name.within(code.database)
-                    for code in reached
-                    for name in code.effects.sequences_drawn
-                }
-                read = {
-                    name.within(code.database)
-                    for code in reached
-                    for name in code.effects.sequences_read
-                }
+                drawn = {s.within(c.database) for c in reached for s in c.effects.sequences_drawn}
+                read = {s.within(c.database) for c in reached for s in c.effects.sequences_read}
                 readers[each.key] = frozenset(read - drawn)
         return {key: names for key, names in readers.items() if names}
 
@@ -137,10 +129,8 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
         reached = tuple(self._reached(own.names))
         is_dynamic = any(Trait.DYNAMIC in each.effects.traits for each in reached)
         if is_dynamic or own.may_run_any_code or self.has_ansi_quotes:
-            reached_ids = set(map(id, reached))
-            reached += tuple(
-                code for code in self.code if id(code) not in reached_ids and code.database != SYS
-            )
+            named = set(map(id, reached))
+            reached += tuple(e for e in self.code if id(e) not in named and e.database != SYS)
         has_all_names = len(own.names) <= NAMES_MAX and not self.has_ansi_quotes
         return Reach(own, reached, self.unknown_functions, has_all_names=has_all_names)
 
@@ -148,40 +138,34 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
         """Yield the code whose key and database are named, directly or by other such code."""
         # With the empty name, every session reaches the code whose key or database is empty.
         names = own_names | {b""}
-        yielded_ids: set[int] = set()
-        while newly_reached := [
+        seen: set[int] = set()
+        while fresh := [
             each
             for key in self.by_key.keys() & names
             for each in self.by_key[key]
-            if id(each) not in yielded_ids and folded(each.database) in names
+            if id(each) not in seen and folded(each.database) in names
         ]:
-            for each in newly_reached:
-                yielded_ids.add(id(each))
+            for each in fresh:
+                seen.add(id(each))
                 names |= each.effects.names
                 yield each
 
     def summary(self) -> StoredCode:
         """Reduce the inventory to what routers below feature level 5 exchange."""
 
-        def first_label(codes: Iterable[Code]) -> str:
+        def first(codes: Iterable[Code]) -> str:
             return next((each.label for each in codes), "")
 
         # Unlike a procedure, this code can run without a CALL in the session.
         implicit = [each for each in self.code if not each.label.startswith("the procedure")]
-        stateful = [
-            code for code in implicit if code.effects.leaves_state or b"call" in code.effects.names
-        ]
+        calling = [e for e in implicit if e.effects.leaves_state or b"call" in e.effects.names]
         return StoredCode(
-            stateful=first_label(stateful),
-            assigning=first_label(
-                code for code in stateful if code.effects.variables or b"call" in code.effects.names
+            stateful=first(calling),
+            assigning=first(
+                e for e in calling if e.effects.variables or b"call" in e.effects.names
             ),
-            transactional=first_label(
-                code for code in self.code if Trait.SETS_TRANSACTION in code.effects.traits
-            ),
-            package=first_label(
-                code for code in self.code if Trait.HAS_PACKAGE_VARIABLES in code.effects.traits
-            ),
+            transactional=first(e for e in self.code if Trait.SETS_TRANSACTION in e.effects.traits),
+            package=first(e for e in self.code if Trait.HAS_PACKAGE_VARIABLES in e.effects.traits),
         )
 
 
@@ -191,15 +175,13 @@ def from_summary(summary: StoredCode) -> Inventory:
     The summary does not say who can reach an object, nor what procedures do. So every session
     reaches the objects, and any CALL counts as computed SQL.
     """
-    entries = (
+    traits = (
         ("a procedure", b"call", Trait.DYNAMIC),
         (summary.stateful, b"", Trait.DYNAMIC if summary.assigning else Trait.LOCKS),
         (summary.package, b"", Trait.HAS_PACKAGE_VARIABLES),
     )
     code = (
-        Code(label, b"", key, Effects(traits=frozenset([trait])))
-        for label, key, trait in entries
-        if label
+        Code(label, b"", key, Effects(traits=frozenset([t]))) for label, key, t in traits if label
     )
     return Inventory(tuple(code))
 
@@ -229,12 +211,8 @@ class Reach:
         """Narrow it for a session in which no stored code or computed SQL has run a CALL."""
         if not self._has_all_names:
             return self
-        session_names = self._own.names
-        code = (
-            each
-            for each in self.code
-            if each.key in session_names or not each.label.startswith("the procedure")
-        )
+        named = self._own.names
+        code = (e for e in self.code if e.key in named or not e.label.startswith("the procedure"))
         return Reach(self._own, tuple(code), self._unknown, has_all_names=True)
 
     def blame(self, trait: Trait) -> str:
@@ -263,13 +241,12 @@ def code_of(source: Source, engine: str) -> Code:
     parts = [
         reader.terms(each) for each in reader.pieces(reader.code(reader.normalised(source.body)))
     ]
-    # A view counts too, because a write to it reaches its tables.
-    may_call_by_name = b"ORACLE" in modes or source.kind == "VIEW"
-    effects = merged(effects_of(terms, may_call_by_name=may_call_by_name) for terms in parts)
+    by_name = b"ORACLE" in modes or source.kind == "VIEW"  # A write to a view reaches its tables.
+    effects = merged(effects_of(terms, may_call_by_name=by_name) for terms in parts)
     effects = structs.replace(effects, values=inherited_values(parts))
     words = [term.keyword for term in parts[0][:2]] if parts else []
-    first_keyword = next((word for word in words if word not in (b"as", b"is")), b"end")
-    if source.kind == "PACKAGE BODY" and first_keyword not in (b"function", b"procedure", b"end"):
+    first = next((word for word in words if word not in (b"as", b"is")), b"end")
+    if source.kind == "PACKAGE BODY" and first not in (b"function", b"procedure", b"end"):
         # A package's body declares its variables and cursors before its routines.
         effects = structs.replace(effects, traits=effects.traits | {Trait.HAS_PACKAGE_VARIABLES})
     if source.database == SYS:  # These turn the binary log off only for their temporary tables.
@@ -281,30 +258,26 @@ def code_of(source: Source, engine: str) -> Code:
 
 def relevant(code: Iterable[Code], unknown_functions: frozenset[bytes]) -> tuple[Code, ...]:
     """Keep the objects that matter, and of their names those that lead to such an object."""
-    relevant_keys = set(unknown_functions) | {name + CALLED for name in catalog.UNMOVABLE_FUNCTIONS}
-    candidates, relevant_code = list(code), list[Code]()
+    keys = set(unknown_functions) | {name + CALLED for name in catalog.UNMOVABLE_FUNCTIONS}
+    others, kept = list(code), list[Code]()
     # Each round adds the objects that name one which has been kept.
     while True:
         matters = [
             bool(each.effects.leaves_state or each.effects.sequences_read)
             or bool(each.effects.sequences_drawn or each.effects.values)
             or (each.key.endswith(CALLED) and Trait.WRITES in each.effects.traits)
-            or not relevant_keys.isdisjoint(each.effects.names)
-            for each in candidates
+            or not keys.isdisjoint(each.effects.names)
+            for each in others
         ]
         if not any(matters):
             break
-        relevant_code += [
-            each for each, is_kept in zip(candidates, matters, strict=True) if is_kept
-        ]
-        candidates = [
-            each for each, is_kept in zip(candidates, matters, strict=True) if not is_kept
-        ]
-        relevant_keys |= {each.key for each in relevant_code}
-    relevant_keys |= {b"call", *(folded(each.database) for each in relevant_code)}
+        kept += [each for each, is_kept in zip(others, matters, strict=True) if is_kept]
+        others = [each for each, is_kept in zip(others, matters, strict=True) if not is_kept]
+        keys |= {each.key for each in kept}
+    keys |= {b"call", *(folded(each.database) for each in kept)}
     return tuple(
         structs.replace(
-            each, effects=structs.replace(each.effects, names=each.effects.names & relevant_keys)
+            each, effects=structs.replace(each.effects, names=each.effects.names & keys)
         )
-        for each in relevant_code
+        for each in kept
     )

@@ -49,9 +49,9 @@ class Activity:
         self.used: set[Usage] = set()
         self._recent = Findings({LOGIN})
         """What has been run since the last `account`, apart from `used`."""
-        self._discarded_nodes: set[bytes] = set()
+        self._discarded: set[bytes] = set()
         """The nodes used since the last `account`, but before a DISCARD ALL."""
-        self._earlier_nodes: set[bytes] = set()
+        self._touched: set[bytes] = set()
         """The nodes used before the last `account`."""
         self._functions: dict[bytes, Findings] = {}
         """What each function does that the session has defined since the last `account`."""
@@ -104,9 +104,9 @@ class Activity:
         # A RESET cancels the earlier assignments, so those have to be applied first.
         if value is None and not is_local:
             self.fold()
-            assignments = [each for each in self._recent.traits if each.kind is Kind.SETS]
-            self._absorb(assignments)
-            self._recent.traits.difference_update(assignments)
+            kept = [each for each in self._recent.traits if each.kind is Kind.SETS]
+            self._absorb(kept)
+            self._recent.traits.difference_update(kept)
             self.chosen = set() if name == b"all" else self.chosen - {name}
 
     def on_special(self, usage: Usage) -> None:
@@ -126,7 +126,7 @@ class Activity:
         recent = self._recent
         self._absorb(recent.traits)
         recent.traits = {each for each in recent.traits if each.kind not in _CLEARED_BY_DISCARD}
-        self._discarded_nodes = _bounded(self._discarded_nodes | recent.nodes)
+        self._discarded = _bounded(self._discarded | recent.nodes)
         recent.nodes = set()
         self.chosen.clear()
         self._computed, self.has_used_sequences = None, False
@@ -149,7 +149,7 @@ class Activity:
         """Return all nodes through which the session may have run stored code."""
         self.fold()
         defined = (each.nodes for each in self._functions.values())
-        return self._recent.nodes.union(self._discarded_nodes, self._earlier_nodes, *defined)
+        return self._recent.nodes.union(self._discarded, self._touched, *defined)
 
     def account(self, snapshot: Snapshot) -> None:
         """Apply the traits of the recent statements, and of the stored code that they reach.
@@ -165,18 +165,16 @@ class Activity:
                 recent.traits |= findings.traits
         all_traits = recent.traits.union(*(graph.traits_of(recent.nodes) for graph in graphs))
         for graph in graphs:
-            discarded_traits = graph.traits_of(self._discarded_nodes)
-            all_traits |= {
-                each for each in discarded_traits if each.kind not in _CLEARED_BY_DISCARD
-            }
+            earlier = graph.traits_of(self._discarded)
+            all_traits |= {each for each in earlier if each.kind not in _CLEARED_BY_DISCARD}
         self._absorb(all_traits)
         self.mention(each for each in all_traits if each.kind is Kind.MENTIONS)
         self._has_written = traits.WRITES in all_traits
         if Trait(Kind.WEAK_COMMIT) in all_traits or not self.commits_wait:
             self.has_weak_commits |= self._has_written
-        self._earlier_nodes = _bounded(self._earlier_nodes | recent.nodes | self._discarded_nodes)
+        self._touched = _bounded(self._touched | recent.nodes | self._discarded)
         self.unlogged = self._unlogged_in(snapshot)
-        self._recent, self._discarded_nodes, self._functions = Findings(), set(), {}
+        self._recent, self._discarded, self._functions = Findings(), set(), {}
         self.graph = snapshot.graph
 
     def foresee(self, snapshot: Snapshot) -> "Activity":
@@ -184,11 +182,7 @@ class Activity:
         self.fold()
         copy = Activity()
         copy._recent = Findings(set(self._recent.nodes), set(self._recent.traits))
-        copy._discarded_nodes, copy._earlier_nodes, copy.graph = (
-            self._discarded_nodes,
-            self._earlier_nodes,
-            self.graph,
-        )
+        copy._discarded, copy._touched, copy.graph = self._discarded, self._touched, self.graph
         copy._computed, copy._other_state = self._computed, dict(self._other_state)
         copy.is_changed, copy.settings = self.is_changed, set(self.settings)
         copy.account(snapshot)
@@ -202,14 +196,10 @@ class Activity:
     def _unlogged_in(self, snapshot: Snapshot) -> list[bytes]:
         if not snapshot.unlogged:
             return []
-        unlogged_traits = (
-            each
-            for each in snapshot.graph.traits_of(self._earlier_nodes)
-            if each.kind is Kind.UNLOGGED
+        used = (
+            each for each in snapshot.graph.traits_of(self._touched) if each.kind is Kind.UNLOGGED
         )
-        return sorted(
-            name for each in unlogged_traits for name in snapshot.unlogged.get(each.name, ())
-        )
+        return sorted(name for each in used for name in snapshot.unlogged.get(each.name, ()))
 
     def mention(self, found: Iterable[Trait]) -> None:
         """Add the custom settings that the traits name to `mentioned`. Their names have a dot."""
@@ -217,9 +207,9 @@ class Activity:
         if len(self.mentioned) < SETTINGS_MAX:
             self.mentioned |= {name for kind, name, _ in found if kind in naming and b"." in name}
 
-    def _absorb(self, new_traits: Iterable[Trait]) -> None:
+    def _absorb(self, found: Iterable[Trait]) -> None:
         """Apply traits to the attributes. Applying one again changes nothing."""
-        for trait in sorted(new_traits, key=lambda each: each.origin):
+        for trait in sorted(found, key=lambda each: each.origin):
             kind, name = trait.kind, trait.name
             if kind in (Kind.SETS, Kind.DEFINES) and b"." in name:
                 self.is_changed |= name not in self.settings  # Even a local one stays defined.
@@ -252,10 +242,10 @@ def _bounded(nodes: set[bytes]) -> set[bytes]:
     """Replace a set that is too large with nodes that stand for any name."""
     if len(nodes) <= NODES_MAX:
         return nodes
-    special_nodes = sorted(
+    others = sorted(
         each for each in nodes if each[:1] in (LOGIN, traits.OPERATOR, traits.UNKNOWN_CODE)
     )
-    return _ANY_NODE | set(special_nodes[: NODES_MAX // 2])
+    return _ANY_NODE | set(others[: NODES_MAX // 2])
 
 
 def text(name: bytes) -> str:

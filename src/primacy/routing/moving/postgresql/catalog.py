@@ -185,7 +185,7 @@ class Catalog:
     """The version and the findings of each function, by its OID."""
     # The users' functions, each as its OID, version, name and the size of its body.
     _functions: Rows = field(default_factory=list)
-    _other_objects: list[tuple[bytes, bytes, Findings]] = field(default_factory=list)
+    _others: list[tuple[bytes, bytes, Findings]] = field(default_factory=list)
     """The input of `build_graph` for all objects but the users' functions."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -204,11 +204,7 @@ class Catalog:
         """
         async with self._turn:
             latest = self.latest
-            if (
-                latest is None
-                or self._read_at_s < since_s
-                or _unread_functions(latest.graph, nodes)
-            ):
+            if latest is None or self._read_at_s < since_s or _unread(latest.graph, nodes):
                 began_s = clock.now_s()
                 async with connect() as probe:
                     latest = self.latest = await self._refresh(probe, nodes)
@@ -226,7 +222,7 @@ class Catalog:
         if (version := facts[b"version"][0][0]) != self._version:
             await self._read_definitions(probe)
             self._version = version
-        while unread := _unread_functions(self._graph, nodes):
+        while unread := _unread(self._graph, nodes):
             await self._read_bodies(probe, unread)
         defaults = [(*setting.split(b"=", 1), role) for setting, role in facts[b"default"]]
         settings = self._graph.settings | {name.lower() for name, _, _ in defaults if b"." in name}
@@ -259,13 +255,11 @@ class Catalog:
         built_in = {oid: name for oid, name in names if _is_notable(name)}
         calls = b":funcid (%b) " % b"|".join(built_in)
         rows = await probe.rows(query(_OWNERS, calls), CATALOG_BYTES_MAX)
-        self._other_objects = await asyncio.to_thread(list, other_objects(rows, built_in))
-        self._functions = [row for row in functions if row[1]]  # Those with a version.
+        self._others = await asyncio.to_thread(list, other_objects(rows, built_in))
+        self._functions = [row for row in functions if row[1]]
         versions = {oid: version for oid, version, _, _ in self._functions}
         self._bodies = {
-            oid: (version, findings)
-            for oid, (version, findings) in self._bodies.items()
-            if version == versions.get(oid)
+            oid: each for oid, each in self._bodies.items() if each[0] == versions.get(oid)
         }
         sizes = {oid: int(size) for oid, _, _, size in self._functions if oid not in self._bodies}
         await self._read_bodies(
@@ -274,22 +268,18 @@ class Catalog:
 
     async def _read_bodies(self, probe: Probe, oids: Set[bytes]) -> None:
         """Read those of these functions that are not known yet, and build the graph again."""
-        missing = [
-            (oid, version)
-            for oid, version, _, _ in self._functions
-            if oid in oids and oid not in self._bodies
-        ]
-        for start in range(0, len(missing), FUNCTIONS_AT_ONCE):
-            versions = dict(missing[start : start + FUNCTIONS_AT_ONCE])
+        wanted = [row for row in self._functions if row[0] in oids and row[0] not in self._bodies]
+        for start in range(0, len(wanted), FUNCTIONS_AT_ONCE):
+            versions = {row[0]: row[1] for row in wanted[start : start + FUNCTIONS_AT_ONCE]}
             rows = await probe.rows(
                 query(_BODIES, b"{%b}" % b",".join(versions)), CATALOG_BYTES_MAX
             )
-            findings_by_oid = await asyncio.to_thread(dict, _read_functions(rows))
+            read = await asyncio.to_thread(dict, _read_functions(rows))
             self._bodies |= {
-                oid: (each, findings_by_oid.get(oid, Findings())) for oid, each in versions.items()
+                oid: (each, read.get(oid, Findings())) for oid, each in versions.items()
             }
         self._graph = await asyncio.to_thread(
-            build_graph, [*self._function_objects(), *self._other_objects]
+            build_graph, [*self._function_objects(), *self._others]
         )
 
     def _function_objects(self) -> Iterator[tuple[bytes, bytes, Findings]]:
@@ -301,7 +291,7 @@ class Catalog:
 
 async def _with_rows(probe: Probe, tables: Rows) -> Rows:
     """Leave out the unlogged tables that are seen to have no live rows."""
-    nonempty_tables = tables[TABLES_READ_MAX:]
+    kept = tables[TABLES_READ_MAX:]
     for table in tables[:TABLES_READ_MAX]:
         oid, _, name = table
         # Latin-1 passes the name's bytes through, whatever their encoding.
@@ -310,11 +300,11 @@ async def _with_rows(probe: Probe, tables: Rows) -> Rows:
         with suppress(ProbeFailed):
             if await probe.rows(batch) == [[b"f"]]:
                 continue
-        nonempty_tables.append(table)
-    return nonempty_tables
+        kept.append(table)
+    return kept
 
 
-def _unread_functions(graph: CodeGraph, nodes: Set[bytes]) -> set[bytes]:
+def _unread(graph: CodeGraph, nodes: Set[bytes]) -> set[bytes]:
     """Return the OIDs of the functions that `nodes` reach, and whose bodies are not known yet."""
     return {name for kind, name, _ in graph.traits_of(nodes) if kind is Kind.UNREAD}
 

@@ -46,10 +46,7 @@ class CodeGraph:
 
 
 def _operators_in(nodes: Iterable[bytes], operators: Iterable[bytes]) -> list[bytes]:
-    """Return the `operators` that occur in the operator nodes among `nodes`.
-
-    A statement's node is a whole run of signs, such as `=-`, which can contain several operators.
-    """
+    """Text such as `=-` can be several operators."""
     runs = [each[1:] for each in nodes if each.startswith(OPERATOR)] if operators else []
     return [each for each in operators if any(each[1:] in run for run in runs)]
 
@@ -57,17 +54,14 @@ def _operators_in(nodes: Iterable[bytes], operators: Iterable[bytes]) -> list[by
 def build_graph(objects: Iterable[tuple[bytes, bytes, Findings]]) -> CodeGraph:
     """Each object is given by its node, the name under which it is reported, and its findings."""
     callers: defaultdict[bytes, set[bytes]] = defaultdict(set)
-    origins_by_trait: defaultdict[tuple[Kind, bytes], dict[bytes, Trait]] = defaultdict(dict)
+    sources: defaultdict[tuple[Kind, bytes], dict[bytes, Trait]] = defaultdict(dict)
     for node, label, findings in objects:
         for target in findings.nodes:
             callers[target].add(node)
         for kind, name, _ in findings.traits:
-            origins_by_trait[kind, name][node] = Trait(
-                kind, name, label if kind in ENDING_KINDS else b""
-            )
+            sources[kind, name][node] = Trait(kind, name, label if kind in ENDING_KINDS else b"")
     reached: defaultdict[bytes, set[Trait]] = defaultdict(set)
-    # For each trait, start from the nodes that have it themselves, and walk to their callers.
-    for (kind, _), trait_by_node in origins_by_trait.items():
+    for (kind, _), trait_by_node in sources.items():
         if kind is Kind.UNLOGGED:
             trait_by_node[UNKNOWN_CODE] = next(iter(trait_by_node.values()))
         queue = [] if kind is Kind.MENTIONS else list(trait_by_node)
@@ -80,7 +74,7 @@ def build_graph(objects: Iterable[tuple[bytes, bytes, Findings]]) -> CodeGraph:
     return CodeGraph(
         reached=dict(reached),
         settings=frozenset(
-            name for kind, name in origins_by_trait if kind in _NAMING_KINDS and b"." in name
+            name for kind, name in sources if kind in _NAMING_KINDS and b"." in name
         ),
         operators=tuple(each for each in reached if each.startswith(OPERATOR)),
     )

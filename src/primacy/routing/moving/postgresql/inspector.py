@@ -79,14 +79,12 @@ class Agent:
 
         `application` replaces the agents' application name, and `options` follow the usual ones.
         """
-        default_parameters = own_startup(
-            AGENT_ROLE.encode(), database, version, is_agent=True
-        ).parameters
+        usual = own_startup(AGENT_ROLE.encode(), database, version, is_agent=True).parameters
         startup = messages.startup(
             {
-                **default_parameters,
-                b"application_name": application or default_parameters[b"application_name"],
-                b"options": default_parameters[b"options"] + options,
+                **usual,
+                b"application_name": application or usual[b"application_name"],
+                b"options": usual[b"options"] + options,
             }
         )
         network, passwords = self._network, list(self._passwords)

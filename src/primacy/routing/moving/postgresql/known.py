@@ -26,7 +26,7 @@ def _names(text: str) -> frozenset[bytes]:
     return frozenset(text.encode().split())
 
 
-def _with_effect(effect: Effect, text: str) -> dict[bytes, Effect]:
+def _all(effect: Effect, text: str) -> dict[bytes, Effect]:
     return dict.fromkeys(_names(text), effect)
 
 
@@ -109,14 +109,14 @@ _LOCKS_AND_SLOTS = """
     pg_copy_logical_replication_slot pg_copy_physical_replication_slot pg_drop_replication_slot
     """
 FUNCTIONS = {
-    **_with_effect(Effect.NONE, _STATELESS_FUNCTIONS),
+    **_all(Effect.NONE, _STATELESS_FUNCTIONS),
     **dict.fromkeys(WRITING_FUNCTIONS, Effect.NONE),
-    **_with_effect(Effect.MOVES, "set_config"),
-    **_with_effect(Effect.ASK, _LOCKS_AND_SLOTS),
-    **_with_effect(Effect.ENDS, "setseed pg_backup_start pg_replication_origin_session_setup"),
-    **_with_effect(Effect.RUNS_CODE, "query_to_xml query_to_xmlschema query_to_xml_and_xmlschema"),
-    **_with_effect(Effect.RUNS_CODE, "ts_rewrite ts_stat"),
-    **_with_effect(Effect.SEQUENCE, "nextval setval"),
+    **_all(Effect.MOVES, "set_config"),
+    **_all(Effect.ASK, _LOCKS_AND_SLOTS),
+    **_all(Effect.ENDS, "setseed pg_backup_start pg_replication_origin_session_setup"),
+    **_all(Effect.RUNS_CODE, "query_to_xml query_to_xmlschema query_to_xml_and_xmlschema"),
+    **_all(Effect.RUNS_CODE, "ts_rewrite ts_stat"),
+    **_all(Effect.SEQUENCE, "nextval setval"),
 }
 """The volatile built-in functions. The others cannot change a session."""
 TABLE_READERS = _names(
@@ -126,9 +126,7 @@ TABLE_READERS = _names(
     """
 )
 """They read tables that their statement names only in a string, or not at all."""
-EXTENSION_FUNCTIONS = _with_effect(
-    Effect.ENDS, "dblink_connect dblink_connect_u isn_weak sepgsql_setcon"
-)
+EXTENSION_FUNCTIONS = _all(Effect.ENDS, "dblink_connect dblink_connect_u isn_weak sepgsql_setcon")
 """After any other volatile function in C, the router reads what the server can list."""
 UNDOING_FUNCTIONS = {
     b"pg_backup_stop": b"pg_backup_start",
@@ -189,11 +187,9 @@ _MOVING_SETTINGS = """
     wal_skip_threshold work_mem xmlbinary xmloption zero_damaged_pages
     """
 SETTINGS = {
-    **_with_effect(Effect.MOVES, _MOVING_SETTINGS),
-    **_with_effect(
-        Effect.NONE, "transaction_deferrable transaction_isolation transaction_read_only"
-    ),
-    **_with_effect(Effect.ENDS, "seed"),
+    **_all(Effect.MOVES, _MOVING_SETTINGS),
+    **_all(Effect.NONE, "transaction_deferrable transaction_isolation transaction_read_only"),
+    **_all(Effect.ENDS, "seed"),
 }
 """The built-in settings that a session can change. All with a dot in their name move."""
 REPORTED_LITERAL_SETTINGS = (
@@ -226,14 +222,12 @@ _DEFINITIONS = " ".join(
     f"{verb}_{kind}" for verb in ("CREATE", "ALTER", "DROP") for kind in _OBJECTS.split()
 )
 _COMMANDS = {
-    **_with_effect(Effect.NONE, _STATELESS_COMMANDS),
-    **_with_effect(Effect.MOVES, "SET RESET PREPARE DEALLOCATE DEALLOCATE_ALL DISCARD_SEQUENCES"),
-    **_with_effect(Effect.ASK, "LISTEN UNLISTEN DECLARE_CURSOR CLOSE_CURSOR CLOSE_CURSOR_ALL"),
-    **_with_effect(
-        Effect.ASK, "DISCARD_ALL DISCARD_TEMP CREATE_TABLE_AS SELECT_INTO " + _DEFINITIONS
-    ),
-    **_with_effect(Effect.RUNS_CODE, "DO CALL EXECUTE"),
-    **_with_effect(Effect.ENDS, "LOAD"),
+    **_all(Effect.NONE, _STATELESS_COMMANDS),
+    **_all(Effect.MOVES, "SET RESET PREPARE DEALLOCATE DEALLOCATE_ALL DISCARD_SEQUENCES"),
+    **_all(Effect.ASK, "LISTEN UNLISTEN DECLARE_CURSOR CLOSE_CURSOR CLOSE_CURSOR_ALL"),
+    **_all(Effect.ASK, "DISCARD_ALL DISCARD_TEMP CREATE_TABLE_AS SELECT_INTO " + _DEFINITIONS),
+    **_all(Effect.RUNS_CODE, "DO CALL EXECUTE"),
+    **_all(Effect.ENDS, "LOAD"),
 }
 COMMANDS = {tag.replace(b"_", b" "): effect for tag, effect in _COMMANDS.items()}
 """The kinds of statement, by the tag with which the server reports that it has run one.

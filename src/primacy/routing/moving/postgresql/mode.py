@@ -108,10 +108,8 @@ class SharedKnowledge(SessionMode):
         if (catalog := self._catalogs.get((node, database))) is None:
             if len(self._catalogs) >= DATABASES_KEPT:
                 del self._catalogs[next(iter(self._catalogs))]
-            of_other_nodes = (
-                each for (_, name), each in self._catalogs.items() if name == database
-            )
-            catalog = next(of_other_nodes, Catalog()).for_another_server()
+            known = (each for (_, name), each in self._catalogs.items() if name == database)
+            catalog = next(known, Catalog()).for_another_server()
             self._catalogs[node, database] = catalog
         return catalog
 
@@ -123,13 +121,13 @@ class SharedKnowledge(SessionMode):
 
     async def blocking_code(self, context: SessionContext) -> list[BlockingCode]:
         """List code that runs implicitly, such as a trigger, and keeps sessions from moving."""
-        blockers = []
+        found = []
         async for database, snapshot in self._snapshots(context, _IMPLICIT):
             for trait, nodes in _implicit_endings(snapshot.graph):
                 if trait.kind is Kind.OTHER_STATE or not self.knows_all_settings:
                     name, detail = text(trait.origin), _explain(trait, nodes)
-                    blockers.append(BlockingCode(database=database, name=name, detail=detail))
-        return blockers
+                    found.append(BlockingCode(database=database, name=name, detail=detail))
+        return found
 
     async def emptied_tables(self, context: SessionContext) -> list[str]:
         """List the unlogged tables, which a change of primary would empty."""
@@ -147,7 +145,7 @@ class SharedKnowledge(SessionMode):
         names, version = await self._databases(context)
 
         for name in names:
-            connect = partial(self._inspecting_database, context, name, version)
+            connect = partial(self._local, context, name, version)
             since_s = context.clock.now_s() - SURVEY_AGE_S
             with suppress(ServerError):  # It may have been dropped meanwhile.
                 catalog = self.catalog(context.here, name)
@@ -157,13 +155,14 @@ class SharedKnowledge(SessionMode):
         """Return the names of this node's databases, and the server's major version."""
         for database in DATABASES:
             with suppress(ServerError):
-                async with self._inspecting_database(context, database.encode(), 0) as server:
-                    rows = await server.rows(query(_DATABASES))
-                    return [name for (name,) in rows], server.version
+                async with self._local(context, database.encode(), 0) as server:
+                    return [
+                        name for (name,) in await server.rows(query(_DATABASES))
+                    ], server.version
         raise ConnectionRefusedError("the router cannot list the databases")
 
     @asynccontextmanager
-    async def _inspecting_database(
+    async def _local(
         self, context: SessionContext, database: bytes, version: int
     ) -> AsyncIterator[Probe]:
         """Open an inspection of one database. `version` is 0 while it is not known."""

@@ -62,14 +62,14 @@ async def prepare(server: Probe, tracker: Tracker, wanted: Wanted) -> bytes:
     for need in wanted.needs:
         statement = need.statement
         if need.is_run and (problem := _problem_with(statement)):
-            raise _unmovable(statement, problem)
+            raise _ending(statement, problem)
         if wanted.way is Way.IN_BATCH:
             result = await server.send_in_batch(_batch(need, literals, is_kept=True))
             tracker.on_batch_begun()
         else:
             result = await _run_apart(server, tracker.status, _batch(need, literals, is_kept=False))
         if result.error is None and need.is_run and not _has_same_result(statement, result):
-            raise _unmovable(statement, "has another result type now")
+            raise _ending(statement, "has another result type now")
         if result.error is None:
             # A statement that only has its name taken is still missing.
             statement.is_missing = not need.is_run
@@ -124,7 +124,7 @@ def _problem_with(statement: Prepared) -> str:
     return ""
 
 
-def _unmovable(statement: Prepared, problem: str) -> Unmovable:
+def _ending(statement: Prepared, problem: str) -> Unmovable:
     name = f"the prepared statement {text(statement.name)}"
     return Unmovable(
         Ended.STATEMENT, f"{name if statement.name else 'its unnamed statement'} {problem}"
@@ -137,18 +137,18 @@ def _has_same_result(statement: Prepared, result: Result) -> bool:
     )
 
 
-def _batch(need: Need, literals: LiteralSettings, *, is_kept: bool) -> bytes:
+def _batch(need: Need, now: LiteralSettings, *, is_kept: bool) -> bytes:
     """Return the messages that apply a statement's original settings and prepare it.
 
     `is_kept` means that the transaction is not rolled back afterwards. The present settings are
     then saved in custom ones, and put back at the end.
     """
     statement = need.statement
-    settings = [(name, value) for name, value in need.settings if value != ANY]
-    settings += _settings_to_restore(statement, literals, is_run=need.is_run)
+    settings = [each for each in need.settings if each[1] != ANY]
+    settings += _differing(statement, now, is_run=need.is_run)
     batch = b""
     for name, value in settings:
-        batch += query(_COPY, _backup_setting(name), name) if is_kept else b""
+        batch += query(_COPY, _stash(name), name) if is_kept else b""
         batch += query(_SET, name, value)
     batch += messages.close(statement.name)
     if not need.is_run:
@@ -162,37 +162,32 @@ def _batch(need: Need, literals: LiteralSettings, *, is_kept: bool) -> bytes:
     if need.is_run and statement.usage.is_query and statement.description is not None:
         batch += messages.describe(statement.name)
     for name, _ in reversed(settings) if is_kept else ():
-        batch += query(_COPY, name, _backup_setting(name))
+        batch += query(_COPY, name, _stash(name))
     return batch + probe.CLOSE
 
 
-def _backup_setting(name: bytes) -> bytes:
+def _stash(name: bytes) -> bytes:
     """Name the custom setting that keeps the present value of `name` meanwhile."""
     return b"primacy.former_" + name
 
 
-def _settings_to_restore(
-    statement: Prepared, literals: LiteralSettings, *, is_run: bool
-) -> Settings:
+def _differing(statement: Prepared, now: LiteralSettings, *, is_run: bool) -> Settings:
     """Return the statement's original settings that affect its meaning and may differ now."""
     # A setting that has been assigned only since then had its default, which None stands for.
     former = {
-        **dict.fromkeys(dict(literals.unreported)),
+        **dict.fromkeys(dict(now.unreported)),
         **dict(statement.context + statement.overrides),
     }
-    current = {**dict(literals.reported), **{name: ANY for name, _ in literals.unreported}}
+    current = {**dict(now.reported), **{name: ANY for name, _ in now.unreported}}
     usage, relevant = statement.usage, set[bytes]()
     if is_run and usage.is_query:
         relevant = set(former) if usage.has_strings else {b"transform_null_equals"}
     elif is_run and b"\\" in statement.text:
         relevant = {b"standard_conforming_strings"}
-    # The encoding matters only if the name or the text is not ASCII, and is then applied last.
     relevant.discard(_ENCODING)
     names = sorted(relevant) + ([] if (statement.name + statement.text).isascii() else [_ENCODING])
-    known_names = (name for name in names if former.get(name, ANY) != ANY)
-    return tuple(
-        (name, former[name]) for name in known_names if former[name] != current.get(name, ANY)
-    )
+    known = (name for name in names if former.get(name, ANY) != ANY)
+    return tuple((name, former[name]) for name in known if former[name] != current.get(name, ANY))
 
 
 async def learn_results(server: Probe, book: StatementBook) -> None:

@@ -122,7 +122,7 @@ class Requests:
     def on_query(self, text: bytes, request: int, *, is_alone: bool) -> bool:
         usage = self.reader.read(text if self._codec is None else self.in_utf8(text))
         book = self.book
-        if book.has_missing and self._must_wait(
+        if book.has_missing and self._waits(
             book.needs_of(usage), Way.APART, request, usage, is_alone
         ):
             return False
@@ -143,9 +143,9 @@ class Requests:
         name = statement.name and self.in_utf8(statement.name)[:NAME_BYTES_MAX]
         if book.has_missing:
             needs = [each for each in book.needs_of(usage) if each.is_run]
-            if name and (same_name := book.find(name)):
-                needs.append(Need(same_name, is_run=False))
-            if self._must_wait(needs, Way.IN_BATCH, request, usage, is_alone):
+            if name and (taken := book.find(name)):
+                needs.append(Need(taken, is_run=False))
+            if self._waits(needs, Way.IN_BATCH, request, usage, is_alone):
                 return False
         statement.overrides = self.literals.unreported
         if not name:
@@ -160,7 +160,7 @@ class Requests:
         name = rest[: rest.find(b"\0")]
         statement = self.book.find(name if self._codec is None else self.in_utf8(name))
         if statement is not None:
-            if self.book.has_missing and self._must_wait_for(statement, request, is_alone=is_alone):
+            if self.book.has_missing and self._waits_for(statement, request, is_alone=is_alone):
                 return False
             self.last_query = statement.text
             self._run(statement.usage, request, body)
@@ -172,23 +172,17 @@ class Requests:
         if body.startswith(b"S"):
             statement = self.book.find(self.in_utf8(body[1:-1]))
             is_needed = statement is not None and self.book.has_missing
-            if (
-                statement
-                and is_needed
-                and self._must_wait_for(statement, request, is_alone=is_alone)
-            ):
+            if statement and is_needed and self._waits_for(statement, request, is_alone=is_alone):
                 return False
         else:
-            portal, bound_statement = self._last_bind
-            statement = bound_statement if body[1:-1] == portal else None
+            statement = self._last_bind[1] if body[1:-1] == self._last_bind[0] else None
         self.awaited.append((request, DESCRIBED, b"", statement))
         return True
 
     def on_last_describe(self, request: int) -> None:
         """Take a Describe of the unnamed portal, after which the request awaits no other answer.
 
-        Its answer cannot be mistaken for a later one, so it is awaited only if the statement's
-        description is not known yet.
+        Its answer cannot be mistaken for a later one, so it is awaited only if it is news.
         """
         portal, statement = self._last_bind
         if not portal and statement is not None and statement.description is None:
@@ -217,7 +211,7 @@ class Requests:
         if statement is not None:
             if not self._parse(statement, request, is_alone=is_alone):
                 return False
-        elif self._must_wait(self.book.needs_of(usage), Way.APART, request, usage, is_alone):
+        elif self._waits(self.book.needs_of(usage), Way.APART, request, usage, is_alone):
             return False
         else:
             self.book.unnamed, self.last_query = None, b""
@@ -237,16 +231,11 @@ class Requests:
         if statement is None:
             self._run(usage, request, None)
         else:
-            earlier = statement.usage
-            nodes, all_traits = earlier.nodes | usage.nodes, earlier.traits | usage.traits
-            bound = earlier.bound + usage.bound
+            before = statement.usage
+            nodes, found = before.nodes | usage.nodes, before.traits | usage.traits
+            bound = before.bound + usage.bound
             statement.usage = replace(
-                earlier,
-                nodes=nodes,
-                traits=all_traits,
-                bound=bound,
-                has_strings=True,
-                is_special=True,
+                before, nodes=nodes, traits=found, bound=bound, has_strings=True, is_special=True
             )
 
     def is_follow_up(self, kind: bytes, body: bytes) -> bool:
@@ -262,12 +251,12 @@ class Requests:
             return kind != b"F"
         return usage.asks_for_sequence or usage.role is Role.TIDIES
 
-    def _must_wait_for(self, statement: Prepared, request: int, *, is_alone: bool) -> bool:
+    def _waits_for(self, statement: Prepared, request: int, *, is_alone: bool) -> bool:
         """Whether this statement, or one that it executes, has to be prepared first."""
         needs = [*self.book.needs_of(statement.usage), Need(statement, is_run=True)]
-        return self._must_wait(needs, Way.IN_BATCH, request, statement.usage, is_alone)
+        return self._waits(needs, Way.IN_BATCH, request, statement.usage, is_alone)
 
-    def _must_wait(
+    def _waits(
         self,
         needs: list[Need],
         way: Way,
@@ -283,11 +272,14 @@ class Requests:
         # Before the first request after a move, offer what PREPARE has made. Before a request that
         # lists the prepared statements, offer all of them. Each is offered once per request.
         if is_alone and (book.is_new_server or usage.lists_statements):
-            statements = book.confirmed.values()
-            usable = (each for each in statements if usage.lists_statements or each.types is None)
-            offers = [each for each in usable if each.is_missing and each.offered_in != request]
-            if offers:
-                self.wanted = Wanted(Way.IF_POSSIBLE, [Need(each, is_run=True) for each in offers])
+            offered = book.confirmed.values()
+            listed = (each for each in offered if usage.lists_statements or each.types is None)
+            if optional := [
+                each for each in listed if each.is_missing and each.offered_in != request
+            ]:
+                self.wanted = Wanted(
+                    Way.IF_POSSIBLE, [Need(each, is_run=True) for each in optional]
+                )
                 return True
         book.is_new_server = False
         if needs := unmet(needs, request):
@@ -300,12 +292,12 @@ class Requests:
         if not usage.is_special:
             self.last_role = _OTHER
         else:
-            self._update_last_role(usage)
+            self._follow_role(usage)
             for step in usage.steps:
                 if isinstance(step, Assignment):
                     self._assign(step)
                 elif depth < 2:
-                    self._record_command(step, request, depth)
+                    self._command(step, request, depth)
             if usage.bound and bind is not None:
                 self._assign_bound(usage, bind)
             activity.on_special(usage)
@@ -313,7 +305,7 @@ class Requests:
         if len(activity.used) > USAGES_MAX:
             activity.fold()
 
-    def _update_last_role(self, usage: Usage) -> None:
+    def _follow_role(self, usage: Usage) -> None:
         """Update `last_role`. What a driver sends in between (`TIDIES`) leaves it unchanged."""
         self.has_asked_for_sequence |= usage.asks_for_sequence
         self.insert_count += usage.role is Role.INSERTS
@@ -344,7 +336,7 @@ class Requests:
             self._assign(Assignment(name, value, is_local))
             self.activity.add_setting(name if len(name) < 1000 else None, value, is_local=is_local)
 
-    def _record_command(self, command: Command, request: int, depth: int) -> None:
+    def _command(self, command: Command, request: int, depth: int) -> None:
         """Record a PREPARE, EXECUTE or DEALLOCATE. In `book.sent`, None means a removed name."""
         book, name = self.book, command.name
         if command.verb is Verb.EXECUTE:
@@ -359,9 +351,7 @@ class Requests:
             self.commands.append((request, b"DEALLOCATE", name, None))
         else:
             overrides = tuple(
-                (setting, value)
-                for setting, value in self.literals.unreported
-                if setting not in _OF_WHOLE_QUERY
+                each for each in self.literals.unreported if each[0] not in _OF_WHOLE_QUERY
             )
             overrides += _UTF8 if self._codec and not command.text.isascii() else ()
             statement = Prepared(name, command.text, None, command.usage, overrides)
@@ -395,8 +385,8 @@ class Requests:
     def on_parameter_types(self, body: bytes, request: int) -> None:
         """Take a ParameterDescription, and keep the types that the server has chosen."""
         awaited_request, kind, _, statement = self.awaited[0]
-        is_awaited = awaited_request == request and kind == DESCRIBED
-        if is_awaited and statement is not None and statement.types is not None:
+        is_own = awaited_request == request and kind == DESCRIBED
+        if is_own and statement is not None and statement.types is not None:
             statement.types = body
 
     def on_tag(self, tag: bytes, request: int, *, is_last: bool) -> None:

@@ -74,33 +74,30 @@ async def restore_state(
     """
     if login.runs_code:
         result = await backend.run(messages.parse(b"", b"DISCARD ALL") + messages.execute(b""))
-        _result_of(result.error)
+        _accepted(result.error)
     first: Values = {b"role": b"none"} if b"role" in login.defaults else {}
     if backend.parameters.get(ENCODING) != (encoding := text_encoding(backend)):
         first[ENCODING] = encoding
-    values = await _values_to_assign(backend, state, login, configured, first)
-    timeouts = {name: values.pop(name) for name in list(values) if _interrupts(name)}
-    identity: Values = {b"role": state.role}
+    wanted = await _wanted_values(backend, state, login, configured, first)
+    timeouts = {name: wanted.pop(name) for name in list(wanted) if _interrupts(name)}
+    last: Values = {b"role": state.role}
     if backend.parameters.get(b"session_authorization") != state.authorization:
-        identity = {b"session_authorization": state.authorization, **identity}
+        last = {b"session_authorization": state.authorization, **last}
     # The first round runs as the login's own user. Each later one first assumes a role, and tries
     # what is still denied. After the last, a denial is an error.
     for role in (state.role, *roles):  # It may have set something with another role's rights.
-        if not (values := await _set_permitted(backend, values, first)):
+        if not (wanted := await _set_permitted(backend, wanted, first)):
             break
         first = {b"role": role}
     else:
-        await _set(backend, values, first)
-    final_values = {
-        **timeouts,
-        **({} if state.encoding == encoding else {ENCODING: state.encoding}),
-    }
-    await _finish(backend, state, identity, final_values)
+        await _set(backend, wanted, first)
+    after = {**timeouts, **({} if state.encoding == encoding else {ENCODING: state.encoding})}
+    await _finish(backend, state, last, after)
     if login.runs_code:
         await _compare_all(backend, state)
 
 
-async def _values_to_assign(
+async def _wanted_values(
     backend: Backend, state: State, login: Login, configured: Set[bytes], first: Values
 ) -> Values:
     """Return the settings to assign on the new server.
@@ -108,7 +105,7 @@ async def _values_to_assign(
     They are those that the session has set, and the defaults of its role or database that have
     changed since its login. Values from the configuration follow the new server.
     """
-    values: Values = {
+    wanted: Values = {
         name: value for name, value, origin in state.settings if origin is Origin.SESSION
     }
     inherited = {each.name: each for each in state.settings if each.origin is not Origin.SESSION}
@@ -118,25 +115,25 @@ async def _values_to_assign(
         if b"." in name or name in login.defaults or each.origin is Origin.LOGIN
     }
     if inherited:
-        calls = [*_assignments(first), *map(_current_setting_call, inherited)]
+        calls = [*_assignments(first), *map(_reading, inherited)]
         current = (await backend.call(calls))[len(first) :]
-        for (name, value, origin), current_value in zip(inherited.values(), current, strict=True):
-            is_login_default = origin is Origin.LOGIN or name in login.defaults
+        for (name, value, origin), now in zip(inherited.values(), current, strict=True):
+            is_kept = origin is Origin.LOGIN or name in login.defaults
             # The new server lacks this custom setting. Define it, but leave out a value that came
             # from the former server's configuration.
-            if current_value is None and not is_login_default:
-                values[name] = value if value and name not in configured else None
-            elif is_login_default and current_value != value:
-                values[name] = value
+            if now is None and not is_kept:
+                wanted[name] = value if value and name not in configured else None
+            elif is_kept and now != value:
+                wanted[name] = value
     # A default that was added after the session's login must not apply to it. `baseline` has the
     # former server's own values, as `name=value` joined by \1.
-    added_defaults = login.defaults - {each.name for each in state.settings}
-    pairs = (each.partition(b"=") for each in state.baseline.split(b"\1")) if added_defaults else ()
-    former_values = {name.lower(): value for name, _, value in pairs}
-    for name in added_defaults - {ENCODING}:
-        if name in former_values or (b"." in name and name not in state.listed):
-            values[name] = former_values.get(name, b"")  # A custom setting cannot be removed.
-    return values
+    added = login.defaults - {each.name for each in state.settings}
+    pairs = (each.partition(b"=") for each in state.baseline.split(b"\1")) if added else ()
+    former = {name.lower(): value for name, _, value in pairs}
+    for name in added - {ENCODING}:
+        if name in former or (b"." in name and name not in state.listed):
+            wanted[name] = former.get(name, b"")  # A custom setting cannot be removed.
+    return wanted
 
 
 def _interrupts(name: bytes) -> bool:
@@ -145,7 +142,7 @@ def _interrupts(name: bytes) -> bool:
     return is_timeout or name.startswith((b"default_transaction_", b"exit_on_error"))
 
 
-def _current_setting_call(name: bytes) -> bytes:
+def _reading(name: bytes) -> bytes:
     """Return a call of `current_setting(name, true)`, which gives NULL for an unknown name."""
     return messages.function_call(_CURRENT_SETTING, name, b"t")
 
@@ -189,7 +186,7 @@ async def _finish(backend: Backend, state: State, identity: Values, after: Value
     for (name, value), answer in zip((identity | after).items(), answers, strict=True):
         _compare(name, value, answer)
     _compare(b"current_user", state.user, user)
-    if int.from_bytes(_result_of(oid) or b"") != int(state.user_oid):
+    if int.from_bytes(_accepted(oid) or b"") != int(state.user_oid):
         raise Unmovable(Ended.STATE_REFUSED, "the name of its role now belongs to another role")
 
 
@@ -201,17 +198,17 @@ async def _compare_all(backend: Backend, state: State) -> None:
     }
     try:
         names = {each.name for each in state.settings if b"." in each.name}
-        actual = await read_state(Probe(backend, None), names, requests)
+        now = await read_state(Probe(backend, None), names, requests)
     except ProbeFailed as error:
         raise ConnectionAbortedError(str(error)) from None
-    actual.check()
-    values = {each.name: each.value for each in actual.settings}
+    now.check()
+    values = {each.name: each.value for each in now.settings}
     for name, value, origin in state.settings:
         if origin is Origin.SESSION:
             _compare(name, value, values.get(name))
 
 
-def _result_of(answer: bytes | Report | None) -> bytes | None:
+def _accepted(answer: bytes | Report | None) -> bytes | None:
     """Return a call's result, or raise if the answer is an error. A cancellation can be retried."""
     if not isinstance(answer, Report):
         return answer
@@ -222,5 +219,5 @@ def _result_of(answer: bytes | Report | None) -> bytes | None:
 
 def _compare(name: bytes, value: bytes | None, answer: bytes | Report | None) -> None:
     """Raise unless `answer`, which the server has read back, is the `value` that was set."""
-    if _result_of(answer) != value and value is not None:
+    if _accepted(answer) != value and value is not None:
         raise Unmovable(Ended.STATE_REFUSED, f"{text(name)} has another value on that server")

@@ -8,13 +8,13 @@ which is what the session's statements may have done. The *catalog* is the datab
 through which they may have done more. The router prefers to read that on a separate connection, an
 *inspection*. A `Probe` runs the router's own queries on either connection.
 
-A destination has an `epoch` only if it is the primary. To *borrow* the server connection is to hold
-the client's requests and keep the answers for the router. These attributes are inherited:
+`found` is a server's destination, which has an `epoch` only if it is the primary. `_is_leaving`
+means that the server is being drained, and `_is_released` that the session leaves ahead of that.
 
-- `_is_started`: the client has been told that it is logged in.
-- `_is_leaving`: the server is being drained. `_is_released`: the session leaves ahead of that.
-- `_cut`: the reason, if any, for which the router has to close the server connection.
-- `_saved`: whether the last reading of the state is current. Its `position` rises with requests.
+`_cut` is the reason, if any, for which the router has to close the server connection. `_is_started`
+means that the client has been told that it is logged in. `_saved` says whether the last reading of
+the state is still current, and its `position` changes when a request goes to the server. To
+*borrow* the server connection is to hold the client's requests and keep the answers for the router.
 """
 
 import asyncio
@@ -141,7 +141,7 @@ class PostgresMovableSession(MovableSession):
             return await super().run()
         finally:
             self._mode.by_cancel_key.pop(self._cancel_key, None)
-            self._note_sequence_asker()
+            self._share_habit()
 
     async def turn_away(self, error: bytes) -> None:
         """Read the client's startup packet, answer it with `error`, and close the connection."""
@@ -172,7 +172,7 @@ class PostgresMovableSession(MovableSession):
         except ConnectionError:
             return False
         if isinstance(request, Cancel):
-            await self._deliver_cancel_request(request)
+            await self._pass_on(request)
             return False
         self._startup = request
         self._can_move = not request.is_replication
@@ -200,7 +200,7 @@ class PostgresMovableSession(MovableSession):
         node = self._destination.node
         return await self._mode.verifiers.find(self._startup.user, is_right, node, connect)
 
-    async def _log_in(self, destination: Destination) -> None:
+    async def _log_in(self, found: Destination) -> None:
         """Log in to a server.
 
         Confirm the first login to the client; after a move, restore the state.
@@ -214,23 +214,23 @@ class PostgresMovableSession(MovableSession):
             raise
         backend.greeting = []
         if self._is_started:
-            await self._restore(destination)
+            await self._restore(found)
             return
         self._login.confirm()
         self._tracker.parameters.update(backend.parameters)
         self._requests.on_parameters(backend.parameters)
-        self._note_startup(destination)
+        self._note_startup(found)
         self._cancel_key = backend.cancel_key
         self._mode.by_cancel_key[self._cancel_key] = self
 
-    def _note_startup(self, destination: Destination) -> None:
+    def _note_startup(self, found: Destination) -> None:
         """Record the settings that the client has given in its startup packet."""
         activity, parameters = self._requests.activity, self._startup.parameters
         options = [*parameters.items(), *_OPTION.findall(parameters.get(b"options", b""))]
-        startup_settings = {name.lower().replace(b"-", b"_"): value for name, value in options}
-        activity.settings |= {name for name in startup_settings if b"." in name}
-        activity.commits_wait = traits.commits_wait(startup_settings.get(b"synchronous_commit"))
-        if latest := self._mode.catalog(destination.node, self._startup.database).latest:
+        given = {name.lower().replace(b"-", b"_"): value for name, value in options}
+        activity.settings |= {name for name in given if b"." in name}
+        activity.commits_wait = traits.commits_wait(given.get(b"synchronous_commit"))
+        if latest := self._mode.catalog(found.node, self._startup.database).latest:
             activity.graph = latest.graph
 
     async def _on_refusal(self, error: ServerError) -> None:
@@ -254,10 +254,7 @@ class PostgresMovableSession(MovableSession):
         self._client.close()
 
     async def _waits_for_room(self) -> bool:
-        """Pause once if the primary is full, and return whether to try again.
-
-        A router's brief inspection may have taken the server's last connection.
-        """
+        """Try once more, since a router's brief look at the catalog may have the last place."""
         is_writer = self._destination is not None and self._destination.epoch is not None
         if self._has_waited_for_room or not is_writer or self._context.hold_s < 4 * ROOM_S:
             return False
@@ -265,13 +262,13 @@ class PostgresMovableSession(MovableSession):
         await self._context.clock.sleep(ROOM_S)
         return True
 
-    async def _is_accepting(self, destination: Destination) -> bool:
-        """Whether the server takes new sessions, as judged by its first answer to a login.
+    async def _is_accepting(self, found: Destination) -> bool:
+        """A server that is shutting down or changing its role refuses before it authenticates.
 
-        A server that is shutting down or changing its role refuses before it authenticates.
+        Return whether the server takes new sessions, as judged by its first answer to a login.
         """
         try:
-            async with self._auxiliary(destination) as link:
+            async with self._auxiliary(found) as link:
                 await self._begin_login(link)
                 header = await link.read(messages.HEADER.size)
                 length = messages.body_length(header, messages.LOGIN_MESSAGE_BYTES_MAX)
@@ -305,7 +302,7 @@ class PostgresMovableSession(MovableSession):
 
     async def _save(self, idle_since_s: float) -> bool:
         """Read the state. Return False if a later attempt may succeed. Raises `Unmovable`."""
-        self._note_sequence_asker()
+        self._share_habit()
         try:
             await self._read_all(idle_since_s)
         except ProbeFailed as error:
@@ -393,12 +390,12 @@ class PostgresMovableSession(MovableSession):
 
         A router on an application's host has no role of its own, and repeats the client's login.
         """
-        agent, startup, destination = self._mode.agent, self._startup, self._destination
-        if destination is None:
+        agent, startup, found = self._mode.agent, self._startup, self._destination
+        if found is None:
             raise ConnectionAbortedError("it has no server")
         version = major_version(self._backend)
         if agent is not None:
-            connect = partial(self._auxiliary, destination)
+            connect = partial(self._auxiliary, found)
             async with (
                 self._mode.inspections,
                 agent.session(connect, startup.database, version) as backend,
@@ -407,11 +404,9 @@ class PostgresMovableSession(MovableSession):
             return
         if not self._may_inspect or not self._login.is_repeatable_at_will:
             raise ConnectionRefusedError("the client's login cannot be repeated")
-        async with self._mode.inspections, self._auxiliary(destination) as link:
-            inspection_startup = inspector.own_startup(
-                startup.user, startup.database, version, is_agent=False
-            )
-            backend = await self._begin_login(link, inspection_startup)
+        async with self._mode.inspections, self._auxiliary(found) as link:
+            own = inspector.own_startup(startup.user, startup.database, version, is_agent=False)
+            backend = await self._begin_login(link, own)
             try:
                 await backend.log_in(self._login)
             except ServerError:
@@ -439,7 +434,7 @@ class PostgresMovableSession(MovableSession):
         if self._state is not None and not activity.is_changed:
             self._state.check()
         if activity.unlogged and self._is_attached:
-            raise _unlogged_obstacle(activity.unlogged)
+            raise _emptied(activity.unlogged)
         return not activity.is_changed
 
     async def _stays_for_next_request(self) -> bool:
@@ -455,24 +450,22 @@ class PostgresMovableSession(MovableSession):
         if requests.has_cursor:
             return True
         is_asker = self._mode.is_asker(self._startup.user, self._startup.database)
-        is_early_insert = (
-            requests.last_role is Role.INSERTS and requests.insert_count <= INSERTS_TO_LEARN
-        )
-        if requests.last_role is Role.OTHER or not (is_asker or is_early_insert):
+        is_new = requests.last_role is Role.INSERTS and requests.insert_count <= INSERTS_TO_LEARN
+        if requests.last_role is Role.OTHER or not (is_asker or is_new):
             return False
         is_movable = self._saved.obstacle is None
         if not is_movable or not requests.activity.has_used_sequences:
             return False
         self.note_idle()
         now_s = self._context.clock.now_s()
-        remaining_s = self._saved.idle_since_s(now_s) + self._context.policy.drain_s - now_s
+        left_s = self._saved.idle_since_s(now_s) + self._context.policy.drain_s - now_s
         is_follow_up = tracker.is_follow_up(self._client.buffer)
-        tracker.awaits_follow_up = is_follow_up or (is_follow_up is None and remaining_s > 0)
-        if tracker.awaits_follow_up and remaining_s > 0:
-            asyncio.get_running_loop().call_later(remaining_s, self.wake)
+        tracker.awaits_follow_up = is_follow_up or (is_follow_up is None and left_s > 0)
+        if tracker.awaits_follow_up and left_s > 0:
+            asyncio.get_running_loop().call_later(left_s, self.wake)
         return tracker.awaits_follow_up
 
-    def _note_sequence_asker(self) -> None:
+    def _share_habit(self) -> None:
         """Tell the role's other sessions if this one has asked for a sequence's value."""
         if self._requests.has_asked_for_sequence:
             self._mode.note_asker(self._startup.user, self._startup.database)
@@ -484,7 +477,7 @@ class PostgresMovableSession(MovableSession):
             detail = "a crash may have lost what it committed without synchronous_commit"
             raise Unmovable(Ended.LOST_WRITES, detail)
         if activity.unlogged and not succession.keeps_local_data:
-            raise _unlogged_obstacle(activity.unlogged)
+            raise _emptied(activity.unlogged)
         if self._destination is not None and self._destination.epoch is not None:
             activity.has_weak_commits = False  # A planned stop has sent them to the replicas.
 
@@ -496,16 +489,16 @@ class PostgresMovableSession(MovableSession):
         detail = "it asks for a sequence's value, which only its former server could have"
         return Unmovable(Ended.OTHER_STATE, detail)
 
-    async def _restore(self, destination: Destination) -> None:
+    async def _restore(self, found: Destination) -> None:
         """Rebuild the state on a new server.
 
         A replica must first reach the former server's data.
         """
         backend, snapshot = self._backend, self._snapshot
-        if destination.epoch is None and snapshot is not None:
+        if found.epoch is None and snapshot is not None:
             await self._catch_up(partial(self._has_reached, snapshot.position))
         if self._state is not None and snapshot is not None:
-            key = (destination, self._startup.database, self._startup.user)
+            key = (found, self._startup.database, self._startup.user)
             read = partial(restoring.read_login, backend)
             login = await self._mode.logins.get(key, read, self._context.clock)
             roles = self._requests.activity.roles
@@ -532,8 +525,8 @@ class PostgresMovableSession(MovableSession):
         self._borrow(server)
         self._is_preparing = True
         try:
-            async with self._probing() as probe:
-                self._client.write(await preparing.prepare(probe, tracker, wanted))
+            async with self._probing() as own:
+                self._client.write(await preparing.prepare(own, tracker, wanted))
         except Unmovable:
             tracker.abandon()
             raise
@@ -543,7 +536,7 @@ class PostgresMovableSession(MovableSession):
 
     # ---- cancel requests
 
-    async def _deliver_cancel_request(self, request: Cancel) -> None:
+    async def _pass_on(self, request: Cancel) -> None:
         """Deliver a cancel request to its session, which may be in any process of any router."""
         siblings, within_s = self._context.siblings, self._context.hold_s + AUXILIARY_S
         if await self._mode.cancel(request.key):
@@ -583,17 +576,17 @@ class PostgresMovableSession(MovableSession):
             ):
                 return
             await context.clock.sleep(POLL_S)
-        destination = self._destination
+        found = self._destination
         # This is the wait while commits are blocked.
-        if destination is None or not await may_cancel(context, destination):
+        if found is None or not await may_cancel(context, found):
             return
-        if self._is_attached and self._destination == destination and not self._tracker.is_waiting:
-            await self._cancel_at(destination)
+        if self._is_attached and self._destination == found and not self._tracker.is_waiting:
+            await self._cancel_at(found)
 
-    async def _cancel_at(self, destination: Destination) -> None:
-        await self._send(bytes(Cancel(self._backend.cancel_key)), destination, Purpose.AUXILIARY)
+    async def _cancel_at(self, found: Destination) -> None:
+        await self._send(bytes(Cancel(self._backend.cancel_key)), found, Purpose.AUXILIARY)
 
 
-def _unlogged_obstacle(tables: list[bytes]) -> Unmovable:
+def _emptied(tables: list[bytes]) -> Unmovable:
     detail = f"it may have used the unlogged table {text(tables[0])}, which a new primary empties"
     return Unmovable(Ended.LOST_WRITES, detail)

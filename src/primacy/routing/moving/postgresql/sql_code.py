@@ -259,10 +259,10 @@ class Reader:
                 findings.nodes.add(table or traits.READ + ANY)
             elif name in _SEQUENCE_FUNCTIONS and (sequence := self._relation(operands[0])):
                 findings.nodes.add(sequence)
-            elif name == b"current_setting":
-                setting = self._text.literal(operands[0]) or b""
-                if b"." in setting:
-                    findings.traits.add(Trait(Kind.MENTIONS, setting.lower()))
+            elif name == b"current_setting" and b"." in (
+                read := self._text.literal(operands[0]) or b""
+            ):
+                findings.traits.add(Trait(Kind.MENTIONS, read.lower()))
         return None
 
     def _relation(self, argument: bytes) -> bytes | None:
@@ -279,14 +279,14 @@ class Reader:
         value = ANY
         if name and b"." not in name:  # The value of a custom setting does not matter here.
             value = self._text.literal(value_code) or ANY
-        name_parameter, value_parameter = (
+        parameters = [
             None if self._is_stored else _PARAMETER.fullmatch(each)
             for each in (name_code, value_code)
-        )
-        if name_parameter or (value_parameter and name and b"." not in name):
-            bound_name = int(name_parameter[1]) - 1 if name_parameter else name or ANY
+        ]
+        if parameters[0] or (parameters[1] and name and b"." not in name):
+            bound_name = int(parameters[0][1]) - 1 if parameters[0] else name or ANY
             bound_value = (
-                int(value_parameter[1]) - 1 if value_parameter else self._text.literal(value_code)
+                int(parameters[1][1]) - 1 if parameters[1] else self._text.literal(value_code)
             )
             self.bound.append(
                 BoundAssignment(bound_name, ANY if bound_value is None else bound_value, is_local)
@@ -304,16 +304,14 @@ class Reader:
         match = _SET.match(code)
         if match is None or b"uescape" in code:
             return self._assign(None, ANY, is_local=False)
-        reset, local, name_code, value_code = match.groups()
-        words = (self._text.name(each.strip()) for each in name_code.split(b"."))
+        words = (self._text.name(each.strip()) for each in match[3].split(b"."))
         name = b".".join(words).lower()
         name = _SETTING_PHRASES.get(b" ".join(name.split()), name)
         if name in _OF_TRANSACTION:
             return None
-        if reset or value_code.strip() in (b"default", b"local", b""):
-            return self._assign(name, None, is_local=bool(local))
-        value = ANY if b"." in name else self._value(name, value_code)
-        return self._assign(name, value, is_local=bool(local))
+        is_default = match[1] or match[4].strip() in (b"default", b"local", b"")
+        value = None if is_default else ANY if b"." in name else self._value(name, match[4])
+        return self._assign(name, value, is_local=bool(match[2]))
 
     def _value(self, name: bytes, code: bytes) -> bytes:
         """Return the text that `set_config` would take for the value of a SET command."""

@@ -141,7 +141,7 @@ class Statements:
     def __init__(self, *, has_escapes: bool) -> None:
         self._has_escapes = has_escapes
         self._split = _pattern(syntax(has_escapes=has_escapes)).split
-        self._by_zeroed_text: dict[bytes, Usage] = {}
+        self._by_digits: dict[bytes, Usage] = {}
         self._by_text: dict[bytes, Usage] = {}
         self._by_shape: dict[bytes, Usage | None] = {}
         """None if the result depends on the strings."""
@@ -151,11 +151,11 @@ class Statements:
         if len(text) > REMEMBERED_BYTES_MAX:
             return self._read_shape(text)[0]
         zeroed = text.translate(_ZEROS)
-        if usage := self._by_zeroed_text.get(zeroed) or self._by_text.get(text):
+        if usage := self._by_digits.get(zeroed) or self._by_text.get(text):
             return usage
         usage, shape = self._read_shape(text)
         is_general = shape is not None and not _DIGIT_IN_NAME.search(shape)
-        cache = self._by_zeroed_text if is_general else self._by_text
+        cache = self._by_digits if is_general else self._by_text
         if len(cache) >= REMEMBERED_MAX:
             cache.clear()
         cache[zeroed if is_general else text] = usage
@@ -206,9 +206,9 @@ class Statements:
 
     def _with_texts(self, usage: Usage, text: bytes) -> Usage:
         """Give each PREPARE its own text, since the other commands must not run again."""
-        texts = (command_text for _, command_text in self.prepare_commands(text))
+        texts = iter(self.prepare_commands(text))
         steps = [
-            step._replace(text=next(texts, b""))
+            step._replace(text=next(texts, (b"", b""))[1])
             if isinstance(step, Command) and step.usage
             else step
             for step in usage.steps
@@ -245,7 +245,6 @@ class Statements:
         rules = syntax(has_escapes=self._has_escapes)
         start = max(cut - OVERLAP_BYTES, 0)
         for token in lexer.enclosed_tokens(text.decode("latin-1"), rules):
-            # A token that reaches the last two bytes of the text may continue in the next piece.
             if token.start <= start < token.end:
                 start = token.start if token.end >= cut - 2 else token.end
                 if token.end >= cut - 2 and cut - start > 2 * OVERLAP_BYTES:
@@ -301,13 +300,10 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
             findings.traits |= {traits.CHANGES, traits.WRITES}
     is_one_execute = len(commands) == 1 and commands[0].lstrip().startswith(b"execute")
     only_step = steps[0] if is_one_execute and steps else None
-    executes = b""
-    if isinstance(only_step, Command) and only_step.verb is Verb.EXECUTE:
-        executes = only_step.name
     role = _role(commands[-1] if commands else b"")
-    asks_for_sequence = not _ASKS_FOR_SEQUENCE.isdisjoint(findings.nodes)
+    asks = not _ASKS_FOR_SEQUENCE.isdisjoint(findings.nodes)
     # A function such as `pg_backup_stop` removes the state that an earlier call has left.
-    undoes_state = any(traits.CALL + name in findings.nodes for name in known.UNDOING_FUNCTIONS)
+    undoes = any(traits.CALL + name in findings.nodes for name in known.UNDOING_FUNCTIONS)
     is_special = bool(steps or reader.bound or functions) or role is not Role.OTHER
     return Usage(
         nodes=frozenset(findings.nodes),
@@ -315,13 +311,15 @@ def _read_commands(skeleton: Skeleton, commands: list[bytes]) -> Usage:
         steps=tuple(steps),
         bound=tuple(reader.bound),
         functions=tuple(functions),
-        executes=executes,
+        executes=only_step.name
+        if isinstance(only_step, Command) and only_step.verb is Verb.EXECUTE
+        else b"",
         role=role,
-        asks_for_sequence=asks_for_sequence,
+        asks_for_sequence=asks,
         lists_statements=ALL_STATEMENTS in findings.nodes,
         is_query=len(commands) == 1 and _QUERY.match(commands[0]) is not None,
         has_strings=b"'" in skeleton.code,
-        is_special=is_special or asks_for_sequence or undoes_state,
+        is_special=is_special or asks or undoes,
     )
 
 

@@ -141,7 +141,7 @@ async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> S
         server.own_encoding + query(_USER) + server.login_role + query(_SETTINGS) + probe.SHIELD
     )
     batch += query(_REST, b"\1".join(names), b"\1".join(without_text), b",".join(server.timeouts))
-    rows = await server.unshielded_rows(batch, last=_activity_comment(requests.last_query))
+    rows = await server.unshielded_rows(batch, last=_note(requests.last_query))
     # The first rows are the results of SHOW, one for each name.
     shown = {name: row[0] for name, row in zip((*server.timeouts, *_SHOWN), rows, strict=False)}
     rows = rows[len(shown) :]
@@ -149,7 +149,7 @@ async def read_state(server: Probe, custom: Set[bytes], requests: Requests) -> S
     return decode_state(shown, rows, requests.activity.chosen)
 
 
-def _activity_comment(last_query: bytes) -> bytes:
+def _note(last_query: bytes) -> bytes:
     """Return a comment for `pg_stat_activity`, which would otherwise show the router's query."""
     line = b" ".join(last_query[:LAST_QUERY_BYTES_MAX].split())
     return probe.parse_only(_NOTE + line.decode("ascii", "replace").encode("ascii", "replace"))
@@ -164,7 +164,6 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
     settings, listed, values = [], set(), {}
     obstacles = []
     for kind, name, value, source, context in rows:
-        # The name and value of each row are kept under its kind or, for a setting, under its name.
         values[kind if kind != b"setting" else name] = (name, value)
         if kind == b"setting":
             listed.add(key := name.lower())
@@ -181,11 +180,9 @@ def decode_state(shown: Mapping[bytes, bytes], rows: Rows, chosen: Set[bytes]) -
         elif kind in (b"custom", b"timeout"):
             # In these rows, `source` is the inherited value.
             session_value = shown.get(name, value)
-            is_set_by_session = session_value != source or name in chosen
+            is_own = session_value != source or name in chosen
             settings.append(
-                Setting(
-                    name, session_value, Origin.SESSION if is_set_by_session else Origin.ELSEWHERE
-                )
+                Setting(name, session_value, Origin.SESSION if is_own else Origin.ELSEWHERE)
             )
     obstacles += [each for kind, each in _OBSTACLES.items() if kind in values]
     return State(
@@ -215,7 +212,6 @@ def _reconcile(requests: Requests, rows: Rows, encoding: bytes) -> None:
             book.remove(name)
     for name, (kind, _, source, oids, _) in server_rows.items():
         statement = book.confirmed.get(name)
-        # The router has prepared an empty statement under this name, only to reserve it.
         if statement is not None and statement.is_missing and not source.strip():
             continue
         numbers = [int(each) for each in oids.split()]
@@ -240,7 +236,7 @@ def _statement_from_server(
 
     The server remembers the whole query string, whose other commands must not run again.
     """
-    earlier, reader = requests.book.confirmed.get(name), requests.reader
+    before, reader = requests.book.confirmed.get(name), requests.reader
     if types is None:
         commands = [each for other, each in reader.prepare_commands(source) if other == name]
         source = commands[0] if len(commands) == 1 else b""
@@ -252,9 +248,9 @@ def _statement_from_server(
         requests.literals.reported,
         requests.literals.unreported,
     )
-    if earlier is not None and not earlier.is_complete:
-        statement.context, statement.overrides = earlier.context, earlier.overrides
-        statement.description = earlier.description
+    if before is not None and not before.is_complete:
+        statement.context, statement.overrides = before.context, before.overrides
+        statement.description = before.description
     statement.overrides += ((ENCODING, encoding),)
     return statement
 

@@ -35,10 +35,10 @@ _UNPACK = messages.HEADER.unpack_from
 _QUERY, _PARSE, _BIND, _DESCRIBE, _EXECUTE, _CLOSE, _SYNC, _TERMINATE = b"QPBDECSX"
 _READY, _ERROR, _NOTICE, _PARAMETER, _COPY_IN, _COMPLETE, _IDLE = b"ZENSGCI"
 _PARAMETER_TYPES, _NO_DATA = b"tn"
-# Sets of message types. Of a client's, the `_INTERPRETED` are read, and the `_COUNTED` are only
-# counted. Of a server's, only the `_WATCHED` are read. Every header has five bytes.
+# Sets of message types. Of a client's, the bodies of `_READ` are interpreted and `_COUNTED` are
+# only counted. Of a server's, only the `_WATCHED` are read. Every header has five bytes.
 _REQUESTS = frozenset(b"QPBESFDC")
-_INTERPRETED = frozenset(b"QPBFDC")
+_READ = frozenset(b"QPBFDC")
 _COUNTED = frozenset(b"ESH")
 _ENDING_REQUEST = frozenset(b"QSF")
 _PREPARATIONS = frozenset(b"PDC")
@@ -95,7 +95,7 @@ class Tracker:
         self._long_request = 0
         self._barrier: bool | None = None
         """Whether the server has answered the router's Close, if one has been sent."""
-        self._replaced_request, self._replacement_error = -1, b""
+        self._replacement = (-1, b"")
         """The request's number and the error of the last `replace_error`, or -1 for none."""
         self.parameters: dict[bytes, bytes] = {}
         """The values that the client was last told."""
@@ -150,10 +150,10 @@ class Tracker:
         It stops at a request that needs a missing statement, and while draining at one that may
         begin a transaction.
         """
-        self.held_bytes = earlier_bytes = 0
+        self.held_bytes = kept = 0
         self.requests.wanted = None
         if self._partial:
-            earlier_bytes = len(self._partial)
+            kept = len(self._partial)
             self._partial += data
             if len(self._partial) < self._wanted_bytes:
                 return b""
@@ -161,24 +161,24 @@ class Tracker:
         size = len(data)
         offset = self._continue_message(data) if self._client_left else 0
         while offset < size:
-            if is_draining and offset >= earlier_bytes and self._must_hold(data, offset):
-                return self._hold(data, offset, earlier_bytes)
+            if is_draining and offset >= kept and self._must_hold(data, offset):
+                return self._hold(data, offset, kept)
             if size - offset < 5:
-                return self._buffer_partial(data, offset, 5)
+                return self._keep(data, offset, 5)
             kind, length = _UNPACK(data, offset)
             end = offset + length + 1
-            if kind in _INTERPRETED and 4 <= length < KEPT_BYTES_MAX and end <= size:
-                is_taken = self._read_message(kind, data[offset + 5 : end])
+            if kind in _READ and 4 <= length < KEPT_BYTES_MAX and end <= size:
+                is_taken = self._read(kind, data[offset + 5 : end])
                 if kind == _BIND and is_taken and data.startswith(_RUN_PORTAL, end):
                     end += self._run_portal()
             elif kind in _COUNTED and length >= 4 and end <= size:
-                is_taken = self._count_message(kind)
-            elif kind in _INTERPRETED and size < min(end, offset + KEPT_BYTES_MAX):
-                return self._buffer_partial(data, offset, min(length + 1, KEPT_BYTES_MAX))
+                is_taken = self._count(kind)
+            elif kind in _READ and size < min(end, offset + KEPT_BYTES_MAX):
+                return self._keep(data, offset, min(length + 1, KEPT_BYTES_MAX))
             else:
                 is_taken = self._stream(kind, data, offset, end)
             if not is_taken:
-                return self._hold(data, offset, earlier_bytes)
+                return self._hold(data, offset, kept)
             offset = end
         return data
 
@@ -186,8 +186,8 @@ class Tracker:
         """Account for a message that is sent on as it arrives. False means that it has to wait."""
         if end < offset + 5:
             raise messages.violation("invalid message length")
-        if kind not in _INTERPRETED:
-            self._count_message(kind)
+        if kind not in _READ:
+            self._count(kind)
             self._client_left = max(end - len(data), 0)
             return True
         start = offset + KEPT_BYTES_MAX
@@ -197,18 +197,18 @@ class Tracker:
         self._continue_message(data[start:])
         return True
 
-    def _buffer_partial(self, data: bytes, offset: int, wanted_bytes: int) -> bytes:
+    def _keep(self, data: bytes, offset: int, wanted_bytes: int) -> bytes:
         """Buffer the message at `offset` until it has `wanted_bytes`. Return what precedes it."""
         self._partial, self._wanted_bytes = bytearray(data[offset:]), wanted_bytes
         return data[:offset]
 
-    def _hold(self, data: bytes, offset: int, earlier_bytes: int) -> bytes:
+    def _hold(self, data: bytes, offset: int, kept: int) -> bytes:
         """Stop at `offset`, and leave the last `held_bytes` for the caller to offer again.
 
-        The first `earlier_bytes` of `data` came from earlier chunks, so they stay in the buffer.
+        The first `kept` bytes of `data` came from earlier chunks, so they stay in the buffer.
         """
-        self._partial, self._wanted_bytes = bytearray(data[offset:earlier_bytes]), 0
-        self.held_bytes = len(data) - max(offset, earlier_bytes)
+        self._partial, self._wanted_bytes = bytearray(data[offset:kept]), 0
+        self.held_bytes = len(data) - max(offset, kept)
         return data[:offset]
 
     def _must_hold(self, data: bytes, offset: int) -> bool:
@@ -234,7 +234,7 @@ class Tracker:
         is_short = length < KEPT_BYTES_MAX
         return is_short and self.requests.is_follow_up(bytes(data[:1]), bytes(data[5 : length + 1]))
 
-    def _read_message(self, kind: int, body: bytes) -> bool:
+    def _read(self, kind: int, body: bytes) -> bool:
         """Account for a whole message, or return False if it has to wait."""
         requests, batch, pending = self.requests, self._batch, self._pending
         # A message is alone if nothing that was sent before it is outstanding.
@@ -254,17 +254,17 @@ class Tracker:
             requests.on_close(body, request)
         else:
             requests.on_call(body)
-        return is_taken and self._count_message(kind)
+        return is_taken and self._count(kind)
 
     def _run_portal(self) -> int:
         """Account for `_RUN_PORTAL` in one step, and return its length."""
         if self._batch is not _FAILED:
             self.requests.on_last_describe(self._answered + self._pending)
         self._syncs_since_execute = 0
-        self._count_message(_SYNC)
+        self._count(_SYNC)
         return len(_RUN_PORTAL)
 
-    def _count_message(self, kind: int) -> Literal[True]:
+    def _count(self, kind: int) -> Literal[True]:
         """Update the count of requests and the batch for one message, which never has to wait."""
         if kind in _ENDING_REQUEST:
             if kind == _SYNC and self._is_copying:  # The server ignores it then.
@@ -291,11 +291,11 @@ class Tracker:
     def _begin_long(self, kind: int, piece: bytes) -> bool:
         """Account for the first piece of a long message, or return False if it has to wait."""
         if kind not in (_QUERY, _PARSE) or self._batch is _FAILED:
-            return self._read_message(kind, piece)
+            return self._read(kind, piece)
         request, is_alone = self.request, not self._pending and self._batch is _NONE
         if not self.requests.on_long(piece, request, is_parse=kind == _PARSE, is_alone=is_alone):
             return False
-        self._count_message(kind)
+        self._count(kind)
         self._piece, self._long_request = bytearray(), request
         return True
 
@@ -354,7 +354,7 @@ class Tracker:
 
     def replace_error(self, error: bytes) -> None:
         """Explain by this error why the next request does not find its statement."""
-        self._replaced_request, self._replacement_error = self.request, error
+        self._replacement = (self.request, error)
 
     # ---- from the server
 
@@ -375,10 +375,10 @@ class Tracker:
                     self._on_ready(data[offset + 5] if length > 4 else 0)
                 elif kind == _COMPLETE and data[offset + 5 : min(end, offset + 12)] in _PLAIN_TAGS:
                     pass
-                elif (replacement := self._observe(kind, data[offset + 5 : end])) is not None:
+                elif (instead := self._observe(kind, data[offset + 5 : end])) is not None:
                     self._server_left = 0
                     if self.alarm is None:
-                        return data[:offset] + replacement + self.from_server(data[end:])
+                        return data[:offset] + instead + self.from_server(data[end:])
                     self.farewell = data[offset:end]
                     return data[:offset]
             offset = end
@@ -447,12 +447,12 @@ class Tracker:
         """
         report = messages.decode_report(body)
         # A server announces its shutdown with a fatal error, or with a warning if it is immediate.
-        is_final = kind == _NOTICE or report.is_fatal
+        is_last = kind == _NOTICE or report.is_fatal
         is_undefined = report.sqlstate == "55000" and report.routine in _SEQUENCE_FUNCTIONS
         lacks_sequence = is_undefined and self.requests.has_left_sequences
         if kind == _NOTICE and body.endswith(CANCELLED_COMMIT):
             self.alarm = Alarm.CANCELLED_COMMIT
-        elif is_final and report.sqlstate in _SHUTDOWN_STATES and self._is_waiting_within_chunk():
+        elif is_last and report.sqlstate in _SHUTDOWN_STATES and self._is_waiting_within_chunk():
             self.alarm = Alarm.SHUTDOWN
         elif kind == _ERROR and (lacks_sequence or self._lacks_statement(report)):
             self.alarm = Alarm.LEFT_BEHIND
@@ -461,9 +461,8 @@ class Tracker:
             self._is_copying = False
             if not self._pending and self._batch is not _NONE:
                 self._batch = _FAILED
-            if report.sqlstate == _NO_SUCH_STATEMENT and self._replaced_request == self._answered:
-                error = self._replacement_error
-                self._replaced_request, self._replacement_error = -1, b""
+            if report.sqlstate == _NO_SUCH_STATEMENT and self._replacement[0] == self._answered:
+                error, self._replacement = self._replacement[1], (-1, b"")
                 return error
         return None if self.alarm is None else b""
 
@@ -474,7 +473,7 @@ class Tracker:
 
     def _lacks_statement(self, report: messages.Report) -> bool:
         """Whether stored code has failed to find a statement that has not been prepared again."""
-        if report.sqlstate == _NO_SUCH_STATEMENT and self._replaced_request != self._answered:
+        if report.sqlstate == _NO_SUCH_STATEMENT and self._replacement[0] != self._answered:
             self.lacked_statement = self.requests.book.missing_in(report.text)
         return bool(self.lacked_statement)
 

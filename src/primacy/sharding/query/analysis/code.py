@@ -77,15 +77,9 @@ def scan(catalog: Catalog, code: str) -> Uses:
 def named(catalog: Catalog, code: str) -> Uses:
     """What the code names, and what the views that it names do."""
     uses = scan(catalog, code)
-    seen_views = set[tuple[str, bool]]()
-    # Each view is scanned once as read, and once more if it turns out to be written.
-    while (
-        views := {
-            (name, name in uses.writes) for name, relation in uses.reads.items() if relation.view
-        }
-        - seen_views
-    ):
-        seen_views |= views
+    seen = set[tuple[str, bool]]()
+    while views := {(n, n in uses.writes) for n, r in uses.reads.items() if r.view} - seen:
+        seen |= views
         for name, is_written in views:
             view = uses.reads[name]
             inner = scan(catalog, view.view)
@@ -150,7 +144,7 @@ class _Scanner:
             if token.kind in ("word", "quoted"):
                 self._name(index)
             elif token.kind == "symbol":
-                self._scan_symbol(token.text)
+                self._symbol(token.text)
             elif self._expects_table and self._engine == "sqlite":  # A string can be a name.
                 self._table(index)
             else:
@@ -162,14 +156,10 @@ class _Scanner:
             self._found.unknown = f"runs dynamic SQL with {runners[0]}()"
         return self._found
 
-    def _scan_symbol(self, text: str) -> None:
+    def _symbol(self, text: str) -> None:
         levels = self._levels
         if text == "(":
-            levels.append(
-                _Level(
-                    is_list=self._expects_table, writes=self._expects_table and levels[-1].writes
-                )
-            )
+            levels.append(_Level(self._expects_table, self._expects_table and levels[-1].writes))
             return
         if text == ")" and len(levels) > 1:
             levels.pop()
@@ -198,19 +188,18 @@ class _Scanner:
             self._check_database(schema, routine.lower())
         if before == "." or after == ".":
             return
-        starts_statement = before in _BEFORE_STATEMENT and after not in _AFTER_VALUE
-        if starts_statement and word in _COMMANDS:
+        is_first = before in _BEFORE_STATEMENT and after not in _AFTER_VALUE
+        if is_first and word in _COMMANDS:
             self._found.commands.add(word)
-        # EXECUTE also occurs in a trigger's EXECUTE FUNCTION, and in GRANT EXECUTE ON.
         is_dynamic = word == "EXECUTE" and not (
             after in _AFTER_VALUE or after in ("FUNCTION", "PROCEDURE", "ON")
         )
-        if self._engine != "sqlite" and (is_dynamic or (starts_statement and word == "PREPARE")):
+        if self._engine != "sqlite" and (is_dynamic or (is_first and word == "PREPARE")):
             self._found.unknown = "runs dynamic SQL"
         # FOR UPDATE, or FOR NO KEY UPDATE.
         if word == "UPDATE" and (before == "FOR" or self._texts[index - 2] == "NO"):
             self._lock(index + 1)
-        self._scan_keyword(before, word, after)
+        self._keyword(before, word, after)
 
     def _lock(self, index: int) -> None:
         """Record the tables that a FOR UPDATE locks: those after its OF, or all of its query."""
@@ -222,7 +211,7 @@ class _Scanner:
             if not listed or listed & names:
                 self._found.locks[relation.name] = relation
 
-    def _scan_keyword(self, before: str, word: str, after: str) -> None:
+    def _keyword(self, before: str, word: str, after: str) -> None:
         """If `word` is a keyword, note whether tables follow it and whether they are written."""
         level = self._levels[-1]
         if word in ("SELECT", "PERFORM"):

@@ -60,7 +60,6 @@ def _loss(names: Names, source: Source) -> str:
         if is_filtered and isinstance(tree, exp.Query) and source.cte.find(exp.Lock):
             return f"on several shards, the WITH query {source.alias} would lock too few rows"
         for lock, locked in locked_sources(names):
-            # sqlglot sets `wait` only for SKIP LOCKED and NOWAIT.
             if (
                 locked is source
                 and lock.args.get("wait") is not None
@@ -83,15 +82,11 @@ def source_span(source: Source) -> Span:
 
 def replace_source(names: Names, editor: Editor, source: Source, query: str) -> None:
     """Replace a FROM item with the derived table `query`, under the same alias."""
-    column_aliases = [
+    renamed = [
         each for alias in clauses(source.node, "alias") for each in clauses(alias, "columns")
     ]
     quote = names.context.quote
-    columns = (
-        f"({', '.join(quote(names.name(each)) for each in column_aliases)})"
-        if column_aliases
-        else ""
-    )
+    columns = f"({', '.join(quote(names.name(each)) for each in renamed)})" if renamed else ""
     editor.edits[source_span(source)] = f"({query}) AS {quote(source.alias)}{columns} "
     # A derived table has no row type of its own, on which an expression may rely.
     keep_row_type(names, editor, source)
@@ -136,18 +131,17 @@ def _inline_ctes(names: Names, editor: Editor) -> bool:
     bodies = [each for each in tokens if each.kind == "group"]
     if len(bodies) != len(ctes) or find(tokens, "SEARCH", "CYCLE") < len(tokens):
         return False
-    trial_editor = Editor(names.text)
+    trial = Editor(names.text)
     for index, (cte, body) in enumerate(zip(ctes, bodies, strict=True)):
         uses = [each for each in names.sources if each.cte is cte]
         is_recursive = any(is_within(use.node, each) for use in uses for each in ctes[: index + 1])
-        # Each copy of a query with LIMIT or a window could choose other rows among equal ones.
         is_arbitrary = cte.find(exp.Limit, exp.Fetch, exp.Window) and len(uses) > 1
-        query = trial_editor.between(start + body.start + 1, start + body.end - 1)
+        query = trial.between(start + body.start + 1, start + body.end - 1)
         if is_recursive or is_arbitrary or names.is_volatile(cte) or cte.find(exp.DML):
             return False
         if len(query) * len(uses) > ADDED_CHARS_MAX // 10:
             return False
         for use in uses:
-            replace_source(names, trial_editor, use, query)
-    editor.edits |= trial_editor.edits | {(start, end): ""}
+            replace_source(names, trial, use, query)
+    editor.edits |= trial.edits | {(start, end): ""}
     return True

@@ -124,15 +124,14 @@ class Names:
         return name_key(one, self.engine) == name_key(other, self.engine)
 
     def sql_of(self, reference: Reference) -> str:
-        source, column = reference
-        return ".".join(map(self.context.quote, filter(None, (source.alias, column))))
+        return ".".join(map(self.context.quote, filter(None, (reference[0].alias, reference[1]))))
 
     def scope(self, node: Node) -> Scope:
         """Return the scope of a SELECT, UPDATE or DELETE, which is built on first use."""
         if id(node) not in self._scopes:
             self._scopes[id(node)] = scope = Scope(node)
             for item in clauses(node, "this", "using", "from_"):
-                self._add_source(scope, item.this if isinstance(item, exp.From) else item, None)
+                self._add(scope, item.this if isinstance(item, exp.From) else item, None)
             self._add_joins(scope, node)
             for index, source in enumerate(scope.sources):
                 later = (each.side in ("RIGHT", "FULL") for each in scope.sources[index + 1 :])
@@ -151,13 +150,13 @@ class Names:
                 )
             # `a JOIN b JOIN c ON x ON y` is nested, although it has no parentheses.
             scope.is_irregular |= bool(join.this.args.get("joins"))
-            self._add_source(scope, join.this, join)
+            self._add(scope, join.this, join)
 
-    def _add_source(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
+    def _add(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
         """Add a FROM item and the joins that hang from it. `join` is the join that brings it in."""
         if _is_nested_join(node):
             scope.is_irregular |= bool(scope.sources or node.alias)
-            self._add_source(scope, node.this, join)
+            self._add(scope, node.this, join)
         else:
             source = self._source(node, join)
             if join and join.method:
@@ -175,7 +174,7 @@ class Names:
         """Describe a FROM item, which is a CTE, a stored table, a subquery or a function."""
         alias = node.args.get("alias")
         source = Source(node, self.name(alias), join)
-        column_aliases = clauses(alias, "columns") if alias else []
+        renamed = clauses(alias, "columns") if alias else []
         if isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier):
             schema = self.name(node.args.get("db"))
             name = self.name(node.this)
@@ -183,7 +182,7 @@ class Names:
             if not schema and (cte := self._cte(node, name)):
                 source.cte = cte
                 source.query = cte.this
-                column_aliases = column_aliases or clauses(cte.args["alias"], "columns")
+                renamed = renamed or clauses(cte.args["alias"], "columns")
             else:
                 source.relation = self.context.catalog.find(schema, name)
                 source.table = self.context.table_of(source.relation)
@@ -198,7 +197,7 @@ class Names:
         elif source.query and (outputs := self.outputs(source.query)):
             source.columns = [each.name for each in outputs]
         if source.columns:
-            source.columns[: len(column_aliases)] = map(self.name, column_aliases)
+            source.columns[: len(renamed)] = map(self.name, renamed)
         return source
 
     def _cte(self, table: Node, name: str) -> exp.CTE | None:
@@ -235,20 +234,16 @@ class Names:
             if isinstance(item, exp.Dot) and item.is_star:  # The fields of a record: (value).*
                 return None
             if not is_star(item):
-                reference = self._resolve_in_scope(scope, unwrapped(item))
+                reference = self._in_scope(scope, unwrapped(item))
                 columns.append(Output(self._output_name(item, reference), item, reference))
-            elif references := self._expand_star(scope, self.name(item.args.get("table"))):
-                columns += [Output(name, None, (source, name)) for source, name in references]
+            elif references := self._expand(scope, self.name(item.args.get("table"))):
+                columns += [Output(each[1], None, each) for each in references]
             else:
                 return None
         return columns
 
-    def _expand_star(self, scope: Scope, qualifier: str) -> list[Reference] | None:
-        """Return the columns of `*` or `qualifier.*` in the engine's order.
-
-        Returns None if a source's columns are unknown, unnamed or repeated, or if the joins leave
-        their order in doubt.
-        """
+    def _expand(self, scope: Scope, qualifier: str) -> list[Reference] | None:
+        """Return the columns of `*` or `qualifier.*` in the engine's order, or None if in doubt."""
         columns: list[Reference] = []
         for source in scope.sources:
             if qualifier and not self.same(qualifier, source.alias):
@@ -308,18 +303,16 @@ class Names:
         owner = node.find_ancestor(*SCOPES, exp.SetOperation)
         while isinstance(owner, SCOPES):
             scope = self.scope(owner)
-            are_sources_invisible = any(
-                is_within(node, each) for each in clauses(owner, "with_")
-            ) or any(
+            is_hidden = any(is_within(node, each) for each in clauses(owner, "with_")) or any(
                 isinstance(each.node, exp.Subquery) and is_within(node, each.node.this)
                 for each in scope.sources
             )
-            if not are_sources_invisible and self._candidates(scope, node):
-                return self._resolve_in_scope(scope, node) or self._resolve_by_star(owner, node)
+            if not is_hidden and self._candidates(scope, node):
+                return self._in_scope(scope, node) or self._in_star(owner, node)
             owner = owner.find_ancestor(*SCOPES)
         return None
 
-    def _resolve_by_star(self, select: Node, column: exp.Column) -> Reference | None:
+    def _in_star(self, select: Node, column: exp.Column) -> Reference | None:
         """Resolve an ambiguous name by the outputs, as in `SELECT a.* FROM a, b ORDER BY id`."""
         parts = clauses(select, "distinct", "group", "having", "order")
         if not any(is_within(column, each) for each in parts):
@@ -341,7 +334,7 @@ class Names:
         matches = [match for each in scope.sources if (match := self.column_in(each, name))]
         return matches or [(each, name) for each in scope.sources if each.columns is None]
 
-    def _resolve_in_scope(self, scope: Scope, node: Node) -> Reference | None:
+    def _in_scope(self, scope: Scope, node: Node) -> Reference | None:
         """Resolve a name within one scope (step 3). Return None if it is absent or ambiguous."""
         candidates = self._candidates(scope, node) if isinstance(node, exp.Column) else []
         for source, name in candidates[1:]:

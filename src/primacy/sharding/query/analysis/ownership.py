@@ -23,7 +23,7 @@ class ShardStatement:
     def __init__(self, text: str) -> None:
         self.text = text
         self._filtered: dict[str, tuple[dict[str, str], str]] = {}
-        """By shard, a pair of its lists of hidden keys and the text that was written for them."""
+        """By shard, the rewritten text, after the key lists for which it was written."""
 
     def requests(self, run: Run, shards: list[str]) -> list[Request]:
         return [run.request(shard, self._text_for(run.context, shard)) for shard in shards]
@@ -48,7 +48,7 @@ def _filter_scope(names: Names, editor: Editor, scope: Scope, shard: str) -> Non
     """
     filters = []
     for source in scope.sources:
-        if not (condition := _ownership_condition(names, source, shard)):
+        if not (condition := _owned(names, source, shard)):
             continue
         on = source.join and source.join.args.get("on")
         if not source.is_nullable or source.node is scope.node.this:
@@ -68,22 +68,15 @@ def _filter_scope(names: Names, editor: Editor, scope: Scope, shard: str) -> Non
         editor.replace(last, f"{editor.of(last)} WHERE {' AND '.join(filters)} ")
 
 
-def _ownership_condition(names: Names, source: Source, shard: str) -> str:
+def _owned(names: Names, source: Source, shard: str) -> str:
     """Return the condition that the shard owns a row of the table, or "" if it hides none."""
     table = source.table
-    if table is None or not (key_list := names.context.map.hidden_keys(shard, table)):
+    if table is None or not (keys := names.context.map.hidden_keys(shard, table)):
         return ""
-    # The FROM clause may have renamed the shard key, as in `t AS x (a, b)`.
     stored = ((name, names.stored_column((source, name))) for name in source.columns or ())
     key = names.sql_of(
-        (
-            source,
-            next(
-                (alias for alias, column in stored if column and column.name == table.key),
-                table.key,
-            ),
-        )
+        (source, next((n for n, c in stored if c and c.name == table.key), table.key))
     )
     if names.engine == "postgresql":
-        return f"NOT EXISTS (SELECT FROM {key_list} _hidden WHERE _hidden.k = {key})"
-    return f"{key} NOT IN (SELECT k FROM {key_list})"
+        return f"NOT EXISTS (SELECT FROM {keys} _hidden WHERE _hidden.k = {key})"
+    return f"{key} NOT IN (SELECT k FROM {keys})"

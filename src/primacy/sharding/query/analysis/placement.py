@@ -55,10 +55,10 @@ class Placement:
         self._follows: dict[Source, set[Source]] = defaultdict(set)
         self._own: dict[Source, list[Restriction]] = defaultdict(list)
         """By table, its own restrictions, without those that it inherits from its leaders."""
-        self._analysed_scopes: set[Scope] = set()
+        self._linked: set[Scope] = set()
         """The scopes whose conditions have been entered in `_follows` and `_own`."""
         self._partitioned: dict[int, bool] = {}
-        self._analyse_scopes(names.tree)
+        self._link_within(names.tree)
         self._restrictions = {
             source: [
                 restriction for each in self._leaders(source) for restriction in self._own[each]
@@ -92,8 +92,11 @@ class Placement:
         tables = self.unrestricted(values)
         hints = []
         # If only some of the sharded tables are unrestricted, the join lacks their keys.
-        sharded_count = sum(bool(each.table and each.table.is_sharded) for each in self.tables)
-        if 0 < len(tables) < sharded_count:
+        if (
+            0
+            < len(tables)
+            < sum(bool(each.table and each.table.is_sharded) for each in self.tables)
+        ):
             keys = " and ".join(sorted({f"{each.name}.{each.key}" for each in tables}))
             hints.append(f"Add {keys} to the join's condition, or compare it with the same value.")
         elif tables:
@@ -115,14 +118,10 @@ class Placement:
 
         A *marker* is the placeholder that stands for a parameter in the parsed text.
         """
-        restrictions_by_table = list(self._restrictions.values())
-        for each in restrictions_by_table[0] if restrictions_by_table else ():
+        lists = list(self._restrictions.values())
+        for each in lists[0] if lists else ():
             is_parameter = isinstance(each, Equal) and each.key.marker and not each.is_list
-            if (
-                is_parameter
-                and isinstance(each, Equal)
-                and all(each in other for other in restrictions_by_table)
-            ):
+            if is_parameter and isinstance(each, Equal) and all(each in other for other in lists):
                 return each.table, each.key.marker
         return None
 
@@ -154,33 +153,31 @@ class Placement:
         later = [] if scope.is_irregular else scope.sources[scope.sources.index(source) :]
         return [each for each in later if each.side in ("", "LEFT" if each is source else "RIGHT")]
 
-    def _analyse_scopes(self, node: Node) -> None:
+    def _link_within(self, node: Node) -> None:
         """Analyse the conditions of each scope within `node` that has not been analysed yet."""
         for scope in reversed(self.names.scopes):
-            if scope not in self._analysed_scopes and is_within(scope.node, node):
-                self._analysed_scopes.add(scope)
+            if scope not in self._linked and is_within(scope.node, node):
+                self._linked.add(scope)
                 for source in scope.sources:
-                    self._analyse_source(scope, source)
-                self._analyse_in_subqueries(scope)
+                    self._link(scope, source)
+                self._link_membership(scope)
 
-    def _analyse_source(self, scope: Scope, source: Source) -> None:
+    def _link(self, scope: Scope, source: Source) -> None:
         """Record which tables `source` follows, and the restrictions on its key."""
         conditions = [condition for condition, _ in self.conditions(scope, source)]
         pairs = self._equalities(scope, conditions, self._filtering_joins(scope, source))
-        for column, other_column in pairs:
-            if column[0] is source:
-                self._record_following(column, other_column)
+        for ours, theirs in pairs:
+            if ours[0] is source:
+                self._follow(ours, theirs)
         for name in source.columns or ():
-            if (stored_table := self.key_of((source, name))) and stored_table.table:
-                finder = KeyConditions(
-                    self.names, stored_table.table, partial(self._denotes, (source, name))
-                )
-                self._own[stored_table] += finder.restrictions(conditions)
+            if (base := self.key_of((source, name))) and base.table:
+                finder = KeyConditions(self.names, base.table, partial(self._is, (source, name)))
+                self._own[base] += finder.restrictions(conditions)
 
-    def _denotes(self, reference: Reference, node: Node) -> bool:
+    def _is(self, reference: Reference, node: Node) -> bool:
         return self.names.resolve(node) == reference
 
-    def _analyse_in_subqueries(self, scope: Scope) -> None:
+    def _link_membership(self, scope: Scope) -> None:
         """In `key IN (SELECT key ...)`, the inner table follows the outer one."""
         for node in own_nodes(*clauses(scope.node, "where")):
             if isinstance(node, exp.In) and (query := node.args.get("query")):
@@ -190,18 +187,18 @@ class Placement:
                 outputs = self.names.outputs(query)
                 inner = outputs[0].reference if outputs else None
                 if self._is_key(outer) and self._is_key(inner) and self.is_partitioned(query.this):
-                    self._record_following(inner, outer)
+                    self._follow(inner, outer)
 
-    def _record_following(self, follower: Reference | None, leader: Reference | None) -> None:
-        if pair := self._colocated(follower, leader):
+    def _follow(self, ours: Reference | None, theirs: Reference | None) -> None:
+        if pair := self._colocated(ours, theirs):
             self._follows[pair[0]].add(pair[1])
 
     def _colocated(
-        self, column: Reference | None, other_column: Reference | None
+        self, ours: Reference | None, theirs: Reference | None
     ) -> tuple[Source, Source] | None:
         """Return the stored tables if both columns are shard keys of co-located tables."""
-        one = self.key_of(column)
-        other = self.key_of(other_column)
+        one = self.key_of(ours)
+        other = self.key_of(theirs)
         if one and other and one.table and other.table and one.table.is_colocated_with(other.table):
             return one, other
         return None
@@ -259,9 +256,7 @@ class Placement:
         """Whether rows that agree in these expressions are on the same shard."""
         sources = self.names.scope(select).sources
         references = filter(None, map(self.names.resolve, terms))
-        return any(
-            source in sources and self._is_key((source, name)) for source, name in references
-        )
+        return any(each[0] in sources and self._is_key(each) for each in references)
 
     def tables_in(self, *nodes: Node) -> list[Source]:
         """The sharded and unsharded tables that the nodes read, also through CTEs."""
@@ -308,30 +303,26 @@ class Placement:
         shard would report those that have no match there. Subqueries must need only the current
         row's shard.
         """
-        self._analyse_scopes(scope.node)
-        spread_sources: list[Source] = []
+        self._link_within(scope.node)
+        spread: list[Source] = []
         for index, source in enumerate(scope.sources):
             is_complete = (
-                self.is_local(source.query, spread_sources)
-                if source.query
-                else not source.is_partial
+                self.is_local(source.query, spread) if source.query else not source.is_partial
             )
             if is_complete and (isinstance(source.node, exp.Lateral) or not self.tables_of(source)):
-                if spread_sources and source.side in ("RIGHT", "FULL"):
+                if spread and source.side in ("RIGHT", "FULL"):
                     return False
                 continue
             if source.cte or (source.query and not self.is_partitioned(source.query)):
                 return False
-            # An outer join must equate the keys. The first spread source has nothing to equate them
-            # with, so it must be the side that the join preserves.
             if source.side and not (
-                self._joins_by_key(scope, index) if spread_sources else source.side == "RIGHT"
+                self._joins_by_key(scope, index) if spread else source.side == "RIGHT"
             ):
                 return False
-            spread_sources.append(source)
+            spread.append(source)
         return (
             not scope.is_irregular
-            and self._are_connected(scope, spread_sources)
+            and self._are_connected(scope, spread)
             and self.are_local(scope, "this", "using", "from_", "joins", "where")
         )
 
@@ -341,26 +332,22 @@ class Placement:
         conditions = conjuncts(source.join and source.join.args.get("on"))
         pairs = self._equalities(scope, conditions, [source])
         return any(
-            left is source and right in scope.sources[:index] for (left, _), (right, _) in pairs
+            ours[0] is source and theirs[0] in scope.sources[:index] for ours, theirs in pairs
         )
 
-    def _are_connected(self, scope: Scope, spread_sources: list[Source]) -> bool:
+    def _are_connected(self, scope: Scope, spread: list[Source]) -> bool:
         """Whether equal keys tie all the sources together."""
-        if len(spread_sources) < 2:
-            return bool(spread_sources)
+        if len(spread) < 2:
+            return bool(spread)
         if any(each.side in ("RIGHT", "FULL") for each in scope.sources):
-            return all(
-                self._joins_by_key(scope, scope.sources.index(each)) for each in spread_sources[1:]
-            )
-        inner = [each for each in spread_sources if not each.side]
+            return all(self._joins_by_key(scope, scope.sources.index(each)) for each in spread[1:])
+        inner = [each for each in spread if not each.side]
         conditions = [condition for condition, _ in self.conditions(scope, inner[0])]
         pairs = self._equalities(scope, conditions, inner)
         reached = {inner[0]}
         # Each round reaches at least one more table, if any can be reached.
         for _ in inner:
-            reached |= {
-                right for (left, _), (right, _) in pairs if left in reached and right in inner
-            }
+            reached |= {b[0] for a, b in pairs if a[0] in reached and b[0] in inner}
         return len(reached) == len(inner)
 
     def group_terms(self, select: Node) -> list[Node] | None:
@@ -397,8 +384,8 @@ class Placement:
             for inner in part.find_all(exp.Select):
                 for call in self.names.aggregates(*inner.iter_expressions()):
                     # It belongs to the innermost query, outside itself, whose columns it uses.
-                    references = filter(None, map(self.names.resolve, call.find_all(exp.Column)))
-                    used = [source for source, _ in references if not is_within(source.node, call)]
+                    references = map(self.names.resolve, call.find_all(exp.Column))
+                    used = [r[0] for r in references if r and not is_within(r[0].node, call)]
                     is_inner = any(is_within(each.node, part) for each in used)
                     if not is_inner and any(each in sources for each in used):
                         return True
@@ -417,11 +404,9 @@ class Placement:
             is_window = isinstance(node, exp.Window) and not node.args.get("alias")
             if is_window and not self.includes_key(select, clauses(node, "partition_by")):
                 return False
-        distinct_on = [
-            each for distinct in clauses(select, "distinct") for each in clauses(distinct, "on")
-        ]
-        return not distinct_on or self.includes_key(
-            select, [self.names.alias_target(each) or each for each in distinct_on[0].expressions]
+        on = [each for distinct in clauses(select, "distinct") for each in clauses(distinct, "on")]
+        return not on or self.includes_key(
+            select, [self.names.alias_target(each) or each for each in on[0].expressions]
         )
 
     def has_duplicates_across_shards(self, select: Node) -> bool:

@@ -34,9 +34,5 @@ def side_reads_of(
     bodies = [catalog.routines[n] for n in calls(code, context.engine) & catalog.routines.keys()]
     indirect = [each for body in bodies for each in reach(catalog, body).reads.values()]
     tables = {table.name: table for table in map(context.table_of, [*relations, *indirect])}
-    distributed = [table for _, table in sorted(tables.items()) if table.scheme != "unsharded"]
-    return (
-        SideReads(distributed, are_named_by_write=is_write and not indirect)
-        if distributed
-        else None
-    )
+    spread = [table for _, table in sorted(tables.items()) if table.scheme != "unsharded"]
+    return SideReads(spread, are_named_by_write=is_write and not indirect) if spread else None

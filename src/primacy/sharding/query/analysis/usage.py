@@ -61,9 +61,7 @@ def is_only_counted(query: Node) -> bool:
     if outer is None or not isinstance(_outermost(query).parent, exp.From):
         return False
     items = map(unwrapped, outer.expressions)
-    return all(
-        function_name(item) == "count" and not isinstance(item, exp.Window) for item in items
-    )
+    return all(function_name(e) == "count" and not isinstance(e, exp.Window) for e in items)
 
 
 def starts_recursion(names: Names, select: Node) -> bool:

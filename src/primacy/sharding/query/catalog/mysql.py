@@ -92,7 +92,7 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
     catalog.aggregates = set(_AGGREGATES.split())
     catalog.volatile = set(_VOLATILE.split())
     columns = list(fetch(_COLUMNS))
-    tables = {table for _schema, table, *_ in columns}
+    tables = {row[1] for row in columns}
     if ROUTINES_TABLE in tables:
         catalog.declare(fetch(f"SELECT * FROM {ROUTINES_TABLE}"))
     _add_columns(catalog, columns)
@@ -118,16 +118,14 @@ def _add_checks(catalog: Catalog, fetch: Fetch) -> None:
     query = _CHECKS.format(_TABLE_OF_COLUMN_CHECK if catalog.engine == "mariadb" else "NULL")
     for name, clause, table in fetch(query):
         catalog.definitions[f"check {name}"] = clause
-        if (
-            json_check := re.match(r"json_valid\(`(.+?)`\)", clause)
-        ) and table in catalog.relations:
-            catalog.relations[table].json_columns.add(json_check[1])
+        if (found := re.match(r"json_valid\(`(.+?)`\)", clause)) and table in catalog.relations:
+            catalog.relations[table].json_columns.add(found[1])
 
 
 def without_guard(code: str) -> str:
     """A routine's body as its author wrote it. See `primacy.sharding.guards.mysql`."""
-    guarded = re.fullmatch(rf"{GUARD_LABEL}: BEGIN SIGNAL [^;]*; (.*)\n; END", code, re.DOTALL)
-    return guarded[1] if guarded else code
+    found = re.fullmatch(rf"{GUARD_LABEL}: BEGIN SIGNAL [^;]*; (.*)\n; END", code, re.DOTALL)
+    return found[1] if found else code
 
 
 def _add_trigger(catalog: Catalog, table: str, name: str, code: str | None) -> None:
@@ -164,11 +162,9 @@ def _add_routines(catalog: Catalog, fetch: Fetch) -> None:
             catalog.volatile.add(name)
     if catalog.routines:
         rows = list(fetch(_PARAMETERS))
-        catalog.assigning = {name for name, _, _, mode in rows if "OUT" in (mode or "")}
+        catalog.assigning = {row[0] for row in rows if "OUT" in (row[3] or "")}
         for (name, _), group in groupby(rows, key=lambda row: row[:2]):
-            catalog.parameters.setdefault(name, []).append(
-                [parameter for _, _, parameter, _ in group]
-            )
+            catalog.parameters.setdefault(name, []).append([row[2] for row in group])
 
 
 def _add_columns(catalog: Catalog, rows: list[Sequence[Any]]) -> None:
@@ -196,8 +192,8 @@ def _add_columns(catalog: Catalog, rows: list[Sequence[Any]]) -> None:
         )
         if "invisible" in extra:
             relation.invisible.add(name)
-        if on_update := re.search(r"on update ([\w()]+)", extra):
-            relation.on_update[name] = on_update[1]
+        if found := re.search(r"on update ([\w()]+)", extra):
+            relation.on_update[name] = found[1]
     for each in catalog.relations.values():
         catalog.definitions[f"table {each.name}"] = repr(each.columns)
 
@@ -220,25 +216,26 @@ def _add_keys(catalog: Catalog, fetch: Fetch) -> None:
             if name == "PRIMARY":
                 relation.primary_key = tuple(column for column, _ in parts)
             if not allows_duplicates:
-                whole_columns = tuple(column for column, prefix in parts if column and not prefix)
-                relation.unique_keys.append(UniqueKey(name, whole_columns))
+                whole = tuple(column for column, prefix in parts if column and not prefix)
+                relation.unique_keys.append(UniqueKey(name, whole))
 
 
 def _add_foreign_keys(catalog: Catalog, fetch: Fetch) -> None:
-    actions = {(table, name): rules for table, name, *rules in fetch(_REFERENTIAL_ACTIONS)}
+    actions = {(row[0], row[1]): row[2:] for row in fetch(_REFERENTIAL_ACTIONS)}
     rows = fetch(_FOREIGN_KEYS) if actions else ()
     for (table, name, parent), group in groupby(rows, key=lambda row: row[:3]):
         if (relation := catalog.relations.get(table)) and (table, name) in actions:
             on_update, on_delete = actions[table, name]
             columns, parent_columns = zip(*(row[3:] for row in group), strict=True)
-            # Whether a change of the parent can update this table's rows.
+            # Whether a change of the parent can update this table's rows. The key's last field also
+            # counts deleting them.
             changes_child = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
             key = ForeignKey(
                 columns,
                 parent,
                 parent_columns,
                 changes_child,
-                has_action=changes_child or on_delete == "CASCADE",
+                changes_child or on_delete == "CASCADE",
             )
             relation.foreign_keys.append(key)
             catalog.definitions[f"constraint {table}.{name}"] = repr((key, on_update, on_delete))

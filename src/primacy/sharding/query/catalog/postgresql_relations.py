@@ -218,7 +218,6 @@ def add_relations(catalog: Catalog, fetch: Fetch) -> None:
     if (names, stamps) != (reading.names, reading.stamps):
         entries = _updated(fetch, reading, names, stamps)
         reading = _Reading(names, stamps, entries, _assembled(entries))
-    # Move it to the end, so that the least recently used readings are dropped first.
     _remembered.pop(point_of_view, None)
     _remembered[point_of_view] = reading
     for oldest in list(_remembered)[:-REMEMBERED_SCHEMAS_MAX]:
@@ -255,13 +254,13 @@ def _dependent_relations(fetch: Fetch, objects: set[int]) -> set[int]:
     reached = set[int]()
     while objects:
         reached |= objects
-        objects = {oid for (oid,) in _fetch_for_oids(fetch, objects)(_DEPENDENTS)} - reached
-    return reached | {oid for (oid,) in _fetch_for_oids(fetch, reached)(_OWNERS)}
+        objects = {oid for (oid,) in _restricted(fetch, objects)(_DEPENDENTS)} - reached
+    return reached | {oid for (oid,) in _restricted(fetch, reached)(_OWNERS)}
 
 
 def _read_again(fetch: Fetch, entries: dict[int, _Entry], oids: set[int]) -> None:
     """Replace the entries of these relations, and remove those of dropped ones."""
-    rows = list(_fetch_for_oids(fetch, oids)(f"{_RELATIONS} AND c.oid = ANY (%s)")) if oids else []
+    rows = list(_restricted(fetch, oids)(f"{_RELATIONS} AND c.oid = ANY (%s)")) if oids else []
     for oid in oids:
         entries.pop(oid, None)
     for oid, kind, schema, name, is_visible, label, *_ in rows:
@@ -270,22 +269,22 @@ def _read_again(fetch: Fetch, entries: dict[int, _Entry], oids: set[int]) -> Non
         entries[oid] = _Entry(_Name(schema, name, is_visible), relation, is_table)
         if label is not None and not is_internal(name):
             entries[oid].definitions[f"relation {label}"] = kind
-    table_names = {oid: each.relation.name for oid, each in entries.items() if each.is_table}
+    names = {oid: each.relation.name for oid, each in entries.items() if each.is_table}
     for oid, *_, root, parents, is_of_extension, has_row_security, view_owner in rows:
         relation = entries[oid].relation
-        relation.parent = table_names.get(root, "")
-        relation.inherits = [table_names[each] for each in parents or () if each in table_names]
+        relation.parent = names.get(root, "")
+        relation.inherits = [names[each] for each in parents or () if each in names]
         relation.is_of_extension = is_of_extension
         relation.has_row_security = has_row_security
         relation.view_owner = view_owner
     # Composite types, materialized views and foreign tables: only their renames matter.
-    if composites := [oid for oid, kind, *_ in rows if kind in "cmf"]:
-        for oid, number, name, *_ in _fetch_for_oids(fetch, composites)(_COLUMNS):
+    if composites := [row[0] for row in rows if row[1] in "cmf"]:
+        for oid, number, name, *_ in _restricted(fetch, composites)(_COLUMNS):
             entries[oid].column_names[number] = name
-    if tables := {oid: entries[oid] for oid, *_ in rows if oid in table_names}:
-        restricted = _fetch_for_oids(fetch, tables)
+    if tables := {row[0]: entries[row[0]] for row in rows if row[0] in names}:
+        restricted = _restricted(fetch, tables)
         _add_columns(restricted, tables)
-        _add_constraints(restricted, tables, table_names)
+        _add_constraints(restricted, tables, names)
         _add_code(restricted, tables)
 
 
@@ -300,7 +299,7 @@ def _assembled(entries: dict[int, _Entry]) -> Catalog:
     return catalog
 
 
-def _fetch_for_oids(fetch: Fetch, oids: Collection[int]) -> Fetch:
+def _restricted(fetch: Fetch, oids: Collection[int]) -> Fetch:
     """Return a `fetch` that replaces each %s in a query with an array of these OIDs."""
     array = f"'{{{','.join(map(str, oids))}}}'::pg_catalog.oid[]"
     return lambda sql: fetch(qualified(sql).replace("%s", array))
@@ -336,24 +335,16 @@ def _add_constraints(fetch: Fetch, entries: dict[int, _Entry], names: dict[int, 
             relation.primary_key = tuple(columns)
         if is_unique:
             relation.unique_keys.append(UniqueKey(name, tuple(columns)))
-    for (
-        oid,
-        name,
-        definition,
-        parent,
-        referring,
-        referenced,
-        changes_child,
-        cascades_delete,
-    ) in fetch(_CONSTRAINTS):
+    for oid, name, definition, parent, referring, referenced, changes, cascades in fetch(
+        _CONSTRAINTS
+    ):
         relation = entries[oid].relation
         entries[oid].definitions[f"constraint {relation.name}.{name}"] = definition
-        # `parent` is 0 for a CHECK.
+        # `parent` is 0 for a CHECK. `changes` says that an action can assign to the referring
+        # columns, and `cascades` means ON DELETE CASCADE.
         if parent in names:
             columns = tuple(referring), names[parent], tuple(referenced)
-            relation.foreign_keys.append(
-                ForeignKey(*columns, changes_child, changes_child or cascades_delete)
-            )
+            relation.foreign_keys.append(ForeignKey(*columns, changes, changes or cascades))
         elif not parent:
             relation.expressions += f"{definition};"
 

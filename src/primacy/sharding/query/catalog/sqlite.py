@@ -50,12 +50,12 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
     """
     everything = list(fetch(_OBJECTS))
     objects = [
-        (kind, name, table, sql)
-        for kind, name, table, sql in everything
-        if not (is_internal(name) or is_internal(table) or name.startswith("sqlite_"))
+        row
+        for row in everything
+        if not (is_internal(row[1]) or is_internal(row[2]) or row[1].startswith("sqlite_"))
     ]
     catalog.definitions = {f"{kind} {name}": sql for kind, name, _, sql in objects}
-    if any(name == ROUTINES_TABLE for _, name, _, _ in everything):
+    if any(row[1] == ROUTINES_TABLE for row in everything):
         catalog.declare(fetch(f"SELECT * FROM {ROUTINES_TABLE}"))
     _add_functions(catalog, fetch)
     statements: dict[str, list[str]] = {}
@@ -81,8 +81,9 @@ def _described(database: apsw.Connection, name: str, statements: dict[str, list[
     `statements` has, by table name, the statements that create the table and its indexes.
     """
     definition = statements[name]
-    # FTS4 may take its columns from its content table, which is therefore created first.
-    if content := _EXTERNAL_CONTENT.match(definition[0]):
+    if content := _EXTERNAL_CONTENT.match(
+        definition[0]
+    ):  # FTS4 may take its columns from that table.
         source = content[1].strip("'\"").lower()
         definition = [
             each[0] for other, each in statements.items() if other.lower() == source
@@ -120,7 +121,7 @@ def open_embedded(catalog: Catalog) -> apsw.Connection:
     database = apsw.Connection(":memory:")
     register_functions(database)
 
-    def refusing_function(name: str) -> Any:
+    def missing(name: str) -> Any:
         def fail(*_: object) -> None:
             raise refused(
                 f"{name} exists only on the servers and cannot combine rows of several shards"
@@ -128,12 +129,10 @@ def open_embedded(catalog: Catalog) -> apsw.Connection:
 
         return fail
 
-    available = {row[0] for row in database.execute("PRAGMA function_list")}
-    for name in catalog.routines.keys() - available:
-        database.create_scalar_function(name, refusing_function(name), deterministic=True)
-    database.collation_needed(
-        lambda opened, name: opened.create_collation(name, refusing_function(name))
-    )
+    known = {row[0] for row in database.execute("PRAGMA function_list")}
+    for name in catalog.routines.keys() - known:
+        database.create_scalar_function(name, missing(name), deterministic=True)
+    database.collation_needed(lambda opened, name: opened.create_collation(name, missing(name)))
     return database
 
 
@@ -177,7 +176,7 @@ def _table(database: apsw.Connection, name: str) -> Relation:
     primary_key = tuple(row[1] for row in sorted(columns, key=lambda row: row[5]) if row[5])
     relation = Relation(name, primary_key=primary_key)
     # Only an INTEGER PRIMARY KEY has no index of its own.
-    is_rowid = bool(primary_key) and all(origin != "pk" for _, _, _, origin, _ in indexes)
+    is_rowid = bool(primary_key) and all(row[3] != "pk" for row in indexes)
     # `hidden` is 1 for a virtual table's hidden column, and 2 or 3 for a generated one.
     for _, column, declared, is_required, default, key_position, hidden in columns:
         collation = database.column_metadata("main", name, column)[1].upper()
@@ -187,10 +186,10 @@ def _table(database: apsw.Connection, name: str) -> Relation:
                 column,
                 declared,
                 collation,
-                is_nullable=not (is_required or is_auto),
-                default=default,
-                is_generated=hidden > 1,
-                is_auto=is_auto,
+                not (is_required or is_auto),
+                default,
+                hidden > 1,
+                is_auto,
             )
         )
         if hidden == 1:
@@ -201,11 +200,8 @@ def _table(database: apsw.Connection, name: str) -> Relation:
     comparable = {(c.name, each) for c in relation.columns for each in (c.collation, "BINARY")}
     for _, index, is_unique, origin, _ in indexes:
         if is_unique:
-            parts = [
-                (column, collation.upper())
-                for _, _, column, _, collation, is_key in pragma("index_xinfo", index)
-                if is_key
-            ]
+            # The name and collation of each key column of the index.
+            parts = [(row[2], row[4].upper()) for row in pragma("index_xinfo", index) if row[5]]
             label = {"pk": "PRIMARY KEY", "u": "UNIQUE"}.get(origin, index)
             relation.unique_keys.append(
                 UniqueKey(label, tuple(p[0] for p in parts if p in comparable))
@@ -214,17 +210,12 @@ def _table(database: apsw.Connection, name: str) -> Relation:
         _, _, parent, child_columns, parent_columns, on_update, on_delete, _ = zip(
             *group, strict=True
         )
-        changes_child = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith(
-            "SET"
-        )
-        has_action = changes_child or on_delete[0] == "CASCADE"
+        # Whether an action can update a child row. A cascading delete only removes it.
+        changes = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith("SET")
+        has_action = changes or on_delete[0] == "CASCADE"
         relation.foreign_keys.append(
             ForeignKey(
-                child_columns,
-                parent[0],
-                tuple(filter(None, parent_columns)),
-                changes_child,
-                has_action,
+                child_columns, parent[0], tuple(filter(None, parent_columns)), changes, has_action
             )
         )
     return relation

@@ -119,7 +119,7 @@ class SchemaChanger:
         pending = replace(
             pending, given=given if given != sql else "", timestamp=self._timestamp(sql)
         )
-        with self._with_recorded_settings(pending):
+        with self._as_recorded(pending):
             self._finish(pending, catalogs)
 
     def resume(self, *, again: str | None = None) -> str | None:
@@ -144,7 +144,7 @@ class SchemaChanger:
         if pending.is_transaction:
             self.publish(is_in_doubt=True)
             return pending.sql
-        with self._with_recorded_settings(replace(pending, role="", timestamp="")):
+        with self._as_recorded(replace(pending, role="", timestamp="")):
             catalogs = self._on_each(self._sessions, self._catalog)
             is_undone = self._undo_build(pending, catalogs)
         if is_undone:
@@ -161,7 +161,7 @@ class SchemaChanger:
         elif lacking and not (is_asked_for and self._may_continue(pending, progress, again)):
             raise unfinished(pending, progress, self._engine)
         # An empty record changes no settings, which suffices if there is nothing to run.
-        with self._with_recorded_settings(pending if lacking else Pending("", {})):
+        with self._as_recorded(pending if lacking else Pending("", {})):
             self._finish(pending, lacking)
         return pending.given or pending.sql
 
@@ -174,9 +174,9 @@ class SchemaChanger:
         deletes or converts rows must have been sent again, since clients may have written in the
         meantime.
         """
-        would_affect_later_rows = again is None and moves_rows(pending.sql, self._engine)
+        is_late = again is None and moves_rows(pending.sql, self._engine)
         is_known = "unknown" not in progress.values() or is_idempotent(pending.sql, self._engine)
-        return is_known and not would_affect_later_rows
+        return is_known and not is_late
 
     def _is_asked_for(self, pending: Pending, again: str | None) -> bool:
         """Whether this user has asked for the recorded change, by resuming or by repeating it.
@@ -205,28 +205,25 @@ class SchemaChanger:
         """
         sql = pending.sql
         before = pending.before | {name: fingerprint(each) for name, each in lacking.items()}
-        done_shards = frozenset(self._sessions.keys() - lacking.keys())
-        pending = replace(
-            pending, before=before, rejecting=frozenset(), started=done_shards, done=done_shards
-        )
+        done = frozenset(self._sessions.keys() - lacking.keys())
+        pending = replace(pending, before=before, rejecting=frozenset(), started=done, done=done)
         can_be_undone = is_transactional(sql, self._engine)
-        if can_be_undone and self._engine == "postgresql" and not done_shards:
-            pending = Pending(TRANSACTION, dict.fromkeys(before, ""), started=done_shards)
+        if can_be_undone and self._engine == "postgresql" and not done:
+            pending = Pending(TRANSACTION, dict.fromkeys(before, ""), started=done)
         shard_map = self._record(pending)
-        self.may_have_changed, self._version = bool(done_shards), 0
+        self.may_have_changed, self._version = bool(done), 0
         try:
             if lacking:
-                run = self._in_transactions if can_be_undone else self._on_first_then_others
+                run = self._in_transactions if can_be_undone else self._one_then_all
                 run(sql, shard_map, lacking)
         except PrimacyError as error:
-            is_outcome_known = not isinstance(error, OutcomeUnknown)
-            if is_concurrent_build(sql, self._engine) and is_outcome_known:
+            is_certain = not isinstance(error, OutcomeUnknown)
+            if is_concurrent_build(sql, self._engine) and is_certain:
                 self._undo_failed_build(pending)
                 raise
-            # `self._pending` has the progress that was recorded while the change ran.
             if pending.is_transaction and self._pending.started:
                 raise  # Its commit has begun, so an agent publishes whatever the outcome is.
-            if pending.is_transaction or (is_outcome_known and not self.may_have_changed):
+            if pending.is_transaction or (is_certain and not self.may_have_changed):
                 self._shards.with_store(self._journal.clear)
                 raise
             raise OutcomeUnknown(
@@ -264,7 +261,7 @@ class SchemaChanger:
         return self._shards.with_store(lambda store: self._journal.record(store, pending))
 
     def _note(self, field: str, shards: Iterable[str]) -> None:
-        """Add shards to the record's `started`, `done` or `rejecting`. It needs the lock."""
+        """Add shards to a set of the record. This fails if the lock has been lost."""
         with self._updating:
             members = getattr(self._pending, field) | set(shards)
             self._pending = pending = replace(self._pending, **{field: members})
@@ -279,10 +276,10 @@ class SchemaChanger:
         self._version = shard_map.version if self._pending.is_transaction else 0
         attempt = partial(self._attempt, sql, shard_map, lacking)
         if self._engine == "sqlite":
-            return attempt(self._after_taking_write_locks)
+            return attempt(self._after_taking_writers)
         for _ in range(PARALLEL_ATTEMPTS):
             with suppress(_LocksBusy):
-                return attempt(self._in_parallel_or_give_up)
+                return attempt(self._unless_locked)
         return attempt(self._in_name_order)
 
     def _attempt(
@@ -307,12 +304,12 @@ class SchemaChanger:
             if self._pending.is_transaction:
                 self._shards.commit_schema_change(list(lacking))
 
-    def _after_taking_write_locks(self, sql: str, names: list[str]) -> None:
+    def _after_taking_writers(self, sql: str, names: list[str]) -> None:
         """On SQLite, take each shard's write lock in name order, and then run in parallel."""
         self._in_name_order("SELECT 1", names)
         self._on_each(names, partial(self._execute, sql), keeps_alive=True)
 
-    def _in_parallel_or_give_up(self, sql: str, names: list[str]) -> None:
+    def _unless_locked(self, sql: str, names: list[str]) -> None:
         """Run on all shards in parallel, and raise `_LocksBusy` unless the locks come quickly."""
         for name in names:
             self._sessions[name].lock_timeout_s = PARALLEL_LOCK_WAIT_S
@@ -344,9 +341,7 @@ class SchemaChanger:
                 "Send its statement directly to see the error.",
             )
 
-    def _on_first_then_others(
-        self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]
-    ) -> None:
+    def _one_then_all(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
         """Run a change that cannot be rolled back on one shard, and only then on the others."""
         first, *others = lacking
         renamed = renamed_tables(shard_map, lacking[first], sql)
@@ -355,7 +350,7 @@ class SchemaChanger:
         self.may_have_changed = True
         self._shards.with_store(partial(announce, renamed))
         try:
-            self._on_each([first], partial(self._execute_and_record, sql))
+            self._on_each([first], partial(self._execute_and_note, sql))
             self._check_new_tables(sql, first, shard_map, lacking[first])
         except PrimacyError as error:
             if isinstance(error, Rejected) or first in self._pending.rejecting:
@@ -365,9 +360,9 @@ class SchemaChanger:
                 self._shards.with_store(partial(announce, earlier))
             raise
         self._note("started", others)
-        self._on_each(others, partial(self._execute_and_record, sql))
+        self._on_each(others, partial(self._execute_and_note, sql))
 
-    def _execute_and_record(self, sql: str, shard: str) -> None:
+    def _execute_and_note(self, sql: str, shard: str) -> None:
         try:
             self._execute(sql, shard)
         except PrimacyError as error:
@@ -426,7 +421,7 @@ class SchemaChanger:
         return f"{first.query('SELECT UNIX_TIMESTAMP(NOW(6))')[0][0]:f}"
 
     @contextmanager
-    def _with_recorded_settings(self, pending: Pending) -> Iterator[None]:
+    def _as_recorded(self, pending: Pending) -> Iterator[None]:
         """Give the sessions the settings under which a change was sent, for a block."""
         changes: list[tuple[str, Sequence[object]]] = []
         if pending.timestamp:

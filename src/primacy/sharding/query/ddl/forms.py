@@ -107,17 +107,15 @@ def renames(sql: str, engine: str) -> list[tuple[Name, Name]]:
         if is_rename and (
             words[1].keyword in ("TO", "AS") or len(words) == 2 or words[2].text == "."
         ):
-            new_schema, new_name = _last_name(words, engine)
-            return [((schema, name), (new_schema or schema, new_name))]
+            new = _last_name(words, engine)
+            return [((schema, name), (new[0] or schema, new[1]))]
     return []
 
 
-def _name(tokens: list[Token], index: int, engine: str) -> Name:
-    return qualified_name(tokens, index, engine)[:2]
+def _name(found: list[Token], index: int, engine: str) -> Name:
+    return qualified_name(found, index, engine)[:2]
 
 
-def _last_name(tokens: list[Token], engine: str) -> Name:
+def _last_name(found: list[Token], engine: str) -> Name:
     """Read the `[schema.]name` with which the tokens end."""
-    return _name(
-        tokens, len(tokens) - (3 if tokens[-2:-1] and tokens[-2].text == "." else 1), engine
-    )
+    return _name(found, len(found) - (3 if found[-2:-1] and found[-2].text == "." else 1), engine)

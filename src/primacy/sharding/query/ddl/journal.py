@@ -79,18 +79,16 @@ class Pending(msgspec.Struct, frozen=True):
         - "lacking": it has not started, has refused the statement, or would show the change if it
           had it.
         """
-        changed_shards = {
-            n for n, each in catalogs.items() if fingerprint(each) != self.before.get(n)
-        }
+        changed = {n for n, each in catalogs.items() if fingerprint(each) != self.before.get(n)}
         started = (catalogs.keys() if self.started is None else self.started) - self.rejecting
-        is_visible = bool(changed_shards & started) or shows_in_schema(self.sql, engine)
+        is_visible = bool(changed & started) or shows_in_schema(self.sql, engine)
 
-        def progress_of(shard: str) -> Progress:
-            if shard in self.done or shard in changed_shards & started:
+        def of(shard: str) -> Progress:
+            if shard in self.done or shard in changed & started:
                 return "applied"
             return "unknown" if shard in started and not is_visible else "lacking"
 
-        return {shard: progress_of(shard) for shard in catalogs}
+        return {shard: of(shard) for shard in catalogs}
 
 
 async def read_pending(store: Store) -> Pending | None:
@@ -112,7 +110,6 @@ class Journal:
 
     @classmethod
     async def acquire(cls, store: Store, wait_s: float = WAIT_S) -> "Journal":
-        """Take the schema lock, or raise `Conflict` if it stays taken for `wait_s`."""
         try:
             async with asyncio.timeout(wait_s):
                 while True:

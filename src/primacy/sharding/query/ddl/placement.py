@@ -54,22 +54,16 @@ def after_renames(
     """The declarations that a statement's renames need, on an engine without schemas."""
     # For each new name, the declaration of the table that ends up with it.
     origins: dict[str, Table] = {}
-    for (old_schema, old_name), (new_schema, new_name) in pairs:
-        relation = catalog.find(old_schema, old_name)
-        name = relation.name if relation else old_name
+    for old, new in pairs:
+        relation = catalog.find(*old)
+        name = relation.name if relation else old[1]
         table = origins.pop(name, None) or (relation and declaration(shard_map, name))
         # The new name is qualified, and the catalog has no table under that database.
-        is_elsewhere = new_schema and not any(
-            catalog.find(new_schema, each) for each in catalog.relations
-        )
+        is_elsewhere = new[0] and not any(catalog.find(new[0], each) for each in catalog.relations)
         if table and is_elsewhere and table.scheme != "unsharded":
             raise refused(f"{table.name} cannot be moved to another database", _COPY)
-        origins[new_name] = table or Table(name=name)
-    return [
-        each
-        for name, table in origins.items()
-        for each in _declaration_under_name(shard_map, table, name)
-    ]
+        origins[new[1]] = table or Table(name=name)
+    return [each for name, table in origins.items() for each in _carried(shard_map, table, name)]
 
 
 def after_change(
@@ -79,19 +73,19 @@ def after_change(
 
     `has_rows` asks the first shard. Renames are found only on PostgreSQL; see `after_renames`.
     """
-    relations_before = {each.oid or each.name: each for each in before.relations.values()}
-    changed_tables = [
+    earlier = {each.oid or each.name: each for each in before.relations.values()}
+    tables = [
         each
         for name, each in after.relations.items()
         if not each.view and each is not before.relations.get(name)
     ]
     needed: list[Table] = []
     new_map = shard_map
-    for relation in sorted(changed_tables, key=lambda each: bool(each.parent)):
-        old = relations_before.get(relation.oid or relation.name)
-        declarations: list[Table] = []
+    for relation in sorted(tables, key=lambda each: bool(each.parent)):
+        old = earlier.get(relation.oid or relation.name)
+        new: list[Table] = []
         if old is None:
-            declarations = [] if relation.parent else _for_new_table(new_map, relation)
+            new = [] if relation.parent else _for_new_table(new_map, relation)
         elif (old.name, old.parent) != (relation.name, relation.parent):
             old_declaration = declaration(shard_map, old.parent or old.name)
             if relation.parent:
@@ -99,13 +93,11 @@ def after_change(
                     old_declaration, declaration(new_map, relation.parent), relation, has_rows
                 )
             else:
-                declarations = _declaration_under_name(
-                    shard_map, _with_columns(old_declaration, relation), relation.name
-                )
-        needed += declarations
-        new_map = with_tables(new_map, declarations)
-    for relation in changed_tables:
-        old = relations_before.get(relation.oid or relation.name)
+                new = _carried(shard_map, _with_columns(old_declaration, relation), relation.name)
+        needed += new
+        new_map = with_tables(new_map, new)
+    for relation in tables:
+        old = earlier.get(relation.oid or relation.name)
         if not relation.parent and (old is None or old.inherits != relation.inherits):
             _check_parents(new_map, relation)
     return needed
@@ -115,7 +107,7 @@ def _with_columns(table: Table, relation: Relation) -> Table:
     return replace(table, columns=tuple(relation.columns), primary_key=relation.primary_key)
 
 
-def _declaration_under_name(shard_map: ShardMap, table: Table, name: str) -> list[Table]:
+def _carried(shard_map: ShardMap, table: Table, name: str) -> list[Table]:
     """The declaration that the rows of `table` need under the name `name`.
 
     The list is empty if none is needed. Refuses a name that is taken or declared differently.
@@ -140,30 +132,24 @@ def _for_new_table(shard_map: ShardMap, relation: Relation) -> list[Table]:
     declared = declaration(shard_map, relation.name)
     sources = [declaration(shard_map, name) for name in relation.inherits]
     if REBUILD_PREFIX in relation.name:
-        sources += [
-            each
-            for each in shard_map.tables.values()
-            if _name_of_rebuilt_copy(each) == relation.name
-        ]
+        sources += [each for each in shard_map.tables.values() if _rebuilt(each) == relation.name]
     source = next((each for each in (declared, *sources) if each.scheme != "unsharded"), None)
     if source is None or (declared.columns and declared.scheme == "unsharded"):
         return []
     return [replace(_with_columns(source, relation), name=relation.name)]
 
 
-def _name_of_rebuilt_copy(table: Table) -> str:
+def _rebuilt(table: Table) -> str:
     """The name of the copy that Alembic makes to rebuild the table."""
     schema, dot, name = table.name.rpartition(".")
     return schema + dot + f"{REBUILD_PREFIX}{name}"[:_REBUILD_NAME_CHARS_MAX]
 
 
 def _check_partition(
-    old_declaration: Table, parent: Table, relation: Relation, has_rows: Callable[[str], bool]
+    was: Table, parent: Table, relation: Relation, has_rows: Callable[[str], bool]
 ) -> None:
     """Refuse to attach a table whose rows may not be where its new parent would put them."""
-    if not is_alike(old_declaration, parent) and (
-        old_declaration.scheme != "unsharded" or has_rows(relation.name)
-    ):
+    if not is_alike(was, parent) and (was.scheme != "unsharded" or has_rows(relation.name)):
         raise refused(
             f"{relation.name} cannot be attached to {parent.name}, because its rows are"
             " distributed differently",

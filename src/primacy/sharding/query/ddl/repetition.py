@@ -32,10 +32,8 @@ def shows_in_schema(sql: str, engine: str) -> bool:
         is_plain = start.startswith(("CREATE ", "DROP ", "COMMENT ", "RENAME ", "ALTER VIEW"))
         return is_plain and start != "CREATE OR REPLACE SEQUENCE"
     verbs = {each[0].keyword for each in actions} - _MODIFIERS
-    changes_partitions = any(
-        find(each, "PARTITION", "PARTITIONING") < len(each) for each in actions
-    )
-    return verbs <= _VISIBLE_ACTIONS and not changes_partitions and not _may_cancel_out(actions)
+    has_hidden = any(find(each, "PARTITION", "PARTITIONING") < len(each) for each in actions)
+    return verbs <= _VISIBLE_ACTIONS and not has_hidden and not _may_cancel_out(actions)
 
 
 def moves_rows(sql: str, engine: str) -> bool:
@@ -48,7 +46,7 @@ def moves_rows(sql: str, engine: str) -> bool:
         not tokens
         or find(tokens, "TRUNCATE", "DROP TABLE", "DROP TABLES", _REPLACES_TABLE, "DO") == 0
     ):
-        return bool(tokens)  # True for these commands, and False for an empty statement.
+        return bool(tokens)
     # Several renames in one statement can swap tables.
     if find(tokens, "RENAME") == 0:
         return len(forms.renames(sql, engine)) > 1
@@ -76,23 +74,23 @@ def is_idempotent(sql: str, engine: str) -> bool:
 
 def _reuses_column(actions: list[list[Token]], engine: str) -> bool:
     """Whether a column gets the name that another loses, which hides the values written to it."""
-    freed_names, assigned_names = set[str](), set[str]()
+    lost, given = set[str](), set[str]()
     for verb, *rest in actions:
         words = [each for each in rest if each.keyword not in _BEFORE_NAME]
         if not words or words[0].keyword in _NOT_A_COLUMN:
             continue
         names = [identifier(each, engine).casefold() for each in words[:2]]
         if verb.keyword == "DROP":
-            freed_names.add(names[0])
+            lost.add(names[0])
         elif verb.keyword == "ADD" and words[0].kind == "group":
             inside = top_level(words[0].text[1:-1], engine)
-            assigned_names |= {identifier(each, engine).casefold() for each in inside}
+            given |= {identifier(each, engine).casefold() for each in inside}
         elif verb.keyword == "ADD":
-            assigned_names.add(names[0])
+            given.add(names[0])
         elif verb.keyword in ("CHANGE", "RENAME") and names[0] != names[-1]:
-            freed_names.add(names[0])
-            assigned_names.add(names[-1])
-    return bool(freed_names & assigned_names)
+            lost.add(names[0])
+            given.add(names[-1])
+    return bool(lost & given)
 
 
 def _may_cancel_out(actions: list[list[Token]]) -> bool:

@@ -3,9 +3,6 @@
 The usual way to rebuild a table creates a copy under another name, drops the original and renames
 the copy. The copy's rows are all on the first shard. It therefore takes the name as an unsharded
 table, and its rows are then moved. The database gives the right answers at every step.
-
-A *declaration* is the shard map's entry that says how a table is distributed. It outlasts a dropped
-table, without `columns`. `announce` stores entries in the map.
 """
 
 from collections.abc import Iterator
@@ -47,14 +44,11 @@ def _replaced(context: Context, sql: str) -> Table | None:
     Refuses the statement if the table's columns or constraints do not fit the declaration.
     """
     pairs = [] if first_word(sql, context.engine) == "DO" else renames(sql, context.engine)
-    if len(pairs) != 1:
-        return None
-    [(old_name, (_, new_name))] = pairs
-    relation = context.catalog.find(*old_name)
+    relation = context.catalog.find(*pairs[0][0]) if len(pairs) == 1 else None
     if relation is None or relation.view or relation.parent or context.map.job:
         return None
     schema, dot, _ = relation.name.rpartition(".")
-    table = context.map.table(schema + dot + new_name)
+    table = context.map.table(schema + dot + pairs[0][1][1])
     if table is None or table.columns or context.table_of(relation).scheme != "unsharded":
         return None
     try:

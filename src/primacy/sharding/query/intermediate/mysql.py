@@ -34,10 +34,9 @@ _NUMERIC_COERCIBILITY = 5
 
 # By the type codes of the client protocol.
 FLOAT = 4
-_DOUBLE = 5
 _NUMBERS = {
     **dict.fromkeys((1, 2, 3, 8, 9, 13), "BIGINT"),
-    _DOUBLE: "DOUBLE",
+    5: "DOUBLE",
     246: "DECIMAL(65,{})",
 }
 _DATES = {7: "DATETIME({})", 12: "DATETIME({})", 10: "DATE"}
@@ -107,24 +106,24 @@ def with_all_digits(sql: str) -> str:
 
 def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
     """Choose a column's type from the driver's description, its collation and coercibility."""
-    _name, code, _, _, _, scale, *_ = described  # The fields of PEP 249.
-    # `is_number` lets Python add and average the values. A decimal with more than 26 fractional
-    # digits is left to the server, whose averages may stop at 30.
+    code = described[1]
+    # The fields are those of PEP 249, in which 1 is the type code and 5 the scale.
+    scale = described[5]
+    # `is_number` lets Python add and average the values. Code 5 is DOUBLE. A decimal with more than
+    # 26 fractional digits is left to the server, whose averages may stop at 30.
     if code in _NUMBERS:
         return ColumnType(
-            _NUMBERS[code].format(scale),
-            sort_key=unchanged,
-            is_number=code == _DOUBLE or scale <= 26,
+            _NUMBERS[code].format(scale), "", unchanged, is_number=code == 5 or scale <= 26
         )
-    # Without a sort key, only a server can sort the values.
+    # The third argument of `ColumnType` is the sort key. Without one, only a server can sort.
     if code in _DATES:  # The driver returns a zero date as a string.
-        return ColumnType(_DATES[code].format(min(scale, 6)), sort_key=str)
+        return ColumnType(_DATES[code].format(min(scale, 6)), "", str)
     if code == _TIME:
-        return ColumnType(f"TIME({min(scale, 6)})", sort_key=unchanged)
+        return ColumnType(f"TIME({min(scale, 6)})", "", unchanged)
     if code in _OTHERS:
         return ColumnType(_OTHERS[code])
     if collation == "binary":
-        return ColumnType("BINARY", sort_key=unchanged)
+        return ColumnType("BINARY", "", unchanged)
     # MariaDB describes UUID and INET values as CHAR, but with the coercibility of a number.
     if code == _CHAR and coercibility >= _NUMERIC_COERCIBILITY:
         return ColumnType("UUID or INET")

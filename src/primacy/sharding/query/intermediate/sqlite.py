@@ -51,15 +51,12 @@ class SqliteTransport(Transport):
     def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:
         database = run.context.empty_sqlite
         names = column_names(width)
-        sql, parameters = render(query, run.values, "sqlite")
+        sql, given = render(query, run.values, "sqlite")
         head = f"WITH _q({', '.join(names)}) AS ({sql})"
-        nulls = (None,) * len(parameters or ())
+        nulls = (None,) * len(given or ())
         with _translated(run):
             database.execute(f"CREATE TEMP TABLE _probe AS {head} SELECT * FROM _q LIMIT 0", nulls)
-            affinities = [
-                affinity
-                for _, _, affinity, *_ in database.execute("PRAGMA temp.table_info(_probe)")
-            ]
+            affinities = [row[2] for row in database.execute("PRAGMA temp.table_info(_probe)")]
             database.execute("DROP TABLE temp._probe")
             types = []
             for name, affinity in zip(names, affinities, strict=True):
@@ -75,16 +72,16 @@ class SqliteTransport(Transport):
     def inline(self, run: Run, gathered: Gathered) -> str:
         rows = list(gathered.rows)
         items = []
-        parameter_count = sum(type(each) is not int for row in rows for each in row)
-        if len(run.values) + parameter_count > INLINED_VALUES_MAX:
+        bound = sum(type(each) is not int for row in rows for each in row)
+        if len(run.values) + bound > INLINED_VALUES_MAX:
             raise refused(
                 f"the statement would send more than {INLINED_VALUES_MAX} values between shards",
                 "Change the rows in smaller parts, or join on the shard key.",
             )
         for index, (name, kind) in enumerate(zip(gathered.names, gathered.types, strict=True)):
             column = f"column{index + 1}"
-            value_types = {type(row[index]) for row in rows if row[index] is not None}
-            if kind.name in _UNCHANGED_BY_CAST and value_types <= _UNCHANGED_BY_CAST[kind.name]:
+            stored = {type(row[index]) for row in rows if row[index] is not None}
+            if kind.name in _UNCHANGED_BY_CAST and stored <= _UNCHANGED_BY_CAST[kind.name]:
                 column = f"CAST({column} AS {kind.name})"  # Restores the affinity.
             items.append(f"{column} COLLATE {kind.collation} AS {name}")
         tuples = (

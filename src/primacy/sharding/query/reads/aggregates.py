@@ -74,10 +74,8 @@ class AggregateSplit(ProjectionSplit):
         calls = select.names.aggregates(*self.parts)
         if terms is None or not (terms or calls) or placement.has_outer_aggregate(node):
             raise CannotSplit
-        are_subqueries_local = all(
-            placement.is_local(e, select.scope.sources) for e in subqueries(*calls)
-        )
-        if not are_subqueries_local or subqueries(*terms) or select.names.aggregates(*terms):
+        is_local = all(placement.is_local(e, select.scope.sources) for e in subqueries(*calls))
+        if not is_local or subqueries(*terms) or select.names.aggregates(*terms):
             raise CannotSplit
         for term in terms:
             self.add(select.signature(term), select.standalone(term))
@@ -88,7 +86,6 @@ class AggregateSplit(ProjectionSplit):
         self._probed: dict[int, str] = {}
         """By position, an expression from which to learn a column's type instead of its own."""
         self._counts_keys = all(self._is_key_count(c) for c in calls if c.find(exp.Distinct))
-        """Whether every DISTINCT aggregate counts shard keys, which no two shards share."""
         self._calls = {id(each): self._split(each) for each in calls}
 
     def _is_key_count(self, call: Node) -> bool:
@@ -145,11 +142,11 @@ class AggregateSplit(ProjectionSplit):
 
     def _query(self, columns: list[str]) -> str:
         """Return the shards' query, grouped by the groups and by any DISTINCT arguments."""
-        grouped_positions = {
+        keys = {
             *self._groups.values(),
             *(each.column for each in self._calls.values() if each.is_distinct),
         }
-        group = ", ".join(str(each + 1) for each in sorted(grouped_positions))
+        group = ", ".join(str(each + 1) for each in sorted(keys))
         return (
             f"SELECT {', '.join(columns)} {self.select.rows_sql()}{group and ' GROUP BY ' + group}"
         )
@@ -180,7 +177,7 @@ class AggregateSplit(ProjectionSplit):
     def redirect(self, node: Node) -> None:
         """Rewrite an expression to read aggregates and groups from the gathered rows."""
         is_expression = has_span(node) and not isinstance(node, exp.Alias | exp.Paren | exp.Ordered)
-        is_expression_of_select = (
+        is_own = (
             is_expression
             and node.parent_select is self.select.node
             and node.parent
@@ -191,10 +188,7 @@ class AggregateSplit(ProjectionSplit):
             if node.find(exp.Collate):
                 sql = self.select.restored(sql, node, replace(self._types[call.column], name=""))
             self.editor.replace(node, sql)
-        elif (
-            is_expression_of_select
-            and (position := self._groups.get(self.select.signature(node))) is not None
-        ):
+        elif is_own and (position := self._groups.get(self.select.signature(node))) is not None:
             origin = self.select.names.alias_target(node) or node
             self.editor.replace(node, self._group(position, origin))
         else:
@@ -258,7 +252,7 @@ class AggregateSplit(ProjectionSplit):
         column = call.column
         if call.function in ("min", "max") and (key := kind.sort_key):
             choose = min if call.function == "min" else max
-            return lambda rows: choose(_non_null_values(column, rows), key=key, default=None)
+            return lambda rows: choose(_present(column, rows), key=key, default=None)
         if call.function in ("count", "sum", "total") and kind.is_number:
             return partial(_sum, column)
         if call.function == "avg" and kind.is_number:
@@ -266,12 +260,12 @@ class AggregateSplit(ProjectionSplit):
         raise CannotSplit
 
 
-def _non_null_values(column: int, rows: list[Row]) -> list[Any]:
+def _present(column: int, rows: list[Row]) -> list[Any]:
     return [row[column] for row in rows if row[column] is not None]
 
 
 def _sum(column: int, rows: list[Row]) -> Any:
-    if not (values := _non_null_values(column, rows)):
+    if not (values := _present(column, rows)):
         return None
     total = reduce(EXACT.add, values) if isinstance(values[0], Decimal) else sum(values)
     if isinstance(total, int) and not -(2**63) <= total < 2**63:

@@ -49,17 +49,13 @@ class CopyLocks(Plan):
     def __init__(self, names: Names) -> None:
         self._names = names
         self._locks = list(locked_copies(names))
-        self._reads_only_copies = not any(each.is_partial for each in names.sources)
+        self._is_local = not any(each.is_partial for each in names.sources)
         """Whether it reads only reference tables, so that any shard can answer it."""
         # In sqlglot's tree, `wait` is False for SKIP LOCKED.
-        self._skips_locked = any(
-            each.args.get("wait") is False for each in names.tree.find_all(exp.Lock)
-        )
-        self._can_select_keys = all(self._is_identifiable(*each) for each in self._locks)
-        is_repeatable = self._reads_only_copies and not (
-            self._skips_locked or names.is_volatile(names.tree)
-        )
-        if not (self._can_select_keys or is_repeatable):
+        self._skips = any(each.args.get("wait") is False for each in names.tree.find_all(exp.Lock))
+        self._has_keys = all(self._is_identifiable(*each) for each in self._locks)
+        is_repeatable = self._is_local and not (self._skips or names.is_volatile(names.tree))
+        if not (self._has_keys or is_repeatable):
             raise unlockable(self._locks[0][1])
         # The query with its key columns, and its plan, from the first execution.
         self._prepared: tuple[str, Plan] | None = None
@@ -87,18 +83,16 @@ class CopyLocks(Plan):
     def execute(self, run: Run) -> Result:
         shards = sorted(run.context.map.shards)
         with run.shards.atomic():
-            if not self._can_select_keys:  # Every copy can answer it, and lock its own rows.
+            if not self._has_keys:  # Every copy can answer it, and lock its own rows.
                 return run.shards.write([run.request(each, self._names.text) for each in shards])[0]
             tables = [CopiedTable(run, s.relation) for _, s in self._locks if s.relation]
             text, plan = self._prepared = self._prepared or self._with_keys(tables)
-            locked_keys: list[set[Row]] = [set() for _ in tables]
-            if unlocked_query := self._without_locks(text):  # Locking in order avoids deadlocks.
-                self._lock(
-                    run, tables, list(run.collect([run.execute(unlocked_query)])), locked_keys
-                )
+            done: list[set[Row]] = [set() for _ in tables]
+            if unlocked := self._without_locks(text):  # Locking in order avoids deadlocks.
+                self._lock(run, tables, list(run.collect([run.execute(unlocked)])), done)
             result = run.execute(text, plan)
             rows = list(run.collect([result]))
-            self._lock(run, tables, rows, locked_keys)
+            self._lock(run, tables, rows, done)
         # Remove the key columns that were added at the end.
         end = -sum(len(each.key) for each in tables)
         return Result((result.description or ())[:end], [row[:end] for row in rows], len(rows))
@@ -120,42 +114,35 @@ class CopyLocks(Plan):
     def _without_locks(self, text: str) -> str:
         """A query for the rows that will probably be locked, or "" if it would not help."""
         names = self._names
-        # A query of only reference tables runs on `first_shard`. If that is also first by name, the
-        # query's own locks are already in order.
+        # A local query runs on `first_shard`. If that is also first by name, its own locks are
+        # already in order.
         is_in_order = (
-            self._reads_only_copies
-            and min(names.context.map.shards) == names.context.map.first_shard
+            self._is_local and min(names.context.map.shards) == names.context.map.first_shard
         )
-        if is_in_order or self._skips_locked or names.is_volatile(names.tree):
+        if is_in_order or self._skips or names.is_volatile(names.tree):
             return ""
         start, end = span(clauses(names.tree, "locks")[0])
         return text.removesuffix(names.text[start:]) + names.text[end:]
 
     def _lock(
-        self, run: Run, tables: list[CopiedTable], rows: Sequence[Row], locked_keys: list[set[Row]]
+        self, run: Run, tables: list[CopiedTable], rows: Sequence[Row], done: list[set[Row]]
     ) -> None:
-        """Lock on every shard the keys with which `rows` end, and add them to `locked_keys`.
-
-        That has a set for each table, whose keys are not locked again.
-        """
+        """Lock on every shard the keys with which `rows` end, except those already in `done`."""
         start = -sum(len(each.key) for each in tables)
-        for table, (lock, _), locked in zip(tables, self._locks, locked_keys, strict=True):
+        for table, (lock, _), locked in zip(tables, self._locks, done, strict=True):
             keys = {row[start:][: len(table.key)] for row in rows}
             start += len(table.key)
             # A NULL key comes from an outer join that found no row.
-            new_keys = [each for each in keys - locked if None not in each]
-            locked.update(new_keys)
+            new = [each for each in keys - locked if None not in each]
+            locked.update(new)
             clause = "FOR NO KEY UPDATE" if lock.args.get("key") else "FOR UPDATE"
             if lock.args.get("wait"):  # SKIP LOCKED would leave a copy of a returned row unlocked.
                 clause += wait_option(self._names, lock)
             for shard in sorted(run.context.map.shards):
-                table.lock_rows(shard, new_keys, clause)
+                table.lock_rows(shard, new, clause)
 
     def explain(self, run: Run) -> list[Step]:
-        if (
-            self._can_select_keys
-            and (query := ReadPlan(self._names)).single_shard(run.values) is None
-        ):
+        if self._has_keys and (query := ReadPlan(self._names)).single_shard(run.values) is None:
             query.explain(run)  # It may be refused.
         action = "run the query, and lock its rows of reference tables on every copy"
         return [Step(action, sorted(run.context.map.shards), self._names.text)]

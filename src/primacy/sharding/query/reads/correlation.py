@@ -37,8 +37,8 @@ from primacy.sharding.query.sql.syntax import (
     unwrapped,
 )
 
-_INEQUALITIES = (exp.LT, exp.LTE, exp.GT, exp.GTE)
-_COMPARISONS = (exp.EQ, exp.Is, exp.NullSafeEQ, *_INEQUALITIES)
+_COMPARISONS = (exp.EQ, exp.Is, exp.NullSafeEQ, exp.LT, exp.LTE, exp.GT, exp.GTE)
+"""The three kinds of equality come first, and then the comparisons by order."""
 
 
 def _is_recursive(source: Source) -> bool:
@@ -48,15 +48,15 @@ def _is_recursive(source: Source) -> bool:
 
 def index_columns(names: Names, conditions: list[Node], source: Source) -> list[list[str]]:
     """The columns of each index that SQLite could use to find the rows that meet the conditions."""
-    equality_columns: dict[str, None] = {}
-    range_columns: dict[str, None] = {}
+    equal: dict[str, None] = {}
+    ordered: dict[str, None] = {}
     for condition in conditions:
         if isinstance(condition, _COMPARISONS) and not is_filter(names, condition, source):
-            columns = range_columns if isinstance(condition, _INEQUALITIES) else equality_columns
+            columns = ordered if isinstance(condition, _COMPARISONS[3:]) else equal
             for reference in map(names.resolve, (condition.this, condition.expression)):
                 if reference and reference[0] is source and reference[1] in (source.columns or ()):
                     columns[names.context.quote(reference[1])] = None
-    combined = list(equality_columns | range_columns)
+    combined = list(equal | ordered)
     # One index has all columns, with the equalities first. The others each get their own too.
     return [[each] for each in combined[1:]] + ([combined] if combined else [])
 
@@ -69,10 +69,10 @@ def correlated_first(
     For such values MySQL builds one index, over all compared columns in the order of the table.
     """
     leading = set()
-    for column, other in equalities(names, conditions):
+    for own, other in equalities(names, conditions):
         references = filter(None, map(names.resolve, other.find_all(exp.Column)))
-        is_outer = not any(owner in scope.sources for owner, _ in references)
-        if is_outer and (reference := names.resolve(column)) and reference[0] is source:
+        is_outer = not any(each[0] in scope.sources for each in references)
+        if is_outer and (reference := names.resolve(own)) and reference[0] is source:
             leading.add(reference[1])
     return sorted(columns, key=lambda each: each not in leading)
 
@@ -113,8 +113,8 @@ class HashTables:
             self._look_up_recursively(gathered)
         elif not self._is_hashed_by_server():
             pending = [each for each in scope.sources if self._can_probe(each)]
-            while source_with_links := next(filter(None, map(self._usable_links, pending)), None):
-                source, links = source_with_links
+            while found := next(filter(None, map(self._usable_links, pending)), None):
+                source, links = found
                 pending.remove(source)
                 self._look_up(source, links, gathered)
 
@@ -125,24 +125,24 @@ class HashTables:
         """
         names = self._names
         select = self._scope.node
-        exists = select.parent
-        if not isinstance(exists, exp.Exists) or self._placement.is_grouped(select):
+        test = select.parent
+        if not isinstance(test, exp.Exists) or self._placement.is_grouped(select):
             return False
-        outer = exists.find_ancestor(exp.Select, exp.Update, exp.Delete)
+        outer = test.find_ancestor(exp.Select, exp.Update, exp.Delete)
         if outer is None or clauses(select, "offset", "with_"):
             return False
         conditions = conjuncts(select.args.get("where"))
-        correlated_conditions = []
+        correlated = []
         for column in select.find_all(exp.Column):
             reference = names.resolve(column)
             if reference and not is_within(reference[0].node, select):
-                condition = next((each for each in conditions if is_within(column, each)), None)
-                if condition is None or reference[0] not in names.scope(outer).sources:
+                holder = next((each for each in conditions if is_within(column, each)), None)
+                if holder is None or reference[0] not in names.scope(outer).sources:
                     return False
-                correlated_conditions.append(condition)
+                correlated.append(holder)
         filters = conjuncts(outer.args.get("where"))
-        is_join = any(e is exists or (isinstance(e, exp.Not) and e.this is exists) for e in filters)
-        return is_join or all(isinstance(each, exp.EQ) for each in correlated_conditions)
+        is_join = any(e is test or (isinstance(e, exp.Not) and e.this is test) for e in filters)
+        return is_join or all(isinstance(each, exp.EQ) for each in correlated)
 
     def _usable_links(self, source: Source) -> tuple[Source, list[_Link]] | None:
         """The links to outer queries, or else one to a table whose matching rows are known."""
@@ -249,24 +249,18 @@ class HashTables:
         """
         sources = self._scope.sources
         position = next(index for index, each in enumerate(sources) if _is_recursive(each))
-        recursive_reference = sources[position]
+        previous = sources[position]
         can_swap = (
             len(sources) == 2
-            and not (recursive_reference.side or recursive_reference.using)
+            and not (previous.side or previous.using)
             and not any(isinstance(each, exp.Star) for each in self._scope.node.expressions)
         )
         for index, source in enumerate(sources):
-            if (
-                source not in gathered
-                or source is recursive_reference
-                or not (index > position or can_swap)
-            ):
+            if source not in gathered or source is previous or not (index > position or can_swap):
                 continue
-            links = [
-                each for each in self._links(source) if each.other_source is recursive_reference
-            ]
+            links = [each for each in self._links(source) if each.other_source is previous]
             if links and (table := self._hash_table(source, links, gathered[source])):
                 if index < position:  # LATERAL sees only the tables before it.
-                    self._editor.edits[source_span(source)] = f"{self._text(recursive_reference)} "
-                place = source_span(recursive_reference if index < position else source)
+                    self._editor.edits[source_span(source)] = f"{self._text(previous)} "
+                place = source_span(previous if index < position else source)
                 self._editor.edits[place] = f"LATERAL {table}"

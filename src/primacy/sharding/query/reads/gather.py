@@ -117,9 +117,8 @@ class Rewriter:
     def _replace_tables(self, node: Node, editor: Editor) -> None:
         """Split a query as a whole (step 1), or else rewrite its subqueries and tables (step 2)."""
         if isinstance(node, exp.Select) and (split := self._split(node)):
-            shards_part, finishing_sql = split
-            self._add(node, shards_part)
-            editor.replace(node, finishing_sql)
+            self._add(node, split[0])
+            editor.replace(node, split[1])
             if definitions := node.args.get("with_"):  # Nothing refers to them.
                 editor.replace(definitions, "")
             return
@@ -133,7 +132,7 @@ class Rewriter:
                 self.gather_table(scope, source, editor)
             if not self._names.is_self_contained(node):
                 self._index(scope, editor)
-            self._keep_names_and_grouping(SelectParts(self._run, self._placement, node), editor)
+            self._repair(SelectParts(self._run, self._placement, node), editor)
 
     def _is_gathered(self, source: Source) -> bool:
         return source.table is not None and source.table.scheme not in self._present
@@ -172,7 +171,7 @@ class Rewriter:
             return ProjectionSplit(select).gather(self.rewrite)
         return None
 
-    def _keep_names_and_grouping(self, select: SelectParts, editor: Editor) -> None:
+    def _repair(self, select: SelectParts, editor: Editor) -> None:
         """Keep the column names and the grouping of a SELECT whose tables have been replaced."""
         for output in self._names.outputs(select.node) or ():
             item = output.node
@@ -205,18 +204,16 @@ class Rewriter:
             if not source.is_nullable or joined is source
         ]
         # These concern this table alone, so the last step need not repeat them.
-        pushed_down = [each for each in conditions if is_filter(names, each, source)]
+        applied = [each for each in conditions if is_filter(names, each, source)]
         if names.context.is_mysql:  # After `WHERE n = 1`, a grouped query may select `n`.
-            pushed_down = []
-        needed = self._needed_columns(scope, source, conditions, pushed_down)
+            applied = []
+        needed = self._needed(scope, source, conditions, applied)
         columns = list(map(names.context.quote, needed))
         filters = filter_sql(names, conditions, source)
-        query_body = f"{', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
-        types = transport_of(names.engine).probe(self._run, f"SELECT {query_body}", len(columns))
-        may_drop_duplicates = self._ignores_duplicate_rows(scope.node) and all(
-            e.is_exact for e in types
-        )
-        text = f"SELECT {'DISTINCT ' if may_drop_duplicates else ''}{query_body}"
+        rest = f"{', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
+        types = transport_of(names.engine).probe(self._run, f"SELECT {rest}", len(columns))
+        is_set = self._ignores_duplicate_rows(scope.node) and all(e.is_exact for e in types)
+        text = f"SELECT {'DISTINCT ' if is_set else ''}{rest}"
         gathered = Input(self._placement, self._placement.tables_of(source), text, columns, types)
         # For each column of the table, its index in the input, or None if it is not fetched.
         gathered.outputs = [needed.index(e) if e in needed else None for e in source.columns]
@@ -224,7 +221,7 @@ class Rewriter:
         self._tables.append(GatheredTable(scope, source, gathered, conditions, bool(filters)))
         replace_source(names, editor, source, gathered.placeholder)
         # Repeated, a filter would make the server expect too few rows and choose nested loops.
-        for condition in pushed_down:
+        for condition in applied:
             editor.replace(condition, " 1 = 1 ")
 
     def _ignores_duplicate_rows(self, select: Node) -> bool:
@@ -237,8 +234,8 @@ class Rewriter:
             isinstance(each, exp.Func | exp.DPipe | exp.Div) for each in parts
         )
 
-    def _needed_columns(
-        self, scope: Scope, source: Source, conditions: list[Node], pushed_down: list[Node]
+    def _needed(
+        self, scope: Scope, source: Source, conditions: list[Node], applied: list[Node]
     ) -> list[str]:
         """The columns that the statement uses outside the conditions that the shards apply."""
         names = self._names
@@ -249,23 +246,20 @@ class Rewriter:
             for each in scope.node.find_all(exp.Column)
         )
         has_star = any(isinstance(each, exp.Star) for each in scope.node.expressions)
-        # The star of `EXISTS (SELECT * ...)` needs no columns, unless a clause may refer to them.
         has_star &= not usage.is_existence_test(scope.node) or bool(
             clauses(scope.node, "distinct", "group", "order")
         )
         if uses_all or has_star or scope.is_irregular or scope.node.args.get("returning"):
             return columns
-        # Blank out those conditions and the other tables' columns. Any word that is left may name a
-        # column of this table.
-        remaining_text = Editor(names.text)
-        remaining_text.edits = dict.fromkeys(map(span, pushed_down), " ")
+        others = Editor(names.text)  # Any other word may name a column of this table.
+        others.edits = dict.fromkeys(map(span, applied), " ")
         for column in names.tree.find_all(exp.Column):
             reference = names.resolve(column) if has_span(column) else None
             if reference and reference[0] is not source and names.column_in(*reference):
-                remaining_text.replace(column, " ")
-        used_words = words(str(remaining_text), names.engine)
-        used_words |= {name.lower() for each in scope.sources for name in each.using}
-        needed = [each for each in columns if each.lower() in used_words] or columns[:1]
+                others.replace(column, " ")
+        used = words(str(others), names.engine)
+        used |= {name.lower() for each in scope.sources for name in each.using}
+        needed = [each for each in columns if each.lower() in used] or columns[:1]
         if names.engine == "mysql":
             return correlated_first(names, scope, conditions, source, needed)
         return needed

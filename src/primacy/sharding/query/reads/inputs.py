@@ -57,7 +57,7 @@ class Page:
     @classmethod
     def of(cls, names: Names, select: Node) -> "Page":
         """Read the clauses of a SELECT. Raises `CannotSplit` for WITH TIES or a subquery."""
-        clause_values: dict[str, Constant | str] = {}
+        found: dict[str, Constant | str] = {}
         for name in ("limit", "offset"):
             if (clause := select.args.get(name)) is None:
                 continue
@@ -68,10 +68,8 @@ class Page:
             account_for(clause, "expression", "count", "direction", "limit_options")
             if options:
                 account_for(options, "rows")
-            clause_values[name] = (
-                _page_value(names, unwrapped(value)) if value else Constant(literal=1)
-            )
-        return cls(clause_values.get("limit"), clause_values.get("offset"))
+            found[name] = _page_value(names, unwrapped(value)) if value else Constant(literal=1)
+        return cls(found.get("limit"), found.get("offset"))
 
     @property
     def pushed(self) -> str:

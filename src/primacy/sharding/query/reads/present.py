@@ -59,7 +59,6 @@ class PresentKeys:
         }
         """For each present table, the conditions that mention it and that its rows must meet."""
         self._keys: dict[Reference, InputColumn | None] = {}
-        """The results of `_key_input` so far. `_found` collects the filters that use them."""
         self._found: list[KeyFilter] = []
 
     def _mentions(self, condition: Node, source: Source) -> bool:
@@ -68,15 +67,15 @@ class PresentKeys:
 
     def filters(self, tables: list[GatheredTable]) -> list[KeyFilter]:
         """Return the filters for the gathered tables and for the last step, which is edited too."""
-        inputs = (each.input for each in tables)
-        if any(len(each.shards(self._run)) == 1 for each in inputs):
+        sharded = (each.input for each in tables)
+        if any(len(each.shards(self._run)) == 1 for each in sharded):
             return []  # The query starts from a shard key, and a scan for the keys could cost more.
         for table in tables:
-            for (_, name), present_column in self._links(table.source, table.conditions):
+            for (_, name), other in self._links(table.source, table.conditions):
                 position = table.input.outputs[(table.source.columns or []).index(name)]
                 # The position is None for a column that is not gathered.
                 if position is not None:
-                    self._limit(InputColumn(table.input, position), present_column)
+                    self._limit(InputColumn(table.input, position), other)
         return self._found
 
     def _links(self, source: Source, conditions: list[Node]) -> list[tuple[Reference, Reference]]:
@@ -100,25 +99,23 @@ class PresentKeys:
         if (keys := self._keys[other]) is None or not compare_alike(column.type, keys.type):
             return
         if all(each.keys != keys for each in self._found):
-            last_step_filter = KeyFilter(self._names.sql_of(other), keys, None)
-            self._found.append(last_step_filter)
-            condition = self._conditions[other[0]][0]
-            restriction = (
-                f"({marker(last_step_filter.marker)} OR {last_step_filter.column} IS NULL)"
-            )
-            self._editor.replace(condition, f"(({self._editor.of(condition)}) AND {restriction})")
+            last = KeyFilter(self._names.sql_of(other), keys, None)
+            self._found.append(last)
+            place = self._conditions[other[0]][0]
+            restriction = f"({marker(last.marker)} OR {last.column} IS NULL)"
+            self._editor.replace(place, f"(({self._editor.of(place)}) AND {restriction})")
         self._found.append(KeyFilter(column.name, keys, column.input))
 
     def _key_input(self, reference: Reference) -> InputColumn | None:
         """The query for a present column's values, or None if nothing filters its table."""
-        if not (rows := self._filtered_rows(reference[0], set())):
+        if not (rows := self._filtered(reference[0], set())):
             return None
         # Two more than the limit show that it is exceeded, even if one of them is NULL.
         text = f"SELECT DISTINCT {self._names.sql_of(reference)} FROM {rows} LIMIT {KEYS_MAX + 2}"
         name = self._names.context.quote(reference[1])
         return InputColumn(Input(self._placement, [], text, [name], [self._type(reference)]), 0)
 
-    def _filtered_rows(self, source: Source, seen: set[Source]) -> str:
+    def _filtered(self, source: Source, seen: set[Source]) -> str:
         """FROM and WHERE for the rows that can matter, or "" if that is all of them.
 
         It also follows equalities to other filtered present tables. `seen` prevents a cycle.
@@ -129,11 +126,7 @@ class PresentKeys:
         parts = [filter_sql(names, conditions, source)]
         for column, other in self._links(source, conditions):
             is_sibling = other[0].node.parent_select is source.node.parent_select
-            if (
-                other[0] in seen
-                or not is_sibling
-                or not (rows := self._filtered_rows(other[0], seen))
-            ):
+            if other[0] in seen or not is_sibling or not (rows := self._filtered(other[0], seen)):
                 continue
             if compare_alike(self._type(column), self._type(other)):
                 parts.append(

@@ -56,9 +56,9 @@ class SelectParts:
 
     @property
     def outputs(self) -> list[Output]:
-        if (outputs := self.names.outputs(self.node)) is None:
+        if (found := self.names.outputs(self.node)) is None:
             raise CannotSplit
-        return outputs
+        return found
 
     def named_outputs(self) -> list[Output]:
         """The outputs of a self-contained query, with the names that PostgreSQL makes up."""
@@ -66,10 +66,7 @@ class SelectParts:
         if self.engine != "postgresql" or not self.node.parent or all(e.name for e in outputs):
             return outputs
         described = self.run.describe(self.names.text_of(self.node))
-        return [
-            replace(output, name=column[0])
-            for output, column in zip(outputs, described, strict=True)
-        ]
+        return [replace(each, name=d[0]) for each, d in zip(outputs, described, strict=True)]
 
     @property
     def order(self) -> list[exp.Ordered]:
@@ -85,11 +82,11 @@ class SelectParts:
 
     def clauses(self, editor: Editor, *names: str) -> str:
         """Return the text of these clauses in their original order, with a space before each."""
-        parts = sorted(filter(has_span, clauses(self.node, *names)), key=span)
+        found = sorted(filter(has_span, clauses(self.node, *names)), key=span)
         windows = clauses(self.node, "windows")
         # The span of a named window has neither the keyword nor the comma before it.
         prefixes = {id(each): "," if index else " WINDOW" for index, each in enumerate(windows)}
-        return "".join(f"{prefixes.get(id(each), '')} {editor.of(each)}" for each in parts)
+        return "".join(f"{prefixes.get(id(each), '')} {editor.of(each)}" for each in found)
 
     def standalone(self, *nodes: Node) -> str:
         """The text of expressions, with aliases of the select list written out.
@@ -137,13 +134,9 @@ class SelectParts:
             term.this if isinstance(term, exp.Collate | exp.Unary) else term, exp.Literal
         ):
             raise CannotSplit
-        term_signature = self.signature(term)
-        output_signatures = (
-            self.signature(each.node) if each.node else each.reference for each in outputs
-        )
-        return next(
-            (index for index, each in enumerate(output_signatures) if each == term_signature), None
-        )
+        wanted = self.signature(term)
+        found = (self.signature(each.node) if each.node else each.reference for each in outputs)
+        return next((index for index, each in enumerate(found) if each == wanted), None)
 
     def named(self, sql: str, output: Output) -> str:
         """Give an expression the name of a result column."""
@@ -181,7 +174,7 @@ class SelectParts:
         names = self.names
         parts = clauses(self.node, *RESULT_CLAUSES)
         grouped = set(map(names.resolve, self.placement.group_terms(self.node) or ()))
-        grouped_by_key = [
+        determined = [
             source
             for source in self.scope.sources
             if source.relation
@@ -198,7 +191,7 @@ class SelectParts:
         return [
             each
             for each in dict.fromkeys(used)
-            if each and each[0] in grouped_by_key and each not in grouped
+            if each and each[0] in determined and each not in grouped
         ]
 
     def input(self, text: str, types: list[ColumnType], page: Page | None = None) -> Input:

@@ -88,30 +88,25 @@ class SemiJoins:
         self._filters = [each for each in present if each.target is None]
         self.inputs = list(dict.fromkeys(each.keys.input for each in present))
         """In the order in which they are gathered."""
-        # The inputs that replace subqueries take no filters, and so come before the tables.
         self.inputs += [e for e in replaced.values() if all(e is not t.input for t in tables)]
-        join_filters = {each.input: list(self._links(each)) for each in tables}
-        present_filters = {
-            t.input: [each for each in present if each.target is t.input] for t in tables
-        }
+        # For each table, the filters that a join could supply, and those that `present` gives it.
+        links = {each.input: list(self._links(each)) for each in tables}
+        limits = {t.input: [each for each in present if each.target is t.input] for t in tables}
 
-        def usable_join_filter(table: GatheredTable) -> list[KeyFilter]:
-            """Return at most one filter, that whose keys are gathered earliest."""
-            ready = [each for each in join_filters[table.input] if each.keys.input in self.inputs]
+        def usable(table: GatheredTable) -> list[KeyFilter]:
+            ready = [each for each in links[table.input] if each.keys.input in self.inputs]
             ready.sort(key=lambda each: self.inputs.index(each.keys.input))
             return ready[:1]
 
         def priority(table: GatheredTable) -> tuple[bool, bool]:
-            return not usable_join_filter(table), not (
-                table.is_filtered or present_filters[table.input]
-            )
+            return not usable(table), not (table.is_filtered or limits[table.input])
 
         # Order the tables: first one whose keys an earlier input supplies, then a filtered one.
         pending = sorted(tables, key=lambda each: each.scope.node.depth)
         while pending:
             table = min(pending, key=priority)
             pending.remove(table)
-            for index, each in enumerate(present_filters[table.input] + usable_join_filter(table)):
+            for index, each in enumerate(limits[table.input] + usable(table)):
                 keyword = "AND" if table.is_filtered or index else "WHERE"
                 table.input.text += f" {keyword} {marker(each.marker)}"
                 self._filters.append(each)
@@ -175,8 +170,8 @@ class SemiJoins:
     def gather(self, run: Run) -> Iterator[Gathered]:
         """Yield the inputs' rows in order. The caller must read each before asking for the next."""
         for source in self.inputs:
-            filters = [each for each in self._filters if each.target is source]
-            if any(run.values[each.marker] == _NO_KEYS for each in filters):
+            limits = [each for each in self._filters if each.target is source]
+            if any(run.values[each.marker] == _NO_KEYS for each in limits):
                 gathered = Gathered(source.marker, source.names, source.types, ())
             else:
                 gathered = source.gather(run)

@@ -1,9 +1,9 @@
 """Plans PostgreSQL's DO blocks: on the first shard, or on all if they only change the schema.
 
 Each shard runs a block with schema changes by itself, so the rest of such a block must not depend
-on rows, which differ between the shards. `scan` finds what a text names itself, and `reach` also
-what it can use through routines and views. Their `unknown` says why it may use more, as with
-dynamic SQL.
+on rows, which differ between the shards. `found` is a list of tokens. `scan` finds what a text
+names itself, and `reach` also what it can use through routines and views. Their `unknown` says why
+it may use more, as with dynamic SQL.
 """
 
 from primacy.sharding.query.analysis.code import SCHEMA_COMMANDS, reach, scan
@@ -26,8 +26,8 @@ def block_body(found: list[Token]) -> str:
     text = rest[0].text if len(rest) == 1 and rest[0].kind == "string" else ""
     if text.startswith("$"):
         # The length of the opening `$tag$`.
-        tag_length = text.index("$", 1) + 1
-        return text[tag_length:-tag_length]
+        tag = text.index("$", 1) + 1
+        return text[tag:-tag]
     if text.startswith("'"):
         return identifier(rest[0], "postgresql")
     raise refused(f"{_LABEL} cannot be read", "Write DO $$ ... $$.")
@@ -40,25 +40,23 @@ def schema_statements(context: Context, body: str) -> list[str]:
     # Separate the schema changes from the rest of the block, which is checked below.
     statements = []
     rest: list[str] = []
-    tokens = top_level(body, context.engine)
-    while tokens:
-        starts_statement = not rest or rest[-1].upper() in (";", "BEGIN", "THEN", "ELSE", "LOOP")
-        if starts_statement and tokens[0].keyword in SCHEMA_COMMANDS:
-            end = next((n for n, each in enumerate(tokens) if each.text == ";"), len(tokens))
-            statements.append(body[tokens[0].start : tokens[end - 1].end])
-            del tokens[:end]
+    found = top_level(body, context.engine)
+    while found:
+        # Whether the next token begins a statement.
+        is_first = not rest or rest[-1].upper() in (";", "BEGIN", "THEN", "ELSE", "LOOP")
+        if is_first and found[0].keyword in SCHEMA_COMMANDS:
+            end = next((n for n, each in enumerate(found) if each.text == ";"), len(found))
+            statements.append(body[found[0].start : found[end - 1].end])
+            del found[:end]
         else:
-            rest.append(tokens.pop(0).text)
-    uses_of_rest = reach(context.catalog, " ".join(rest))
-    other_tokens = top_level(" ".join(rest), context.engine)
-    has_data_commands = find(other_tokens, *_DATA_COMMANDS) < len(other_tokens)
-    if unknown := uses.unknown or uses_of_rest.unknown:
+            rest.append(found.pop(0).text)
+    other = reach(context.catalog, code := " ".join(rest))
+    has_data_commands = find(remaining := top_level(code, context.engine), *_DATA_COMMANDS) < len(
+        remaining
+    )
+    if unknown := uses.unknown or other.unknown:
         raise refused(f"{_LABEL} {unknown}", "Send its statements directly.")
-    if (
-        uses_of_rest.reads
-        or has_data_commands
-        or uses_of_rest.commands & {*SCHEMA_COMMANDS, "DO", "SET"}
-    ):
+    if other.reads or has_data_commands or other.commands & {*SCHEMA_COMMANDS, "DO", "SET"}:
         raise refused(
             f"{_LABEL} both changes the schema and uses rows or settings",
             "Send the schema changes in a block or statement of their own.",

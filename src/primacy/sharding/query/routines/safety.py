@@ -98,27 +98,25 @@ class _Checker:
         context = self._context
         site = Site("the statement", "", is_on_first)
         self._check_readable(uses, site)
-        keyed_routines = set[str]()
+        keyed = set[str]()
         for name in sorted(uses.calls & self._catalog.routines.keys()):
             if (declared := self._catalog.declarations.get(name)) and declared.parameter:
-                keyed_routines.add(name)
-                self._check_routine(name, replace(site, table=declared.table, is_confined=True))
+                keyed.add(name)
+                self._routine(name, replace(site, table=declared.table, is_confined=True))
             else:
-                self._check_routine(name, site)
+                self._routine(name, site)
         for name, relation in uses.reads.items():
-            self._check_attached_code(relation, site, is_written=name in uses.writes)
+            self._attached(relation, site, is_written=name in uses.writes)
             if relation.view and name not in views:
                 inner = scan(self._catalog, relation.view)
                 inner.writes = inner.reads if name in uses.writes else {}
-                uses_only_unsharded = all(
-                    t.scheme == "unsharded" for t in context.mentioned(relation.view)
+                is_whole = all(t.scheme == "unsharded" for t in context.mentioned(relation.view))
+                keyed |= self.statement(
+                    inner, is_on_first=is_on_first or is_whole, views=(*views, name)
                 )
-                keyed_routines |= self.statement(
-                    inner, is_on_first=is_on_first or uses_only_unsharded, views=(*views, name)
-                )
-        return keyed_routines
+        return keyed
 
-    def _check_routine(self, name: str, caller: Site) -> None:
+    def _routine(self, name: str, caller: Site) -> None:
         """Check a routine that `caller` calls. It starts as confined only if that is declared."""
         site = replace(caller, label=f"the routine {name}", name=name)
         declared = self._catalog.declarations.get(name)
@@ -127,11 +125,11 @@ class _Checker:
                 f"{caller.label} calls {name}, which has to run on the shard of its key",
                 f"Call {name} directly, or declare the caller with `primacy shard function`.",
             )
-        site = self._with_declaration(replace(site, is_confined=caller.is_declared), name)
+        site = self._declared(replace(site, is_confined=caller.is_declared), name)
         if self._is_new(site):
             self.code(self._catalog.routines[name], site, self._catalog.unreadable.get(name, ""))
 
-    def _with_declaration(self, site: Site, *names: str) -> Site:
+    def _declared(self, site: Site, *names: str) -> Site:
         """Apply the user's declaration, if there is one for the names."""
         for name in names:
             if (declared := self._catalog.declarations.get(name.lower())) is None:
@@ -168,9 +166,9 @@ class _Checker:
         for name, relation in uses.reads.items():
             if not relation.view:
                 self._check_table(relation, site, is_written=name in uses.writes)
-            self._check_attached_code(relation, site, is_written=name in uses.writes)
+            self._attached(relation, site, is_written=name in uses.writes)
         for name in sorted(uses.calls & self._catalog.routines.keys()):
-            self._check_routine(name, site)
+            self._routine(name, site)
 
     def _check_readable(self, uses: Uses, site: Site) -> None:
         """Refuse code that cannot be examined, or whose commands must not run on just one shard."""
@@ -206,15 +204,11 @@ class _Checker:
         if table.is_sharded and not (
             site.is_confined and self._is_colocated(table.name, site.table)
         ):
-            is_distributed_differently = bool(site.table) and not self._is_colocated(
-                table.name, site.table
-            )
+            is_apart = bool(site.table) and not self._is_colocated(table.name, site.table)
             raise refused(
                 f"{site.label} would see only one shard's rows of {table.name}"
-                + (", which is distributed differently" if is_distributed_differently else ""),
-                "Co-locate the tables."
-                if is_distributed_differently
-                else _declaration_hint(site, table.name),
+                + (", which is distributed differently" if is_apart else ""),
+                "Co-locate the tables." if is_apart else _declaration_hint(site, table.name),
             )
         is_everywhere = relation.is_of_extension and not is_written
         if table.scheme == "unsharded" and not (site.is_on_first or is_everywhere):
@@ -229,7 +223,7 @@ class _Checker:
                 "Send that statement directly.",
             )
 
-    def _check_attached_code(self, relation: Relation, caller: Site, *, is_written: bool) -> None:
+    def _attached(self, relation: Relation, caller: Site, *, is_written: bool) -> None:
         """Check the code that runs when a table is used."""
         if relation.policies and self._is_new(relation.name, caller.is_on_first, is_written):
             site = self._site_of(relation)
@@ -239,18 +233,16 @@ class _Checker:
                 policy_site = replace(
                     site, label=f"the policy {name} on {relation.name}", name=name
                 )
-                self._check_code_for_row(
-                    relation, code, self._with_declaration(policy_site, name), is_condition=True
-                )
+                self._for_row(relation, code, self._declared(policy_site, name), is_condition=True)
         if is_written and self._is_new(relation.name):
             for each in self._catalog.changed_with(relation):
-                self._check_code_of_write(each)
+                self._written(each)
 
-    def _check_code_of_write(self, relation: Relation) -> None:
+    def _written(self, relation: Relation) -> None:
         """Check the defaults, constraints and triggers that a write to a table runs."""
         site = self._site_of(relation)
         table = self._context.table_of(relation)
-        self._check_code_for_row(relation, relation.expressions, site, is_condition=True)
+        self._for_row(relation, relation.expressions, site, is_condition=True)
         for name, code in relation.triggers.items():
             function = relation.trigger_functions.get(name, name)
             trigger_site = replace(
@@ -259,13 +251,11 @@ class _Checker:
                 name=function,
                 may_write_copies=table.scheme == "reference",
             )
-            trigger_site = self._with_declaration(trigger_site, function, name)
+            trigger_site = self._declared(trigger_site, function, name)
             if table.is_sharded:
                 definition = self._catalog.definitions.get(f"trigger {relation.name}.{name}", "")
                 self._check_trigger(table, code, definition, trigger_site)
-            self._check_code_for_row(
-                relation, code, trigger_site, self._catalog.unreadable.get(function, "")
-            )
+            self._for_row(relation, code, trigger_site, self._catalog.unreadable.get(function, ""))
 
     def _check_trigger(self, table: Table, code: str, definition: str, site: Site) -> None:
         """Refuse a trigger that may change the shard key, or that needs the rows of all shards.
@@ -294,13 +284,13 @@ class _Checker:
         table = self._context.table_of(relation)
         return Site(
             f"a default or constraint of {relation.name}",
-            name="",
-            is_on_first=_is_only_on_first(self._context, table),
-            table=table.name if table.is_sharded else "",
+            "",
+            _is_only_on_first(self._context, table),
+            table.name if table.is_sharded else "",
             is_for_row=True,
         )
 
-    def _check_code_for_row(
+    def _for_row(
         self,
         relation: Relation,
         code: str,

@@ -104,38 +104,36 @@ class LockThenWrite(Plan):
         After IN or `=`, they become plain parameters, by which the write can then be routed.
         """
         names = self._names
-        marker_rows = [list(map(run.bind, row)) for row in rows]
+        marks = [list(map(run.bind, row)) for row in rows]
         comparison = self._query.parent and self._query.parent.parent
         if isinstance(comparison, exp.EQ) and len(rows) > 1:
             hint = "Use IN, or LIMIT 1."
             raise StatementRefused("a subquery returned more than one row", hint=hint)
         if rows and isinstance(comparison, exp.In | exp.EQ):
-            needs_row_values = isinstance(comparison, exp.In) and len(self._columns) > 1
-            text = ", ".join(
-                f"({', '.join(row)})" if needs_row_values else ", ".join(row) for row in marker_rows
-            )
+            is_list = isinstance(comparison, exp.In) and len(self._columns) > 1
+            text = ", ".join(f"({', '.join(row)})" if is_list else ", ".join(row) for row in marks)
         else:
             # Elsewhere, or without rows, the subquery is replaced by a query of constants.
-            run.values["locked"] = Sql(self._select_list(run, marker_rows))
+            run.values["locked"] = Sql(self._select_list(run, marks))
             text = f"SELECT {marker('locked')}"
         editor = Editor(names.text)
         editor.edits[self._span] = text
         return str(editor)
 
-    def _select_list(self, run: Run, marker_rows: list[list[str]]) -> str:
+    def _select_list(self, run: Run, marks: list[list[str]]) -> str:
         """Return what follows SELECT in a query that yields the rows with their original types."""
         names = self._names
         transport = transport_of(names.engine)
         labels = [names.context.quote(name or f"_c{n}") for n, name in enumerate(self._columns)]
         types = transport.probe(run, names.text_of(self._query), len(labels))
-        if not marker_rows:
+        if not marks:
             return transport.inline(run, Gathered("", labels, types, ()))
         return " UNION ALL SELECT ".join(
             ", ".join(
                 f"{transport.typed(mark, kind)} AS {label}"
                 for mark, kind, label in zip(row, types, labels, strict=True)
             )
-            for row in marker_rows
+            for row in marks
         )
 
 

@@ -98,7 +98,7 @@ class Copier:
             code for each in scopes for code in triggers_of(context, each.table.relation)
         ]
         self._timestamp = ""
-        # For each PostgreSQL shard, the result of `_trigger_switches`.
+        # For each PostgreSQL shard, the result of `_suspend`.
         self._suspension: dict[str, tuple[str, str] | None] = {}
         self.counts = Counter[str]()
         """By table, the largest number of rows that a copy has needed."""
@@ -128,8 +128,10 @@ class Copier:
                 "SELECT @@time_zone, @@system_time_zone"
             ).rows
             if not re.fullmatch(r"[+-].*|UTC", system if zone == "SYSTEM" else zone):
-                # With daylight saving time, one local time can stand for two instants.
-                return "SET time_zone = '+00:00'", f"SET time_zone = '{zone}'"
+                return (
+                    "SET time_zone = '+00:00'",
+                    f"SET time_zone = '{zone}'",
+                )  # An hour can repeat.
         return None
 
     def exact_formats(self, shard: str) -> AbstractContextManager[object]:
@@ -138,7 +140,7 @@ class Copier:
 
     def fires_triggers(self, shard: str) -> bool:
         """Whether the tables have triggers that cannot be suspended on this shard."""
-        return bool(self._triggers) and self._trigger_switches(shard) is None
+        return bool(self._triggers) and self._suspend(shard) is None
 
     def copy(self, shard: str, *, has_run: bool = False) -> None:
         """Compare and change until nothing differs. Constraints may call for several passes.
@@ -149,33 +151,29 @@ class Copier:
         up after two passes in a row that find no fewer differences than an earlier one.
         """
         differing_rows = ""
-        fewest_differences = None
-        passes_without_progress = 0
+        fewest = None
+        stalls = 0
         is_reversed = False
         while True:
-            differences = 0
+            count = 0
             failure = None
             for scope in self._scopes:
                 if changes := self._changes(scope, shard):
                     name = scope.table.relation.name
                     keys = (f", such as {str(key)[:200]}," for key in changes.deleted)
                     differing_rows = name + next(keys, "")
-                    differences += len(changes)
+                    count += len(changes)
                     self.counts[name] = max(self.counts[name], len(changes))
                     self._check(scope, changes, has_run=has_run)
                     failure = (
                         self._apply(scope.table, shard, changes, is_reversed=is_reversed) or failure
                     )
-            if not differences:
+            if not count:
                 return
-            passes_without_progress = (
-                passes_without_progress + 1
-                if fewest_differences is not None and differences >= fewest_differences
-                else 0
-            )
-            if passes_without_progress == 2:
+            stalls = stalls + 1 if fewest is not None and count >= fewest else 0
+            if stalls == 2:
                 raise failure or self._cannot_copy(differing_rows, shard)
-            fewest_differences = min(differences, fewest_differences or differences)
+            fewest = min(count, fewest or count)
             is_reversed = not is_reversed
 
     def _changes(self, scope: Scope, shard: str) -> Changes:
@@ -234,27 +232,19 @@ class Copier:
             if not rows:
                 continue
             with ExitStack() as stack:
-                if (
-                    self._triggers
-                    and not needs_foreign_keys
-                    and (setting := self._trigger_switches(shard))
-                ):
+                if self._triggers and not needs_foreign_keys and (setting := self._suspend(shard)):
                     stack.enter_context(self._run.shards.setting(shard, *setting))
                 ordered = rows[::-1] if is_reversed else rows
                 failure = table.send(shard, statement, ordered, may_retry=may_retry) or failure
         return failure
 
-    def _trigger_switches(self, shard: str) -> tuple[str, str] | None:
+    def _suspend(self, shard: str) -> tuple[str, str] | None:
         """The statements that suspend and resume the triggers, if that is possible."""
         if self._context.engine == "sqlite":
             return "PRAGMA skip_triggers = ON", "PRAGMA skip_triggers = OFF"
         if self._context.is_mysql:
-            all_test_variable = all(_MOVE_VARIABLE in code.lower() for code in self._triggers)
-            return (
-                (f"SET {_MOVE_VARIABLE} = 1", f"SET {_MOVE_VARIABLE} = NULL")
-                if all_test_variable
-                else None
-            )
+            obeys = all(_MOVE_VARIABLE in code.lower() for code in self._triggers)
+            return (f"SET {_MOVE_VARIABLE} = 1", f"SET {_MOVE_VARIABLE} = NULL") if obeys else None
         if shard not in self._suspension:
             run = self._run
             # Setting it to its present value tests the privilege, and returns that value.
@@ -272,7 +262,7 @@ class Copier:
 
     def _cannot_copy(self, name: str, shard: str) -> Exception:
         what = f"the rows of {name} on {shard} cannot be made equal to those on {self._first}"
-        if not self._triggers or self._trigger_switches(shard):
+        if not self._triggers or self._suspend(shard):
             hint = "Compare the shards' schemas and settings."
             if self._is_repair:
                 hint = (

@@ -51,24 +51,22 @@ def clock_reads(text: str, engine: str) -> dict[Span, str]:
     value.
     """
     places = {}
-    for word, arguments in _calls(text, engine):
-        call_span = word.start, (arguments[-1] if arguments else word).end
+    for word, rest in _calls(text, engine):
+        where = word.start, (rest[-1] if rest else word).end
         if _DEFAULTS_TO_NOW.fullmatch(word.keyword):
             # The time is the first argument, except that strftime() has its format before it.
-            time_arguments = [each for each in arguments if each.text not in "(,)"][
-                1 if word.keyword == "STRFTIME" else 0 :
-            ]
-            time_argument = time_arguments[0].text.lower() if time_arguments else ""
-            if arguments and time_argument in ("", "'subsec'", "'subsecond'"):
-                places[call_span] = text[slice(*call_span)]
-            elif time_argument == "'now'" and engine == "sqlite":
-                places[time_arguments[0].start, time_arguments[0].end] = _SQLITE_NOW
-            elif MARKER.fullmatch(time_argument) and engine == "sqlite":
-                places[time_arguments[0].start, time_arguments[0].end] = (
-                    f"iif({time_argument} LIKE 'now', {_SQLITE_NOW}, {time_argument})"
+            given = [each for each in rest if each.text not in "(,)"][word.keyword == "STRFTIME" :]
+            first = given[0].text.lower() if given else ""
+            if rest and first in ("", "'subsec'", "'subsecond'"):
+                places[where] = text[slice(*where)]
+            elif first == "'now'" and engine == "sqlite":
+                places[given[0].start, given[0].end] = _SQLITE_NOW
+            elif MARKER.fullmatch(first) and engine == "sqlite":
+                places[given[0].start, given[0].end] = (
+                    f"iif({first} LIKE 'now', {_SQLITE_NOW}, {first})"
                 )
-        elif _KEYWORD.fullmatch(word.keyword) or (arguments and _CLOCK.fullmatch(word.keyword)):
-            places[call_span] = text[slice(*call_span)]
+        elif _KEYWORD.fullmatch(word.keyword) or (rest and _CLOCK.fullmatch(word.keyword)):
+            places[where] = text[slice(*where)]
     return places
 
 
@@ -78,14 +76,14 @@ def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dic
     end = 0
     # Going backwards finds inner calls first. `end` is where the last chosen call starts, so a call
     # that reaches beyond it encloses that one.
-    for word, arguments in reversed(_calls(text, engine)):
-        if arguments and (not places or arguments[-1].end <= end):
+    for word, rest in reversed(_calls(text, engine)):
+        if rest and (not places or rest[-1].end <= end):
             start = word.start
             # Include a schema before the name. 70 characters cover the longest, with its quotes.
             if qualifier := _QUALIFIER.search(text, max(start - 70, 0), start):
                 start = qualifier.start()
-            if is_wanted(call := text[start : arguments[-1].end]):
-                places[start, arguments[-1].end] = call
+            if is_wanted(call := text[start : rest[-1].end]):
+                places[start, rest[-1].end] = call
                 end = start
     return places
 
@@ -95,11 +93,11 @@ def code_with_routines(catalog: Catalog, text: str) -> list[str]:
     codes = [text]
     if not catalog.operators and not _may_name_code(catalog, text):
         return codes
-    for code in codes:  # The loop also visits the code that it appends.
+    for code in codes:  # It grows.
         uses = named(catalog, code)
         routines = (catalog.routines.get(name) for name in sorted(uses.calls))
         views = (each.view for each in uses.reads.values())
-        codes += dict.fromkeys(each for each in (*routines, *views) if each and each not in codes)
+        codes += {each: 0 for each in (*routines, *views) if each and each not in codes}
     return codes
 
 
@@ -120,21 +118,21 @@ def is_nondeterministic(context: Context, text: str) -> bool:
 def is_volatile(context: Context, text: str) -> bool:
     """Whether the text may have another value each time, even within one statement."""
     return any(
-        arguments and word.text.lower() in context.catalog.volatile
+        rest and word.text.lower() in context.catalog.volatile
         for code in code_with_routines(context.catalog, text)
-        for word, arguments in _calls(code, context.engine)
+        for word, rest in _calls(code, context.engine)
     )
 
 
 def describes_server(context: Context, text: str) -> bool:
     """Whether it calls a function such as txid_current(), which is stable only on one server."""
     return any(
-        arguments
+        rest
         and (name := word.text.lower()) in context.catalog.stable
         # Two tokens are just the parentheses of a call without arguments.
-        and (len(arguments) == 2 or name.startswith(("pg_", "txid_")))
+        and (len(rest) == 2 or name.startswith(("pg_", "txid_")))
         for code in code_with_routines(context.catalog, text)
-        for word, arguments in _calls(code, context.engine)
+        for word, rest in _calls(code, context.engine)
     )
 
 

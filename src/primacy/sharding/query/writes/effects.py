@@ -237,7 +237,7 @@ def _sequence_columns(context: Context, codes: list[str]) -> list[tuple[Relation
     """The generated columns whose table or sequence is named, also in a string."""
     text = " ".join(codes).lower()
     # A parameter, whose marker has a NUL, could name any sequence, and CASCADE could reach any.
-    may_reach_any = "\0" in text or "cascade" in text
+    is_named_later = "\0" in text or "cascade" in text
     columns = []
     for relation in context.catalog.relations.values():
         if relation.parent or context.table_of(relation).scheme == "unsharded":
@@ -245,13 +245,13 @@ def _sequence_columns(context: Context, codes: list[str]) -> list[tuple[Relation
         for column in relation.columns:
             # From `nextval('public.t_id_seq'::regclass) public.t`, this takes `t_id_seq` and `t`.
             names = re.findall(r"\w+(?=\"?(?:'|$))", f"{column.default or ''} {relation.name}")
-            if column.is_auto and (may_reach_any or any(each.lower() in text for each in names)):
+            if column.is_auto and (is_named_later or any(each.lower() in text for each in names)):
                 columns.append((relation, column))
     return columns
 
 
-def _scan(context: Context, code: str, effects: Effects) -> None:
-    """Add the locks, settings and variables of one piece of code to `effects`."""
+def _scan(context: Context, code: str, found: Effects) -> None:
+    """Add the locks, settings and variables of one piece of code to `found`."""
     engine = context.engine
     all_tokens = list(without_comments(code, engine))
     if _UPDATES_SETTINGS.search(" ".join(t.text for t in all_tokens if t.kind != "string")):
@@ -260,33 +260,33 @@ def _scan(context: Context, code: str, effects: Effects) -> None:
         if _UNSUPPORTED.fullmatch(name):
             raise _unsupported(f"{name}()")
         if _TRANSACTION_LOCK.fullmatch(name):
-            effects.has_transaction_lock = True
+            found.has_transaction_lock = True
         elif _SESSION_LOCK.fullmatch(name):
-            effects.session_locks.append(_constant(split_list(arguments, engine), 0, engine))
+            found.session_locks.append(_constant(split_list(arguments, engine), 0, engine))
         elif name == "set_config" and engine == "postgresql":
-            effects.settings.append(_setting(split_list(arguments, engine)))
+            found.settings.append(_setting(split_list(arguments, engine)))
         if engine == "postgresql" and name in context.catalog.volatile:
-            effects.needs_transaction |= not (
+            found.needs_transaction |= not (
                 _HARMLESS.fullmatch(name) or _SESSION_LOCK.fullmatch(name)
             )
-            effects.writes |= bool(_WRITING.fullmatch(name))
+            found.writes |= bool(_WRITING.fullmatch(name))
     if context.is_mysql:
-        effects.variables.update(assigned_variables(all_tokens))
+        found.variables.update(assigned_variables(all_tokens))
     else:
-        effects.settings += _set_commands(all_tokens)
+        found.settings += _set_commands(all_tokens)
 
 
-def _calls(code: str, code_tokens: list[Token], engine: str) -> Iterator[tuple[str, str]]:
+def _calls(code: str, found: list[Token], engine: str) -> Iterator[tuple[str, str]]:
     """The name of each function, with the text of its arguments."""
     opened = []
-    for index, token in enumerate(code_tokens):
+    for index, token in enumerate(found):
         if token.text == "(":
             opened.append(index)
         elif token.text == ")" and opened:
             start = opened.pop()
-            if start and code_tokens[start - 1].kind in ("word", "quoted"):
-                name = identifier(code_tokens[start - 1], engine).lower()
-                yield name, code[code_tokens[start].end : token.start]
+            if start and found[start - 1].kind in ("word", "quoted"):
+                name = identifier(found[start - 1], engine).lower()
+                yield name, code[found[start].end : token.start]
 
 
 def _constant(arguments: list[str], index: int, engine: str) -> Constant | None:
@@ -309,33 +309,28 @@ def _setting(arguments: list[str]) -> tuple[Constant, Constant]:
     return name, is_local
 
 
-def _set_commands(code_tokens: list[Token]) -> Iterator[tuple[Constant, Constant]]:
+def _set_commands(found: list[Token]) -> Iterator[tuple[Constant, Constant]]:
     """The SET and RESET statements in the code of a PostgreSQL routine."""
-    texts = ["", *(each.keyword or each.text for each in code_tokens), ";"]
+    texts = ["", *(each.keyword or each.text for each in found), ";"]
     for index in range(1, len(texts) - 1):
         word = texts[index]
-        starts_statement = texts[index - 1] in _BEFORE_STATEMENT
-        if (
-            starts_statement
-            and word in ("LISTEN", "UNLISTEN", "DISCARD")
-            and texts[index + 1].isalnum()
-        ):
+        is_first = texts[index - 1] in _BEFORE_STATEMENT
+        if is_first and word in ("LISTEN", "UNLISTEN", "DISCARD") and texts[index + 1].isalnum():
             raise _unsupported(word)
-        if starts_statement and word in ("SET", "RESET"):
+        if is_first and word in ("SET", "RESET"):
             statement = " ".join(texts[index : texts.index(";", index)])
-            # Group 1 is the scope, and group 2 the setting. ALL is refused, and so is any setting
-            # of several words except TIME ZONE.
-            match = re.match(
+            # Captures the scope and the setting. ALL and other forms of several words are refused.
+            name = re.match(
                 r"\w+ (LOCAL |SESSION )?(TIME ZONE|ROLE\b|[\w\" .]+?(?= =| TO |$))", statement
             )
             if (
-                match is None
-                or match[2] == "ALL"
-                or re.search(r"\w \w", match[2].replace("TIME ", ""))
+                name is None
+                or name[2] == "ALL"
+                or re.search(r"\w \w", name[2].replace("TIME ", ""))
             ):
                 raise _unsupported(f"{' '.join(statement.split()[:2])} in a routine")
-            setting = re.sub('[ "]', "", match[2]).lower()
-            yield Constant(literal=setting), Constant(literal=match[1] == "LOCAL ")
+            setting = re.sub('[ "]', "", name[2]).lower()
+            yield Constant(literal=setting), Constant(literal=name[1] == "LOCAL ")
 
 
 def assigned_variables(found: list[Token]) -> Iterator[str]:

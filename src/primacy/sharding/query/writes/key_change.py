@@ -81,10 +81,10 @@ class KeyChange:
         self._identity = _identity(names, relation, assigned)
         self._where = " ".join(names.text_of(each.this) for each in clauses(tree, "where"))
         self._has_subquery = bool(subqueries(*tree.iter_expressions()))
-        old_key_columns = [context.quote(each.name) for each in self._identity]
+        old = [context.quote(each.name) for each in self._identity]
         self._width = len(columns)
         # Each row has the `_width` new values, and then the old shard key and primary key.
-        self._select = f"SELECT {', '.join([*values, *old_key_columns])} FROM {table} {where}"
+        self._select = f"SELECT {', '.join([*values, *old])} FROM {table} {where}"
         self._table = table
         self._delete = f"DELETE {alias if context.is_mysql else ''} FROM {table} {where}"
         self._lock = f"SELECT 1 FROM {table} {where} FOR UPDATE"
@@ -120,16 +120,16 @@ class KeyChange:
             shards = sorted(context.map.shards_of(context.table_of(self._relation)))
             lock_keys(run, self._locks, shards, is_exclusive=True)
             locked = run.execute(self._lock)
-            locked_count = sum(1 for _ in locked.rows)
+            count = sum(1 for _ in locked.rows)
             width = self._width + len(self._identity)
             rows = list(fetch_values(run, self._select, width, are_locked=True))
             if any(row[self._position].value is None for row in rows):
                 raise IntegrityError("a shard key cannot be NULL", hint="Assign a value.")
             # On SQLite, the locking statement returns no result whose rows could be counted.
-            if locked.description and locked_count != len(rows):
+            if locked.description and count != len(rows):
                 raise _rows_added()
             leaving = self._leaving(run, rows)
-            self._delete_leaving(run, leaving, is_all=len(leaving) == len(rows))
+            self._remove(run, leaving, is_all=len(leaving) == len(rows))
             results = [update(run)] if len(leaving) < len(rows) else []
             if results and results[0].rowcount != len(rows) - len(leaving):
                 raise _rows_added()
@@ -144,18 +144,14 @@ class KeyChange:
         """
         if not self._identity or not rows:
             return rows
-        old_shards = self._insert.shards_of_keys(run, [row[self._width] for row in rows])
-        new_shards = self._insert.shards_of_keys(run, [row[self._position] for row in rows])
-        leaving = [
-            row
-            for row, old_shard, new_shard in zip(rows, old_shards, new_shards, strict=True)
-            if old_shard != new_shard
-        ]
+        old = self._insert.shards_of_keys(run, [row[self._width] for row in rows])
+        new = self._insert.shards_of_keys(run, [row[self._position] for row in rows])
+        leaving = [row for row, one, other in zip(rows, old, new, strict=True) if one != other]
         return (
             rows if leaving and (self._has_subquery or not self._relation.primary_key) else leaving
         )
 
-    def _delete_leaving(self, run: Run, rows: list[list[Value]], *, is_all: bool) -> None:
+    def _remove(self, run: Run, rows: list[list[Value]], *, is_all: bool) -> None:
         """Delete the leaving rows, and raise `Conflict` if a different number is found.
 
         With `is_all`, the statement's WHERE clause selects them. Otherwise they are named by their

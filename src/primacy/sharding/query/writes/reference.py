@@ -86,17 +86,13 @@ def write_reference(run: Run, write: Write) -> Result:
     if not others:
         return total(run.shards.write([write.request(run, first)]))
     target = context.catalog.relations[context.table_of(write.relation).name]
-    indirectly_changed = _changed_tables(
-        context, target, cascades=_may_cascade(context, target, write)
-    )
-    tables = [
-        CopiedTable(run, each) for each in parents_first(context, [target, *indirectly_changed])
-    ]
+    changed = _changed_tables(context, target, cascades=_may_cascade(context, target, write))
+    tables = [CopiedTable(run, each) for each in parents_first(context, [target, *changed])]
     scopes = [Scope(each) for each in tables if not each.is_virtual]
     target_scope = next((each for each in scopes if each.table.relation is target), None)
     copier = Copier(run, scopes)
     lock(run, tables, [first])
-    is_narrow = target_scope is not None and target not in indirectly_changed
+    is_narrow = target_scope is not None and target not in changed
     # The copies are read in other formats than the statement's, so a key's text may differ.
     if target_scope and copier.formats:
         is_narrow &= all(PLAIN_TYPE.match(each.type) for each in target_scope.table.key)
@@ -115,7 +111,7 @@ def write_reference(run: Run, write: Write) -> Result:
                         scope.old_keys = set(scope.table.keys(first))
         result = total(run.shards.write([write.request(run, first)]))
     # The statement selected no row and changed nothing, so the copies are still equal.
-    if keys_before == [] and not (indirectly_changed or result.rowcount):
+    if keys_before == [] and not (changed or result.rowcount):
         return result
     lock(run, tables, others)
     with _explaining_reads(), copier.exact_formats(first):
@@ -125,9 +121,7 @@ def write_reference(run: Run, write: Write) -> Result:
             )
         for shard in others:
             with copier.same_time(shard):
-                if has_run := _runs_on_copy(
-                    context, write, tables, fires_triggers=copier.fires_triggers(shard)
-                ):
+                if has_run := _runs_on_copy(context, write, tables, copier.fires_triggers(shard)):
                     run.shards.write([write.request(run, shard)])
                 with copier.exact_formats(shard):
                     copier.copy(shard, has_run=has_run)
@@ -141,7 +135,7 @@ def check_copyable(run: Run, write: Write) -> None:
         target = context.catalog.relations[context.table_of(write.relation).name]
         changed = _changed_tables(context, target, cascades=_may_cascade(context, target, write))
         tables = [CopiedTable(run, each) for each in (target, *changed)]
-        _runs_on_copy(context, write, tables, fires_triggers=False)
+        _runs_on_copy(context, write, tables, False)  # noqa: FBT003 - as there.
 
 
 @contextmanager
@@ -159,8 +153,7 @@ def _runs_on_copy(
     context: Context,
     write: Write,
     tables: list[CopiedTable],
-    *,
-    fires_triggers: bool,
+    fires_triggers: bool,  # noqa: FBT001 - the others are positional too.
 ) -> bool:
     """Whether a copy runs the statement itself before it is compared.
 
@@ -184,21 +177,19 @@ def _runs_on_copy(
 
 
 def _changed_rows(
-    table: CopiedTable, shard: str, write: Write, keys_before: list[Row] | None, row_count: int
+    table: CopiedTable, shard: str, write: Write, before: list[Row] | None, count: int
 ) -> Rows | None:
     """Read the rows that were expected to change. Returns None if others may have changed.
 
-    `keys_before` has the keys that `write.source` selected beforehand, or is None if `write.keys`
-    is to be used. `row_count` is that of the statement. A deleted key gets an empty list.
+    `before` has the keys that `write.source` selected beforehand, or is None if `write.keys` is to
+    be used. `count` is the statement's row count. A deleted key gets an empty list.
     """
     if not table.relation.primary_key or write.assigned & {c.name.lower() for c in table.key}:
         return None
-    if keys_before is not None:
-        rows = table.read(shard, keys_before)
-        is_complete = row_count <= len(keys_before) and (
-            not write.assigned or len(rows) == len(keys_before)
-        )
-        return {key: [] for key in keys_before} | rows if is_complete else None
+    if before is not None:
+        rows = table.read(shard, before)
+        is_complete = count <= len(before) and (not write.assigned or len(rows) == len(before))
+        return {key: [] for key in before} | rows if is_complete else None
 
     def condition(_: Run, keys: Sequence[Row]) -> str:
         names = [table.quote(each.name) for each in table.key]

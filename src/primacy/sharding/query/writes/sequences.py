@@ -52,8 +52,8 @@ def uses_sequence(context: Context, text: str) -> bool:
         return False
     for code in code_with_routines(context.catalog, text):
         if _DRAWS.search(code):
-            code_tokens = without_comments(code, context.engine)
-            if _DRAWS.search(" ".join(each.text for each in code_tokens if each.kind != "string")):
+            found = without_comments(code, context.engine)
+            if _DRAWS.search(" ".join(each.text for each in found if each.kind != "string")):
                 return True
     return False
 
@@ -74,9 +74,9 @@ def check_stored_code(context: Context, code: str, place: str) -> None:
     if uses_sequence(context, code):
         raise sequence_refusal(place)
     for each in code_with_routines(context.catalog, code):
-        for insert in re.finditer(r"(?is)\b(?:INSERT|REPLACE|MERGE)\b[^;]*", each):
-            for relation in reach(context.catalog, insert[0]).writes.values():
-                if column := _generated_column(context, relation, insert[0]):
+        for found in re.finditer(r"(?is)\b(?:INSERT|REPLACE|MERGE)\b[^;]*", each):
+            for relation in reach(context.catalog, found[0]).writes.values():
+                if column := _generated_column(context, relation, found[0]):
                     raise refused(
                         f"{place} inserts into {relation.name}, and each shard would generate its"
                         f" own values for {column}",
@@ -196,18 +196,14 @@ def adopt_sequence(run: Run, relation: Relation, column: Column) -> SequenceStat
         sequence = f"pg_catalog.pg_get_serial_sequence({run.bind(table)}, {run.bind(column.name)})"
     [(name, step, start, limit, may_use, may_read, may_set)] = _ask(run, _DESCRIBE.format(sequence))
     state = SequenceState(name, step, may_use=may_use, may_read=may_read)
-    if may_use and (
-        counter_state := run.shards.with_store(partial(ids.unadopted, counter=counter))
-    ):
-        floor = max(counter_state.last, _largest(run, relation, column)) if step > 0 else 0
+    if may_use and (stored := run.shards.with_store(partial(ids.unadopted, counter=counter))):
+        floor = max(stored.last, _largest(run, relation, column)) if step > 0 else 0
         if floor >= max(start, 1):
             _advance(run, state, floor, may_set=may_set)
         limit = min(limit, {"smallint": 2**15, "integer": 2**31}.get(column.type, limit))
-        counter_target = max(floor, start) + min((limit - max(floor, start)) // 2, COUNTER_LEAD_MAX)
+        ahead = max(floor, start) + min((limit - max(floor, start)) // 2, COUNTER_LEAD_MAX)
         # The counter may have changed meanwhile, in which case this starts again.
-        if not run.shards.with_store(
-            partial(ids.adopt, counter=counter, seen=counter_state, last=counter_target)
-        ):
+        if not run.shards.with_store(partial(ids.adopt, counter=counter, seen=stored, last=ahead)):
             return adopt_sequence(run, relation, column)
     context.ids.sequences[counter] = state
     return state
@@ -233,24 +229,23 @@ def _draw(run: Run, state: SequenceState, count: int) -> list[int]:
     """
     name = f"{run.bind(state.name)}::pg_catalog.regclass"
     is_joined = run.context.map.first_shard in run.shards.joined()
-    wait_for_replicas = f"SELECT NULL::bigint WHERE {DURABLY} IS NOT NULL"
+    logged = f"SELECT NULL::bigint WHERE {DURABLY} IS NOT NULL"
     if reads_log_count := state.may_read and state.step > 0 and not is_joined:
         # The server logs values ahead of their use, so that one wait covers several calls.
         end = f"least(last_value + log_cnt::numeric * {state.step}, {2**63 - 1})::bigint"
-        wait_for_replicas = f"SELECT {end} FROM {state.name} WHERE {DURABLY} IS NOT NULL"
+        logged = f"SELECT {end} FROM {state.name} WHERE {DURABLY} IS NOT NULL"
     drawn = (
         f"SELECT pg_catalog.nextval({name}) AS n"
         f" FROM pg_catalog.generate_series(1, {run.bind(count)}::int)"
         f" WHERE pg_catalog.has_sequence_privilege({name}, 'USAGE, UPDATE')"
     )
-    # `durable` has the values that no failover can make the sequence return again. The query gives
-    # the values, and the last one that is logged if it has waited and may read that, or else NULL.
+    # `durable` has the values that no failover can make the sequence return again.
     low = run.bind(state.durable.start)
     high = run.bind(state.durable.stop)
     sql = (
         f"SELECT pg_catalog.array_agg(n), CASE WHEN pg_catalog.min(n) < {low}::numeric"
         f" OR pg_catalog.max(n) >= {high}::numeric"
-        f" THEN ({wait_for_replicas}) END FROM ({drawn}) _drawn"
+        f" THEN ({logged}) END FROM ({drawn}) _drawn"
     )
     try:
         [(values, end)] = _ask(run, sql)

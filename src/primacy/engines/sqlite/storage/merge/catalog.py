@@ -6,6 +6,9 @@ lower case, and a column's *rule* says how concurrent values are merged.
 
 A schema is refused if sites could disagree on which rows are the same, as without a primary key, or
 if a write has effects that depend on the rows at one site, as a cascading foreign key does.
+
+In a row of `pragma_table_xinfo`, the fields 0, 1 and 2 are a column's position, name and type.
+Field 5 is its place in the primary key, and field 6 is set if it is hidden or generated.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -51,20 +54,15 @@ class LinkedTable:
     def __init__(self, connection: apsw.Connection, table: Table) -> None:
         self.table = table
         self.name = fold(table.name)
-        # The declared name of every column, by its folded name.
         self.spelling = {fold(each): each for each in table.map.columns}
-        # Each row has a column's position, name and declared type. It ends with the column's place
-        # in the primary key, or 0, and with a flag for a hidden or generated column.
         info = list(connection.execute("SELECT * FROM pragma_table_xinfo(?)", (table.name,)))
         # The positions of the key's columns, in the key's order.
-        self.key_at = [at for _, at in sorted((place, at) for at, *_, place, _ in info if place)]
+        self.key_at = [at for _, at in sorted((row[5], row[0]) for row in info if row[5])]
         self.key_names = [table.map.columns[at] for at in self.key_at]
         # The folded names of the other ordinary columns, by position.
-        self.columns: dict[int, str] = {
-            at: fold(column) for at, column, *_, place, hidden in info if not (place or hidden)
-        }
-        self._affinities = {fold(column): _affinity(declared) for _, column, declared, *_ in info}
-        self._real_positions = [at for at, _, declared, *_ in info if _affinity(declared) == "REAL"]
+        self.columns: dict[int, str] = {row[0]: fold(row[1]) for row in info if not any(row[5:])}
+        self._affinities = {fold(row[1]): _affinity(row[2]) for row in info}
+        self._real_at = [row[0] for row in info if _affinity(row[2]) == "REAL"]
         self._is_strict = "strict" in parse_table(table.sql).rest
         self.rules: dict[str, str] = {}
         """The columns that have another rule than last writer wins."""
@@ -96,10 +94,9 @@ class LinkedTable:
 
     def split(self, image: Sequence[Cell]) -> tuple[Key, Values]:
         """The key and the values of a captured row."""
-        # SQLite stores the whole numbers of a REAL column as integers, and the hook shows that.
-        if self._real_positions:
+        if self._real_at:  # SQLite stores whole numbers as integers, and the hook shows that.
             image = list(image)
-            for at in self._real_positions:
+            for at in self._real_at:
                 if type(image[at]) is int:
                     image[at] = float(image[at])
         values = {name: image[at] for at, name in self.columns.items()}
@@ -108,9 +105,7 @@ class LinkedTable:
             return (image[self.table.map.alias],), values
         for at in self.key_at:
             value = image[at]
-            is_whole = (
-                type(value) is float and value.is_integer() and at not in self._real_positions
-            )
+            is_whole = type(value) is float and value.is_integer() and at not in self._real_at
             if value is None or is_whole:  # 1.0 and 1 would be one key with two spellings.
                 raise Rejected(
                     f"the primary key {self.table.name}.{self.table.map.columns[at]} cannot be "
@@ -122,9 +117,7 @@ class LinkedTable:
     def assigned(self, columns: Sequence[int], values: Sequence[Cell]) -> Values:
         """The values of a captured update, without keys and generated columns."""
         return {
-            self.columns[at]: float(value)
-            if type(value) is int and at in self._real_positions
-            else value
+            self.columns[at]: float(value) if type(value) is int and at in self._real_at else value
             for at, value in zip(columns, values, strict=True)
             if at in self.columns
         }
@@ -228,9 +221,9 @@ def _trigger_problems(sql: str) -> Iterator[str]:
     if "into" not in words:
         return
     rest = words[words.index("into") :]
-    later_word_pairs = set(pairwise(rest[rest.index(";") :]))
+    following = set(pairwise(rest[rest.index(";") :]))
     for function in ("last_insert_rowid", "changes"):
-        if (function, "(") in later_word_pairs:
+        if (function, "(") in following:
             yield (
                 f"calls {function}() after an insert: "
                 "use NEW in an AFTER INSERT trigger on that table instead"
@@ -256,13 +249,12 @@ def _key_problems(connection: apsw.Connection, name: str) -> Iterator[str]:
     for index, origin in list(connection.execute(_UNIQUE, (name,))):
         if origin == "pk":
             indexed = list(connection.execute(_INDEXED, (index,)))
-            # The second field of a column's metadata is its collation.
-            collations = {connection.column_metadata("main", name, each)[1] for each, _ in key}
-            if key != set(indexed) or set(map(fold, collations)) != {"binary"}:
+            declared = {connection.column_metadata("main", name, each)[1] for each, _ in key}
+            if key != set(indexed) or set(map(fold, declared)) != {"binary"}:
                 yield "has a collation in its primary key: remove COLLATE and store normalized keys"
     actions = 'SELECT DISTINCT "table", on_update, on_delete FROM pragma_foreign_key_list(?)'
-    for parent, *key_actions in connection.execute(actions, (name,)):
-        for action in sorted(set(key_actions) - {"NO ACTION", "RESTRICT"}):
+    for parent, *found in connection.execute(actions, (name,)):
+        for action in sorted(set(found) - {"NO ACTION", "RESTRICT"}):
             yield (
                 f"has a foreign key to {parent} with {action}, which would miss rows written at "
                 "other sites: remove the action, and change the child rows explicitly"

@@ -52,15 +52,15 @@ def tokens_of(sql: str, group: Token | None = None) -> list[Token]:
     span = (0, len(sql)) if group is None else (group.start + 1, group.end - 1)
     tokens = []
     depth = 0
-    group_start = 0
+    opened = 0
     for match in _TOKEN.finditer(sql, *span):
         if match[0] == "(":
-            group_start = group_start if depth else match.start()
+            opened = opened if depth else match.start()
             depth += 1
         elif match[0] == ")":
             depth -= 1
             if not depth:
-                tokens.append(Token("(", group_start, match.end()))
+                tokens.append(Token("(", opened, match.end()))
         elif not depth and not match["blank"]:
             tokens.append(Token(fold(match[0]), *match.span()))
     return tokens
@@ -79,7 +79,7 @@ def items_of(sql: str, group: Token) -> list[list[Token]]:
 
 def normalized(sql: str) -> list[str]:
     """Return the tokens of a text without spacing, comments, case and identifier quotes."""
-    texts = (match[0] for match in _TOKEN.finditer(sql) if not match["blank"])
+    texts = (found[0] for found in _TOKEN.finditer(sql) if not found["blank"])
     return [each if each[0] == "'" else Token(fold(each), 0, 0).name for each in texts]
 
 
@@ -136,17 +136,17 @@ def default_of(column_sql: str, *, is_strict: bool = False) -> Cell:
     """The value that existing rows get from ADD COLUMN. SQLite refuses one that is not constant."""
     tokens = tokens_of(column_sql)[1:]
     clauses = _CONSTRAINTS | {";", "not", "collate", "references", "default"}
-    clause_starts = [each.start for each in tokens if each.word in clauses] + [len(column_sql)]
-    default_start = next((each.start for each in tokens if each.word == "default"), None)
-    if default_start is None:
+    starts = [each.start for each in tokens if each.word in clauses] + [len(column_sql)]
+    start = next((each.start for each in tokens if each.word == "default"), None)
+    if start is None:
         return None
-    declared_type = column_sql[tokens[0].start : clause_starts[0]]
-    default = column_sql[default_start : clause_starts[clause_starts.index(default_start) + 1]]
+    declared = column_sql[tokens[0].start : starts[0]]
+    default = column_sql[start : starts[starts.index(start) + 1]]
     with closing(apsw.Connection(":memory:")) as scratch:
         options = "STRICT" if is_strict else ""  # It changes the meaning of the type ANY.
         scratch.execute(f"CREATE TABLE t(a INT) {options}; INSERT INTO t VALUES(1)")
         # Let SQLite compute the value, from only the column's type and its DEFAULT clause.
-        scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared_type} {default} NULL")
+        scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared} {default} NULL")
         return scratch.execute("SELECT b FROM t").get
 
 
@@ -160,10 +160,8 @@ def index_terms(sql: str) -> tuple[list[str], str]:
         *words, last = item
         words += [] if words and last.word in ("asc", "desc") else [last]
         text = sql[words[0].start : words[-1].end]
-        # SQLite takes a string that stands alone, or before COLLATE, for the name of a column.
-        is_string = words[0].word.startswith("'")
-        if is_string and (len(words) == 1 or words[1].word == "collate"):
-            text = quoted(words[0].name) + sql[words[0].end : words[-1].end]
+        if words[0].word[0] == "'" and [each.word for each in words[1:2]] in ([], ["collate"]):
+            text = quoted(words[0].name) + sql[words[0].end : words[-1].end]  # It names a column.
         terms.append(text)
     # The condition follows the terms and the word WHERE. "1" stands for none.
     rest = [each for each in tokens[at + 2 :] if each.word != ";"]
@@ -177,11 +175,8 @@ def referenced_names(sql: str, group: Token | None = None) -> Iterator[tuple[Tok
         if token.word == "(":
             yield from referenced_names(sql, token)
         elif token.word == "references":
-            table, column_list = tokens[at + 1 : at + 3]
-            yield (
-                table,
-                [item[0] for item in items_of(sql, column_list)] if column_list.word == "(" else [],
-            )
+            table, listed = tokens[at + 1 : at + 3]
+            yield table, [it[0] for it in items_of(sql, listed)] if listed.word == "(" else []
 
 
 @lru_cache(maxsize=64)

@@ -42,7 +42,7 @@ def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange
     A REPLACE becomes an update of all columns, and a changed key a delete and an insert.
     """
     names = metadata.recording.names
-    held_delete: RowChange | None = None
+    deleted: RowChange | None = None
     for event in events:
         table = metadata.table(names[event[1]]) if type(event) is tuple else None
         if table is None:
@@ -52,31 +52,30 @@ def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange
         # table, rowid, new rowid, old, columns, values)`.
         key, values = table.split(event[3] if kind in (INSERT, DELETE) else event[4])
         # A delete is held back for one event, since an insert of the same key makes it a REPLACE.
-        replaced_row = None
-        if held_delete is not None:
-            deleted_table, deleted_key, deleted_row, _ = held_delete
-            if kind == INSERT and (deleted_table, deleted_key) == (table, key):
-                replaced_row = deleted_row
+        replaced = None
+        if deleted is not None:
+            if kind == INSERT and deleted[:2] == (table, key):
+                replaced = deleted[2]
             else:
-                yield held_delete
-            held_delete = None
+                yield deleted
+            deleted = None
         if kind == INSERT:
-            yield table, key, replaced_row, values
+            yield table, key, replaced, values
         elif kind == DELETE:
-            held_delete = table, key, values, None
+            deleted = table, key, values, None
         else:
             yield from _updates_of(table, key, values, event)
-    if held_delete is not None:
-        yield held_delete
+    if deleted is not None:
+        yield deleted
 
 
 def _updates_of(table: LinkedTable, key: Key, old: Values, event: Cell) -> list[RowChange]:
     """Return the changes of an UPDATE event: one, none, or two if the key has changed."""
-    _, _, _, _, old_image, positions, values = event
-    written = table.assigned(positions, values)
-    if len(written) < len(positions):  # The key may have changed.
-        image = list(old_image)
-        for at, value in zip(positions, values, strict=True):
+    changed, values = event[5:]
+    written = table.assigned(changed, values)
+    if len(written) < len(changed):  # The key may have changed.
+        image = list(event[4])
+        for at, value in zip(changed, values, strict=True):
             image[at] = value
         new_key, new = table.split(image)
         if new_key != key:
@@ -138,11 +137,7 @@ def _remaining_nulls(state: RowState, columns: list[str], new: Values) -> Values
 
     Increments that cancel out leave an assigned NULL as it was.
     """
-    return {
-        column: None
-        for column in columns
-        if new[column] == 0 and state.value_of(column, lambda *_: 0) is None
-    }
+    return {it: None for it in columns if new[it] == 0 and state.value_of(it, lambda *_: 0) is None}
 
 
 def _apply_rules(
@@ -153,15 +148,13 @@ def _apply_rules(
     for column, rule in table.rules.items():
         if column in new:
             pending.pop(column, None)
-            value = _value_under_rule(
-                table, column, rule, old[column] if old else None, new[column]
-            )
+            value = _stored(table, column, rule, old[column] if old else None, new[column])
             if value != new[column]:
                 new[column] = pending[column] = value
     return new
 
 
-def _value_under_rule(table: LinkedTable, column: str, rule: str, old: Cell, new: Cell) -> Cell:
+def _stored(table: LinkedTable, column: str, rule: str, old: Cell, new: Cell) -> Cell:
     """The value that a rule stores for a client's write."""
     if rule in (rules.MAX, rules.MIN):
         return rules.extreme(rule, (new, old))

@@ -32,7 +32,7 @@ from primacy.engines.sqlite.storage.merge.stamps import has_seen
 from primacy.engines.sqlite.storage.merge.translation import Renaming, translated
 from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, Visibility, is_collision
 
-_SHARES_NAMES_WITH = {"index": "view", "view": "index"}
+_RIVALS = {"index": "view", "view": "index"}
 """These kinds share their names with each other, and with tables."""
 
 _USES_DROPPED = "it uses a table or column that was dropped"
@@ -58,25 +58,18 @@ class Objects:
         metadata = self._metadata
         kind = define.kind
         name = define.name
-        sql, problem = self._translate(define, renamings)
-        kinds = (kind, _SHARES_NAMES_WITH.get(kind, kind))
-        existing = next(
-            (
-                candidate
-                for candidate in self._all_objects()
-                if candidate.kind in kinds and fold(candidate.name) == name
-            ),
-            None,
-        )
+        sql, problem = self._as_meant(define, renamings)
+        kinds = (kind, _RIVALS.get(kind, kind))
+        ours = next((it for it in self._all() if it.kind in kinds and fold(it.name) == name), None)
         is_latest = all(self._stamp_of(each, name) < message.stamp for each in kinds)
         # Record only the stamp for this name, unless a later one is there.
         metadata.put_setting(kind, name, "", "", message.stamp)
-        if not problem and normalized(existing.sql if existing else "") == normalized(sql):
+        if not problem and normalized(ours.sql if ours else "") == normalized(sql):
             return
         if not is_latest:
             problem = problem or _SUPERSEDED
-        elif existing is not None and kind != "pragma":
-            self._drop(existing)
+        elif ours is not None and kind != "pragma":
+            self._drop(ours)
         if sql and not problem:
             table = renamings[define.table].name if define.table in renamings else define.table
             problem = self._create(sql, metadata.table(table or "") if kind == "index" else None)
@@ -84,11 +77,11 @@ class Objects:
             lost = {"sql": define.sql} if define.sql else {}
             metadata.keep_loss(define.table, {kind: name}, lost, message.stamp, problem)
 
-    def _translate(self, define: Define, renamings: Mapping[str, Renaming]) -> tuple[str, str]:
+    def _as_meant(self, define: Define, renamings: Mapping[str, Renaming]) -> tuple[str, str]:
         """Return the statement in this site's names and "", or "" and why it cannot be used."""
         if not define.sql or define.kind == "pragma":
             return define.sql, ""
-        if define.kind in _SHARES_NAMES_WITH and (
+        if define.kind in _RIVALS and (
             define.name in renamings or self._metadata.table(define.name)
         ):
             return "", _NAME_TAKEN
@@ -103,7 +96,6 @@ class Objects:
         try:
             self._define(sql)
         except ROW_ERRORS as error:
-            # Only an index can be helped, by withholding the rows that it fails on.
             if table is None or not (is_collision(error) or self._metadata.may_withhold()):
                 if not isinstance(error, apsw.SQLError):
                     raise
@@ -124,19 +116,17 @@ class Objects:
         execute, (terms, condition) = self._metadata.execute, index_terms(sql)
         source = f"FROM {quoted(table.name)} WHERE ({condition})"
         evaluate = f"SELECT {', '.join(f'typeof({each})' for each in terms)} {source}"
-        failing_keys = []
+        invalid = []
         if not self._succeeds(f"SELECT count(*) FROM (SELECT DISTINCT * FROM ({evaluate}))", ()):
             keys = self._metadata.connection.execute(
                 f"SELECT {table.key_sql} FROM {quoted(table.name)}"
             )
-            failing_keys = [
-                key for key in keys if not self._succeeds(f"{evaluate} AND {table.where}", key)
-            ]
-        self._take_out(table, failing_keys)
+            invalid = [it for it in keys if not self._succeeds(f"{evaluate} AND {table.where}", it)]
+        self._take_out(table, invalid)
         if normalized(sql)[1] == "unique":
-            peer_count = f"count(*) OVER (PARTITION BY {', '.join(terms)}) AS _primacy_peers"
-            not_null = "".join(f" AND ({each}) NOT NULL" for each in terms)
-            counted = f"SELECT {table.key_sql}, {peer_count} {source}{not_null}"
+            peers = f"count(*) OVER (PARTITION BY {', '.join(terms)}) AS _primacy_peers"
+            present = "".join(f" AND ({each}) NOT NULL" for each in terms)
+            counted = f"SELECT {table.key_sql}, {peers} {source}{present}"
             query = f"SELECT {table.key_sql} FROM ({counted}) WHERE _primacy_peers > 1"
             self._take_out(table, list(execute(query)))
 
@@ -153,17 +143,15 @@ class Objects:
 
     def free_name(self, name: str) -> None:
         """Discard the index or view that has the name of an arriving table."""
-        for each in self._all_objects():
-            if each.kind in _SHARES_NAMES_WITH and fold(each.name) == name:
+        for each in self._all():
+            if each.kind in _RIVALS and fold(each.name) == name:
                 self._discard(each, _NAME_TAKEN)
 
     def discard_users(self, name: str, renaming: Renaming, message: Message) -> None:
         """Discard what was defined concurrently with the drop of a table or column that it uses."""
-        # An index goes with a dropped column even if the writer knew it. The table keeps its name
-        # in `renaming` if only a column is dropped.
         users = [
             each
-            for each in self._all_objects()
+            for each in self._all()
             if not has_seen(message.seen, self._stamp_of(each.kind, fold(each.name)))
             or (each.kind == "index" and renaming.name is not None)
             if each.kind not in ("table", "pragma")
@@ -177,23 +165,23 @@ class Objects:
 
         Such objects are dropped first, and created again afterwards.
         """
-        dropped: list[SchemaObject] = []
+        aside: list[SchemaObject] = []
         while True:
             try:
                 self._define(sql)
                 break
             except apsw.SQLError as error:
-                objects = self._all_objects()
+                objects = self._all()
                 invalid = next((each for each in objects if _is_blamed(each, error)), None)
                 if invalid is None:
                     raise
                 self._drop(invalid)
-                dropped += objects - self._all_objects()
+                aside += objects - self._all()
         # Views are created before the triggers on them.
-        for each in sorted(dropped, reverse=True):
+        for each in sorted(aside, reverse=True):
             self._define(each.sql)
 
-    def _all_objects(self) -> set[SchemaObject]:
+    def _all(self) -> set[SchemaObject]:
         return objects_of(self._metadata.connection.execute)
 
     def _stamp_of(self, kind: str, name: str) -> int:
@@ -201,22 +189,20 @@ class Objects:
         find = f"SELECT stamp FROM {SETTINGS} WHERE kind = ? AND name = ?"
         return self._metadata.execute(find, (kind, name)).get or 0
 
-    def _drop(self, schema_object: SchemaObject) -> None:
-        self._define(f"DROP {schema_object.kind} {quoted(schema_object.name)}")
-        if schema_object.kind == "index":
-            self._visibility.due_tables.add(fold(schema_object.table))
+    def _drop(self, found: SchemaObject) -> None:
+        self._define(f"DROP {found.kind} {quoted(found.name)}")
+        if found.kind == "index":
+            self._visibility.due_tables.add(fold(found.table))
 
-    def _discard(self, schema_object: SchemaObject, reason: str) -> None:
-        self._drop(schema_object)
-        key = {schema_object.kind: fold(schema_object.name)}
-        stamp = self._stamp_of(schema_object.kind, fold(schema_object.name))
-        self._metadata.keep_loss(
-            fold(schema_object.table), key, {"sql": schema_object.sql}, stamp, reason
-        )
+    def _discard(self, found: SchemaObject, reason: str) -> None:
+        self._drop(found)
+        key = {found.kind: fold(found.name)}
+        stamp = self._stamp_of(found.kind, fold(found.name))
+        self._metadata.keep_loss(fold(found.table), key, {"sql": found.sql}, stamp, reason)
 
 
-def _is_blamed(schema_object: SchemaObject, error: apsw.SQLError) -> bool:
+def _is_blamed(found: SchemaObject, error: apsw.SQLError) -> bool:
     """Whether SQLite's error names this view or trigger as invalid."""
-    start = f"error in {schema_object.kind} {schema_object.name}"
-    is_view_or_trigger = schema_object.kind in ("view", "trigger")
-    return is_view_or_trigger and str(error).startswith((f"{start}:", f"{start} after "))
+    start = f"error in {found.kind} {found.name}"
+    is_optional = found.kind in ("view", "trigger")
+    return is_optional and str(error).startswith((f"{start}:", f"{start} after "))

@@ -31,7 +31,7 @@ class Orphans:
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
-        self._former_parent_values: list[tuple[Reference, Key]] = []
+        self._former: list[tuple[Reference, Key]] = []
         """Values to which children may refer, and which their parent may no longer have."""
 
     def note_parent(self, table: LinkedTable, key: Key, values: Values) -> None:
@@ -40,11 +40,9 @@ class Orphans:
         Call it before the row changes.
         """
         row = table.whole(key, values)
-        for reference in self._metadata.references.by_parent[table.name]:
-            if not reference.is_to_key:
-                self._former_parent_values.append(
-                    (reference, tuple(map(row.get, reference.columns)))
-                )
+        for each in self._metadata.references.by_parent[table.name]:
+            if not each.is_to_key:
+                self._former.append((each, tuple(map(row.get, each.columns))))
 
     def record(self, concurrent: list[RowOperation], decided: dict[RowId, Values | None]) -> None:
         """Check the rows that concurrent operations and `Visibility.settle` may have orphaned.
@@ -56,7 +54,7 @@ class Orphans:
             for (name, key), references in self._suspects(concurrent, decided).items():
                 if (table := self._metadata.table(name)) is not None:
                     self._check(table, key, references)
-        self._former_parent_values.clear()
+        self._former.clear()
 
     def _suspects(
         self, concurrent: list[RowOperation], decided: dict[RowId, Values | None]
@@ -64,27 +62,18 @@ class Orphans:
         """Return the rows to check, each with the foreign keys under which it may be an orphan."""
         metadata, references = self._metadata, self._metadata.references
         suspects: dict[RowId, list[Reference]] = {}
-        for operation in concurrent:
-            if isinstance(operation, DeleteRow):
-                self._former_parent_values += (
-                    (foreign_key, operation.key)
-                    for foreign_key in references.to_key_of(operation.table)
-                )
-            elif written_keys := [
-                foreign_key
-                for foreign_key in references.by_child[operation.table]
-                if _writes(operation, foreign_key)
-            ]:
-                suspects.setdefault((operation.table, operation.key), []).extend(written_keys)
-        for (name, key), withheld_values in decided.items():
-            if withheld_values is None:
+        for each in concurrent:
+            if isinstance(each, DeleteRow):
+                self._former += ((it, each.key) for it in references.to_key_of(each.table))
+            elif written := [it for it in references.by_child[each.table] if _writes(each, it)]:
+                suspects.setdefault((each.table, each.key), []).extend(written)
+        for (name, key), withheld in decided.items():
+            if withheld is None:
                 suspects[name, key] = [*references.by_child[name]]
             elif (table := metadata.table(name)) is not None:
-                self._former_parent_values += (
-                    (foreign_key, key) for foreign_key in references.to_key_of(name)
-                )
-                self.note_parent(table, key, withheld_values)
-        for reference, values in self._former_parent_values:
+                self._former += ((it, key) for it in references.to_key_of(name))
+                self.note_parent(table, key, withheld)
+        for reference, values in self._former:
             if (child := metadata.table(reference.child)) is not None:
                 for key in metadata.execute(reference.children_sql(child), values):
                     suspects.setdefault((child.name, key), []).append(reference)
@@ -93,15 +82,15 @@ class Orphans:
     def _check(self, table: LinkedTable, key: Key, references: list[Reference]) -> None:
         """Record a conflict if the row lacks its parent under one of these foreign keys."""
         execute = self._metadata.execute
-        for reference in references:
-            if execute(reference.orphan_sql(table), key).fetchall():
+        for each in references:
+            if execute(each.orphan_sql(table), key).fetchall():
                 record = ConflictRecord(
                     kind="foreign_key",
                     table=table.table.name,
                     key=table.named_key(key),
                     losing_site="",
                     losing=table.spelled(table.read(execute, key) or {}),
-                    reason=f"its parent in {reference.parent} is missing",
+                    reason=f"its parent in {each.parent} is missing",
                 )
                 self._metadata.keep_conflict(record)
                 return

@@ -4,7 +4,8 @@ Other sites' changes are merged with foreign keys off, so the merge follows them
 `visibility.py` withholds the children of a withheld row, and `orphans.py` reports those of a
 missing one. Names are *folded* to lower case.
 
-A *withheld* row is one that a merge keeps out of its table.
+A *withheld* row is one that a merge keeps out of its table. In a pair of columns, `theirs` is the
+parent's and `ours` the child's.
 """
 
 from collections import defaultdict
@@ -42,17 +43,12 @@ class Reference(NamedTuple):
 
     def orphan_sql(self, child: LinkedTable) -> str:
         """Selects a row, given its key, if its parent is missing."""
-        pairs = [
-            (quoted(parent_column), quoted(child_column))
-            for parent_column, child_column in self.columns.items()
-        ]
-        joined = " AND ".join(
-            f"p.{parent_column} = c.{child_column}" for parent_column, child_column in pairs
-        )
+        pairs = [(quoted(theirs), quoted(ours)) for theirs, ours in self.columns.items()]
+        joined = " AND ".join(f"p.{theirs} = c.{ours}" for theirs, ours in pairs)
         return (
             f"SELECT 1 FROM {quoted(child.name)} AS c WHERE {child.where}"
             f" AND NOT EXISTS (SELECT 1 FROM {quoted(self.parent)} AS p WHERE {joined})"
-        ) + "".join(f" AND {child_column} NOT NULL" for _, child_column in pairs)
+        ) + "".join(f" AND {ours} NOT NULL" for _, ours in pairs)
 
 
 class References:
@@ -104,24 +100,20 @@ class References:
 def _read(connection: apsw.Connection) -> Iterator[Reference]:
     """Yield all foreign keys, except those whose parent table or columns do not exist."""
     for (child, _, parent), group in groupby(connection.execute(_REFERENCES), lambda row: row[:3]):
-        parent_key, parent_columns = (
+        key, existing = (
             [fold(name) for (name,) in connection.execute(sql, (parent,))]
             for sql in (KEY_COLUMNS, _COLUMNS)
         )
-        pairs = [(fold(to or ""), fold(source)) for *_, source, to in group]
+        pairs = [(fold(row[4] or ""), fold(row[3])) for row in group]
         # A foreign key that names no columns of its parent refers to the primary key.
-        if len(pairs) == len(parent_key):
+        if len(pairs) == len(key):
             pairs = [
-                (parent_column or name, child_column)
-                for (parent_column, child_column), name in zip(pairs, parent_key, strict=True)
+                (theirs or name, ours) for (theirs, ours), name in zip(pairs, key, strict=True)
             ]
         columns = dict(pairs)
-        if columns.keys() == set(parent_key):
+        if columns.keys() == set(key):
             yield Reference(
-                fold(child),
-                fold(parent),
-                {column: columns[column] for column in parent_key},
-                is_to_key=True,
+                fold(child), fold(parent), {it: columns[it] for it in key}, is_to_key=True
             )
-        elif columns.keys() <= set(parent_columns):
+        elif columns.keys() <= set(existing):
             yield Reference(fold(child), fold(parent), columns, is_to_key=False)

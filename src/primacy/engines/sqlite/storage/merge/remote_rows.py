@@ -143,10 +143,8 @@ class RemoteRows:
 
     def _delete(self, table: LinkedTable, key: Key, message: Message, state: RowState) -> None:
         """Remove the instances that the writer had seen, and record an update that it had not."""
-        if update_stamp := state.unseen_update(message.seen):
-            self.keep(
-                "delete_update", table, key, (update_stamp, state.values), (message.stamp, None)
-            )
+        if updated := state.unseen_update(message.seen):
+            self.keep("delete_update", table, key, (updated, state.values), (message.stamp, None))
         state.delete(message.seen)
         if state.instances:
             self._write(table, key, state, self._compute(table, key, state, list(state.values)))
@@ -173,14 +171,14 @@ class RemoteRows:
         """Raise the error unless all sites withhold the row because of it."""
         if is_collision(error):
             return
-        is_callback_at_fault = self._has_answer and isinstance(error, apsw.ConstraintError)
-        is_missing_here = str(error).startswith(("no such ", "unknown function"))
-        if is_callback_at_fault or is_missing_here or not self._metadata.may_withhold():
+        is_callbacks = self._has_answer and isinstance(error, apsw.ConstraintError)
+        is_local = str(error).startswith(("no such ", "unknown function"))
+        if is_callbacks or is_local or not self._metadata.may_withhold():
             raise MergeStopped(
-                "callback" if is_callback_at_fault else "schema",
+                "callback" if is_callbacks else "schema",
                 f"a row from another site cannot be stored: {error}",
                 hint="Correct the callback."
-                if is_callback_at_fault
+                if is_callbacks
                 else "Run the same release, with the same SQL functions, at all sites.",
             ) from error
 
@@ -224,22 +222,15 @@ class RemoteRows:
             versions = row.versions_of(column)
             if len(versions) == 1 or versions[-1].rule in (rules.SET, rules.MULTI_VALUE):
                 continue
-            if all(version.stamp != stamp for version in versions):
+            if all(each.stamp != stamp for each in versions):
                 continue
-            # Compare with the winning version's own value, to which no increments are added.
-            winning_value = value if versions[-1].rule else versions[-1].value
-            winner = max(
-                (version.stamp for version in versions if version.value == winning_value), default=0
-            )
-            for version in versions:
-                if version.value != winning_value and (
-                    version.stamp == stamp or version.value == row.values[column]
-                ):
-                    losses.setdefault((version.stamp, winner), {})[column] = version.value
+            kept = value if versions[-1].rule else versions[-1].value  # Without increments.
+            winner = max((each.stamp for each in versions if each.value == kept), default=0)
+            for each in versions:
+                if each.value != kept and (each.stamp == stamp or each.value == row.values[column]):
+                    losses.setdefault((each.stamp, winner), {})[column] = each.value
         for (loser, winner), lost in losses.items():
-            self.keep(
-                kind, table, key, (loser, lost), (winner, {name: merged[name] for name in lost})
-            )
+            self.keep(kind, table, key, (loser, lost), (winner, {it: merged[it] for it in lost}))
 
     def keep(
         self,
@@ -253,14 +244,13 @@ class RemoteRows:
 
         A winner without values is a delete, whose stamp is 0 if it is not known.
         """
-        (losing_stamp, losing_values), (winning_stamp, winning_values) = loser, winner
         record = ConflictRecord(
             kind=kind,
             table=table.table.name,
             key=table.named_key(key),
-            losing_site=self._metadata.site_of(losing_stamp),
-            losing=table.spelled(losing_values),
-            winning_site=self._metadata.site_of(winning_stamp),
-            winning=winning_values and table.spelled(winning_values),
+            losing_site=self._metadata.site_of(loser[0]),
+            losing=table.spelled(loser[1]),
+            winning_site=self._metadata.site_of(winner[0]),
+            winning=winner[1] and table.spelled(winner[1]),
         )
         self._metadata.keep_conflict(record)

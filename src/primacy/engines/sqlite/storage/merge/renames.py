@@ -35,8 +35,8 @@ class Renames:
 
     def current_name(self, parent: str | None, name: str, message: Message) -> str | None:
         """What a message's table or column is called here. None if it has been dropped."""
-        chain = self.unseen(parent, name, message)
-        return chain[-1].new if chain else name
+        path = self.unseen(parent, name, message)
+        return path[-1].new if path else name
 
     def table_of(self, name: str, message: Message) -> LinkedTable | None:
         """The table that a message means. None if it has been dropped."""
@@ -49,12 +49,12 @@ class Renames:
 
     def unseen(self, parent: str | None, name: str | None, message: Message) -> list[PastRename]:
         """The chain of renames of an object that the message's writer did not know of."""
-        chain = []
+        path = []
         for past in self._metadata.renames:
             if past.old == name and past.parent == parent and _is_unseen(past, message):
-                chain.append(past)
+                path.append(past)
                 name = past.new
-        return chain
+        return path
 
     def all_unseen(self, parent: str | None, message: Message) -> list[PastRename]:
         """The renames of all tables, or of one table's columns, that the writer did not know of."""
@@ -75,14 +75,14 @@ class Renames:
         If an object of that name was renamed or dropped here and `fits` its definition, the new one
         is taken to be the same object. Otherwise it keeps its name.
         """
-        while (chain := self.unseen(parent, name, message)) and not fits(chain[0].definition):
-            self.detach(chain[:1], message)
+        while (path := self.unseen(parent, name, message)) and not fits(path[0].definition):
+            self.detach(path[:1], message)
         # The object keeps its name, which must not be one that another has got here meanwhile.
-        for past in [] if chain else self.all_unseen(parent, message):
+        for past in [] if path else self.all_unseen(parent, message):
             if past.new == name:
                 what = f"one site created {name} while another renamed {past.old} to that name"
                 raise MergeStopped("schema", what, hint=COPY_AGAIN)
-        return chain[-1].new if chain else name
+        return path[-1].new if path else name
 
     def renamings(self, sql: str, message: Message) -> dict[str, Renaming]:
         """How the tables that a statement may name have changed without its writer's knowledge."""
@@ -93,7 +93,6 @@ class Renames:
                 renamings[name] = Renaming(None)
             elif table := self._metadata.table(current):
                 changed = self._changed_names(current, message)
-                # A dropped column has no spelling, and so maps to None.
                 columns = {old: table.spelling.get(new or "") for old, new in changed.items()}
                 if changed or name in tables:
                     renamings[name] = Renaming(table.table.name, table.spelling | columns)
@@ -124,10 +123,7 @@ class Renames:
             for past in self.all_unseen(None, message):
                 name = past.new if past.old == name and past.new else name
             edits.append((parent, name))
-            edits += (
-                (column, self.current_name(name, column.name, message) or column.name)
-                for column in columns
-            )
+            edits += ((it, self.current_name(name, it.name, message) or it.name) for it in columns)
         for token, name in reversed(edits):
             if name != token.name:
                 sql = sql[: token.start] + quoted(name) + sql[token.end :]

@@ -144,8 +144,8 @@ def _clear_conflicts(metadata: Metadata, through_id: int) -> int:
     if not metadata.has_withheld_table:
         return metadata.delete_conflicts("id <= ?", through_id)
     # The withheld rows of dropped tables are kept under a reserved name, and may go.
-    delete_of_dropped = f"DELETE FROM {WITHHELD} WHERE conflict <= ? AND tbl GLOB '{OWN}*'"
-    metadata.execute(delete_of_dropped, (through_id,))
+    dropped = f"DELETE FROM {WITHHELD} WHERE conflict <= ? AND tbl GLOB '{OWN}*'"
+    metadata.execute(dropped, (through_id,))
     where = f"id <= ? AND id NOT IN (SELECT conflict FROM {WITHHELD})"
     return metadata.delete_conflicts(where, through_id)
 
@@ -218,10 +218,8 @@ def _check_contents(metadata: Metadata) -> str:
     for table in filter(None, map(metadata.table, schema.tables)):
         # A key that is an alias of the rowid is always an integer. Any other has to be checked.
         if table.table.map.alias is None:
-            unusual_key_tests = (
-                f"typeof({quoted(each)}) IN ('null', 'real')" for each in table.key_names
-            )
-            query = f"SELECT * FROM {quoted(table.name)} WHERE {' OR '.join(unusual_key_tests)}"
+            odd = (f"typeof({quoted(each)}) IN ('null', 'real')" for each in table.key_names)
+            query = f"SELECT * FROM {quoted(table.name)} WHERE {' OR '.join(odd)}"
             with closing(connection.execute(query)) as rows:
                 for row in rows:
                     table.split(row)  # It raises `Rejected` for a key that sites could not share.
@@ -247,11 +245,11 @@ def _checked_rule(metadata: Metadata, request: SetRule) -> SetRule:
         problem = "is a key or is generated" if column in table.spelling else "does not exist"
         hint = f"Columns that can have a rule: {', '.join(columns) or 'none'}."
         raise Rejected(f"column {target} {problem}", hint=hint)
-    missing_types = [table.type_needed(each, rule) for each in ([column] if column else columns)]
-    if missing_types and all(missing_types):
+    needed = [table.type_needed(each, rule) for each in ([column] if column else columns)]
+    if needed and all(needed):
         raise Rejected(
             f"the rule {rule} does not fit {target.removesuffix('.')}",
-            hint=f"Use a column of type {missing_types[0]}.",
+            hint=f"Use a column of type {needed[0]}.",
         )
     return SetRule(table.name, column, rule)
 
@@ -261,15 +259,15 @@ def _check_values(metadata: Metadata, request: SetRule) -> None:
     table = metadata.table(request.table)
     if table is None or request.rule not in _VALUES_NEEDED:
         return
-    description, condition = _VALUES_NEEDED[request.rule]
+    needed, fits = _VALUES_NEEDED[request.rule]
     for column, rule in table.rules.items():
         if rule != request.rule or request.column not in ("", column):
             continue
         name = quoted(column)
-        where = f"{name} NOT NULL AND NOT {condition.format(name)}"
+        where = f"{name} NOT NULL AND NOT {fits.format(name)}"
         query = f"SELECT {name} FROM {quoted(table.name)} WHERE {where} LIMIT 1"
         if (value := metadata.execute(query).get) is not None:
             raise Rejected(
                 f"{table.name}.{column} holds {repr(value)[:60]}, so it cannot be a {rule}",
-                hint=f"Convert its values to {description}, or set the rule on other columns only.",
+                hint=f"Convert its values to {needed}, or set the rule on other columns only.",
             )

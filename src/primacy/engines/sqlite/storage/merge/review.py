@@ -49,11 +49,11 @@ def restore(writer: LinkedWriter, conflict: int, changes: Values) -> int:
     with enforcement.suspended(metadata.connection, unchecked), _undone_if_refused(metadata):
         _put_back(writer, table, key, changes, checks_parents=checks_parents)
     with enforcement.suspended(metadata.connection, enforced):
-        dependents = deque(withheld.dependents(table.name, key))
-        while dependents:
-            name, key = dependents.popleft()
+        waiting = deque(withheld.dependents(table.name, key))
+        while waiting:
+            name, key = waiting.popleft()
             if _try_put_back(writer, name, key, checks_parents=checks_parents):
-                dependents += withheld.dependents(name, key)
+                waiting += withheld.dependents(name, key)
                 count += 1
     writer.settle()
     if metadata.recording.schema.has_counters:
@@ -73,7 +73,6 @@ def discard(writer: LinkedWriter, conflict: int) -> None:
 def _find(writer: LinkedWriter, conflict: int) -> tuple[LinkedTable, Key]:
     """Return the table and key of the withheld row with this conflict id, or raise `Rejected`."""
     row = writer.visibility.withheld.row_of(conflict)
-    # `row` is the name of the table and the key.
     if row is None or (table := writer.metadata.table(row[0])) is None:
         raise Rejected(
             f"conflict {conflict} is not a withheld row at this site",
@@ -127,10 +126,8 @@ def _put_back(
         metadata.execute(table.insert_new, (*key, *(old | changes).values()))
     except ROW_ERRORS as error:
         problem = error.what if isinstance(error, Rejected) else str(error)
-        further_advice = ", or change the row that is in its way" if is_collision(error) else ""
-        raise _refused(
-            problem, f"Change its values with --set COLUMN=VALUE{further_advice}."
-        ) from error
+        other = ", or change the row that is in its way" if is_collision(error) else ""
+        raise _refused(problem, f"Change its values with --set COLUMN=VALUE{other}.") from error
     new = table.read(metadata.execute, key) or {}
     if (parent := visibility.withheld_parent(table, key, new)) is not None:
         conflict = visibility.withheld.conflict_of(*parent)
@@ -138,21 +135,15 @@ def _put_back(
             f"it refers to a withheld row of {parent[0]}",
             f"Restore conflict {conflict} instead, or make it refer to another row with --set.",
         )
-    for reference in metadata.references.by_child[table.name] if checks_parents else ():
-        parent_key = tuple(map(table.whole(key, new).get, reference.columns.values()))
+    for each in metadata.references.by_child[table.name] if checks_parents else ():
+        parent_key = tuple(map(table.whole(key, new).get, each.columns.values()))
         # A parent that is still withheld here comes later in the order of rows, and may follow this
         # one back. It does not count as missing.
-        is_parent_withheld = reference.is_to_key and visibility.withheld.conflict_of(
-            reference.parent, parent_key
-        )
-        if not is_parent_withheld and metadata.execute(reference.orphan_sql(table), key).fetchall():
-            hint = f"Give it another {' and '.join(reference.columns.values())} with --set."
-            raise _refused(f"its parent in {reference.parent} is missing", hint)
+        follows = each.is_to_key and visibility.withheld.conflict_of(each.parent, parent_key)
+        if not follows and metadata.execute(each.orphan_sql(table), key).fetchall():
+            hint = f"Give it another {' and '.join(each.columns.values())} with --set."
+            raise _refused(f"its parent in {each.parent} is missing", hint)
     # Publish only the columns that differ. The types count too, since 1 equals 1.0 in Python.
-    written = {
-        column: new[column]
-        for column in new
-        if (new[column], type(new[column])) != (old[column], type(old[column]))
-    }
+    written = {it: new[it] for it in new if (new[it], type(new[it])) != (old[it], type(old[it]))}
     visibility.note_return(table, key)
     writer.stamp_own((table, key, old, written))

@@ -37,7 +37,7 @@ from primacy.engines.sqlite.storage.merge.messages import (
 )
 from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
 
-_PLAIN_ASSIGNMENT = Assign()
+_PLAIN = Assign()
 
 
 class Version(Packed):
@@ -77,13 +77,13 @@ class Register(Packed):
                 kept = [each for each in self.versions if not has_seen(seen, each.stamp)]
                 kept.append(Version(stamp, value, edit.rule, edit.offsets.get(instance)))
             case EditSet():
-                kept = self._versions_without({*edit.added, *edit.removed}, seen)
+                kept = self._without({*edit.added, *edit.removed}, seen)
                 kept.append(Version(stamp, edit.added, rules.SET))
             case _:
                 assert_never(edit)
         self.versions = sorted(kept, key=lambda each: each.stamp)
 
-    def _versions_without(self, elements: set[str], seen: Positions) -> list[Version]:
+    def _without(self, elements: set[str], seen: Positions) -> list[Version]:
         """Return the versions with `elements` removed from those that the writer had seen."""
         kept = []
         for version in self.versions:
@@ -142,10 +142,8 @@ def last_write(instances: list[Instance], columns: Sequence[str] = ()) -> int:
     """The stamp of the latest write to one of these columns or, without them, to the row."""
     if not columns:
         return max(max(each.inserted, each.updated) for each in instances)
-    registers = (
-        each.columns.get(column, each.inserted) for each in instances for column in columns
-    )
-    return max(each if isinstance(each, int) else each.versions[-1].stamp for each in registers)
+    found = (each.columns.get(column, each.inserted) for each in instances for column in columns)
+    return max(each if isinstance(each, int) else each.versions[-1].stamp for each in found)
 
 
 class RowState:
@@ -174,12 +172,8 @@ class RowState:
         stamps = []
         for instance in self.observed(seen):
             stamps.append(instance.updated)
-            for register in instance.columns.values():
-                stamps += (
-                    [register]
-                    if isinstance(register, int)
-                    else [version.stamp for version in register.versions]
-                )
+            for each in instance.columns.values():
+                stamps += [each] if isinstance(each, int) else [it.stamp for it in each.versions]
         return max((stamp for stamp in stamps if not has_seen(seen, stamp)), default=0)
 
     def delete(self, seen: Positions) -> None:
@@ -195,18 +189,15 @@ class RowState:
         for instance in targets:
             instance.updated = max(instance.updated, stamp)
         for column, value in update.values.items():
-            edit = update.edits.get(column, _PLAIN_ASSIGNMENT)
+            edit = update.edits.get(column, _PLAIN)
             # Two shortcuts avoid the general case below: a plain write over a bare stamp that it
             # has seen, and an increment of a simple counter.
-            if edit is _PLAIN_ASSIGNMENT and len(self.instances) == 1:
+            if edit is _PLAIN and len(self.instances) == 1:
                 current = targets[0].columns.get(column, 0)
                 if type(current) is int and has_seen(seen, current):
                     targets[0].columns[column] = stamp
                     continue
-            elif (
-                type(edit) is Increment
-                and (total := self._increment_simple_counter(column, edit)) is not None
-            ):
+            elif type(edit) is Increment and (total := self._add(column, edit)) is not None:
                 update.values[column] = total
                 continue
             for instance in self.instances:
@@ -216,7 +207,7 @@ class RowState:
             computed.append(column)
         return computed
 
-    def _increment_simple_counter(self, column: str, edit: Increment) -> int | None:
+    def _add(self, column: str, edit: Increment) -> int | None:
         """Increment a counter that has one integer version, and return its sum. Otherwise None."""
         instance = self.instances[0]
         register = instance.columns.get(column)
@@ -237,11 +228,9 @@ class RowState:
         if rule == rules.SET:
             before = Counter(rules.parse_set(old))
             after = Counter(rules.parse_set(new))
-            present_elements = self._elements(column)
-            added = [
-                each for each in after if after[each] > before[each] or each not in present_elements
-            ]
-            return EditSet(added, sorted(present_elements - after.keys()))
+            held = self._elements(column)
+            added = [each for each in after if after[each] > before[each] or each not in held]
+            return EditSet(added, sorted(held - after.keys()))
         offsets = {}
         for instance in self.instances:
             register = instance.columns.get(column)
@@ -252,12 +241,8 @@ class RowState:
 
     def versions_of(self, column: str) -> list[Version]:
         """The concurrent versions of a column, oldest first."""
-        by_stamp = {
-            version.stamp: version
-            for register in self._registers(column)
-            for version in register.versions
-        }
-        return [by_stamp[stamp] for stamp in sorted(by_stamp)]
+        found = {each.stamp: each for it in self._registers(column) for each in it.versions}
+        return [found[stamp] for stamp in sorted(found)]
 
     def value_of(self, column: str, resolve: Resolver) -> Cell:
         """Compute a column's value from its concurrent versions and increments.
@@ -276,7 +261,6 @@ class RowState:
             value = rules.all_values(each.value for each in versions)
         else:
             value = resolve(column, versions)
-        # Add the increments that the latest assignment in each instance had not seen.
         if value is None or type(value) is int:
             for register in self._registers(column):
                 total = register.total

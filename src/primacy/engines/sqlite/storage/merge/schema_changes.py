@@ -68,11 +68,7 @@ _FORMER_RULE = "former rule"
 
 
 def table_operation(before: Schema, after: Schema) -> tuple[SchemaOperation, str] | None:
-    """What one statement did to a table, with the former definition of what it renamed.
-
-    A table or column that is gone was renamed if another has appeared, and dropped otherwise. One
-    that has only appeared was created. Returns None if the same tables and columns exist as before.
-    """
+    """What one statement did to a table, with the former definition of what it renamed."""
     old, new = (
         {name: table for name, table in schema.tables.items() if not name.startswith(OWN)}
         for schema in (before, after)
@@ -83,10 +79,10 @@ def table_operation(before: Schema, after: Schema) -> tuple[SchemaOperation, str
     if added is not None:
         return CreateTable(fold(added), new[added].sql), ""
     for name, table in new.items():
-        old_columns = set(old[name].map.columns)
-        new_columns = set(table.map.columns)
-        added = min(new_columns - old_columns, default=None)
-        for column in map(fold, old_columns - new_columns):
+        had = set(old[name].map.columns)
+        has = set(table.map.columns)
+        added = min(has - had, default=None)
+        for column in map(fold, had - has):
             return Rename(fold(name), column, added), parse_table(old[name].sql).columns[column]
         if added is not None:
             sql = parse_table(table.sql).columns[fold(added)]
@@ -199,12 +195,9 @@ class SchemaChanges:
 
     def _create_table(self, create: CreateTable, message: Message) -> None:
         """Create another site's table, or add its columns to a compatible one of the same name."""
-        remote_definition = parse_table(create.sql)
+        theirs = parse_table(create.sql)
         name = self.renames.claim(
-            None,
-            create.table,
-            message,
-            lambda sql: are_compatible(parse_table(sql), remote_definition),
+            None, create.table, message, lambda sql: are_compatible(parse_table(sql), theirs)
         )
         if name is None:
             return
@@ -212,15 +205,15 @@ class SchemaChanges:
             self._objects.free_name(name)
             self._define(create.sql)
             return
-        local_definition = parse_table(table.table.sql)
-        renamed_columns = (
-            (self.renames.current_name(name, remote_name, message), sql)
-            for remote_name, sql in remote_definition.columns.items()
+        ours = parse_table(table.table.sql)
+        named = (
+            (self.renames.current_name(name, it, message), sql)
+            for it, sql in theirs.columns.items()
         )
-        columns = {column: sql for column, sql in renamed_columns if column is not None}
-        if not are_compatible(local_definition, TableDefinition(columns, remote_definition.rest)):
+        columns = {column: sql for column, sql in named if column is not None}
+        if not are_compatible(ours, TableDefinition(columns, theirs.rest)):
             raise self._defined_differently(f"table {name}", message)
-        for column, sql in remote_definition.columns.items():
+        for column, sql in theirs.columns.items():
             self._add_column(name, column, sql, message)
 
     def _merge_column(self, add: AddColumn, message: Message) -> None:
@@ -229,8 +222,8 @@ class SchemaChanges:
         table = renames.table_of(add.table, message)
         sql = None
         if table is not None:
-            table_renaming = renames.renamings(quoted(add.table), message).get(add.table)
-            sql = translated_column(metadata.connection, add.table, add.sql, table_renaming)
+            own = renames.renamings(quoted(add.table), message).get(add.table)
+            sql = translated_column(metadata.connection, add.table, add.sql, own)
         if table is not None and sql is not None:
             self._add_column(
                 table.name, add.column, renames.with_current_parents(sql, message), message
@@ -238,8 +231,8 @@ class SchemaChanges:
             return
         self._keep_loss(add.table, {"column": add.column}, {"sql": add.sql}, message)
         if table is not None:  # Its CHECK uses a dropped column, and it goes with that column.
-            drops = (past for past in renames.all_unseen(table.name, message) if past.new is None)
-            stamps = [*next(past for past in drops if past.old in normalized(add.sql)).stamps]
+            drops = (it for it in renames.all_unseen(table.name, message) if it.new is None)
+            stamps = [*next(it for it in drops if it.old in normalized(add.sql)).stamps]
             metadata.renames.append(PastRename(table.name, add.column, None, add.sql, stamps))
             metadata.save_renames()
 
@@ -273,7 +266,7 @@ class SchemaChanges:
             return
         path = self.renames.unseen(parent, name, message)
         if path and rename.new is not None:
-            self._merge_concurrent_rename(path, table, rename.new, message)
+            self._rename_again(path, table, rename.new, message)
             return
         self.renames.detach(path, message)
         current = path[-1].new if path else name
@@ -299,12 +292,10 @@ class SchemaChanges:
         metadata = self._metadata
         for key in metadata.keys_of(table.name) if message.seen != metadata.positions else ():
             state = RowState(metadata.read_instances(table.name, key), {})
-            unseen_inserts = (
-                instance.inserted
-                for instance in state.instances
-                if not has_seen(message.seen, instance.inserted)
+            inserts = (
+                it.inserted for it in state.instances if not has_seen(message.seen, it.inserted)
             )
-            stamp = max(unseen_inserts, default=0) or state.unseen_update(message.seen)
+            stamp = max(inserts, default=0) or state.unseen_update(message.seen)
             if stamp and (values := table.read(metadata.execute, key)) is not None:
                 lost = table.spelled(values)
                 metadata.keep_loss(table.table.name, table.named_key(key), lost, stamp, _DROPPED)
@@ -317,22 +308,20 @@ class SchemaChanges:
         column = f"COLUMN {quoted(old)}"
         if new is None:
             connection = self._metadata.connection
-            without_column = Renaming(table.name, {**table.spelling, old: None})
+            without = Renaming(table.name, {**table.spelling, old: None})
             for other, sql in table.definitions.items():
-                if other != old and not translated_column(
-                    connection, table.name, sql, without_column
-                ):
+                if other != old and not translated_column(connection, table.name, sql, without):
                     self._metadata.keep_loss(
                         table.name, {"column": other}, {"sql": sql}, 0, _DROPPED
                     )
                     self._rename_column(table, other, None, message)
-            self._objects.discard_users(table.name, without_column, message)
+            self._objects.discard_users(table.name, without, message)
             self._objects.alter(f"{alter} DROP {column}")
         else:
             self._objects.alter(f"{alter} RENAME {column} TO {quoted(new)}")
         self.record(Rename(table.name, old, new), message.stamp, table.definitions[old])
 
-    def _merge_concurrent_rename(
+    def _rename_again(
         self, path: list[PastRename], table: LinkedTable | None, new: str, message: Message
     ) -> None:
         """Another site renamed an object that was renamed or dropped here.
@@ -348,47 +337,35 @@ class SchemaChanges:
             self._keep_loss(first.parent or first.old, {"name": first.old}, {"name": new}, message)
         elif first.new != fold(new) or any(each.is_contested for each in path):
             # `is_contested` says that two sites have already chosen different names.
-            is_only_rename = len(path) == len(first.stamps) == 1 and not first.is_contested
-            if table is None or not (is_only_rename and metadata.may_withhold()):
+            is_plain = len(path) == len(first.stamps) == 1 and not first.is_contested
+            if table is None or not (is_plain and metadata.may_withhold()):
                 what = f"one site renamed {first.old} to {first.new} and another to {new}"
                 raise MergeStopped("schema", what, hint=COPY_AGAIN)
             self._take_later_name(first, table, new, message)
         self.renames.detach([first], message)
 
     def _take_later_name(
-        self, local_rename: PastRename, table: LinkedTable, new: str, message: Message
+        self, ours: PastRename, table: LinkedTable, new: str, message: Message
     ) -> None:
         """Settle two concurrent renames of one object in favour of the later.
 
         Writes to the losing name follow the winning one, as if it had been renamed.
         """
         metadata = self._metadata
-        current = local_rename.new or ""
-        # The rename with the earlier stamp loses.
-        (losing_stamp, losing_name), _ = sorted(
-            [(local_rename.stamps[0], current), (message.stamp, fold(new))]
-        )
-        if losing_stamp == message.stamp:
-            alias = PastRename(
-                local_rename.parent,
-                losing_name,
-                current,
-                local_rename.definition,
-                [*local_rename.stamps],
-            )
+        current = ours.new or ""
+        # `loser` is the earlier stamp, and `lost` is the name that it gave.
+        (loser, lost), _ = sorted([(ours.stamps[0], current), (message.stamp, fold(new))])
+        if loser == message.stamp:
+            alias = PastRename(ours.parent, lost, current, ours.definition, [*ours.stamps])
             metadata.renames.append(alias)
-        elif local_rename.parent is None:
+        elif ours.parent is None:
             self._rename_table(table, new, message)
         else:
             self._rename_column(table, current, new, message)
-        local_rename.is_contested = metadata.renames[-1].is_contested = True
+        ours.is_contested = metadata.renames[-1].is_contested = True
         reason = "a later rename has won"
         metadata.keep_loss(
-            local_rename.parent or local_rename.old,
-            {"name": local_rename.old},
-            {"name": losing_name},
-            losing_stamp,
-            reason,
+            ours.parent or ours.old, {"name": ours.old}, {"name": lost}, loser, reason
         )
 
     def _record_rename(self, rename: Rename, stamp: int, definition: str) -> None:
@@ -397,25 +374,21 @@ class SchemaChanges:
         table = rename.table
         column = rename.column
         new = rename.new and fold(rename.new)
-        rules_of_table = "kind = 'rule' AND name = ?"
+        rules = "kind = 'rule' AND name = ?"
         if column is None:
             self._visibility.withheld.rename_table(table, new)
-            self._update_or_delete(VERSIONS, "tbl", new, "tbl = ?", table)
-            self._update_or_delete(
-                SETTINGS, "name", None, "kind = ? AND name = ?", _FORMER_RULE, table
-            )
+            self._move(VERSIONS, "tbl", new, "tbl = ?", table)
+            self._move(SETTINGS, "name", None, "kind = ? AND name = ?", _FORMER_RULE, table)
             if new is None:
-                self._update_or_delete(SETTINGS, "kind", _FORMER_RULE, rules_of_table, table)
+                self._move(SETTINGS, "kind", _FORMER_RULE, rules, table)
             else:
-                self._update_or_delete(SETTINGS, "name", new, rules_of_table, table)
+                self._move(SETTINGS, "name", new, rules, table)
             for past in metadata.renames:
                 if past.parent == table:
                     past.parent = new or OWN  # No table of an application has that name.
             metadata.renames.append(PastRename(None, table, new, definition, [stamp]))
         else:
-            self._update_or_delete(
-                SETTINGS, "col", new, f"{rules_of_table} AND col = ?", table, column
-            )
+            self._move(SETTINGS, "col", new, f"{rules} AND col = ?", table, column)
             self._visibility.withheld.rename_column(table, column, new)
             for key in metadata.keys_of(table):
                 instances = metadata.take_instances(table, key)
@@ -427,9 +400,7 @@ class SchemaChanges:
             metadata.renames.append(PastRename(table, column, new, definition, [stamp]))
         metadata.save_renames()
 
-    def _update_or_delete(
-        self, table: str, column: str, new: str | None, where: str, *names: str
-    ) -> None:
+    def _move(self, table: str, column: str, new: str | None, where: str, *names: str) -> None:
         """Set a column of the matching metadata rows to `new`, or delete them if that is None."""
         if new is None:
             self._metadata.execute(f"DELETE FROM {table} WHERE {where}", names)

@@ -49,20 +49,18 @@ def translated(
     if renamings.keys().isdisjoint(words):
         return sql
     with closing(apsw.Connection(":memory:")) as scratch:
-        _create_stand_ins(connection, scratch, words, renamings)
+        _imitate(connection, scratch, words, renamings)
         # The object will be the only row of the schema after this one.
-        last_rowid = scratch.execute("SELECT max(rowid) FROM sqlite_schema").get
+        before = scratch.execute("SELECT max(rowid) FROM sqlite_schema").get
         try:
             check_definition(scratch, sql)
             scratch.execute(sql)
-            _rename(scratch, {name: renamings[name] for name in renamings.keys() & words})
+            _rename(scratch, {it: renamings[it] for it in renamings.keys() & words})
         except apsw.SQLError as error:
             missing = fold(str(error)).partition("no such table: ")[2].removeprefix("main.")
             return None if missing in renamings and renamings[missing].name is None else sql
-        rewritten: str = scratch.execute(
-            "SELECT sql FROM sqlite_schema WHERE rowid > ?", (last_rowid,)
-        ).get
-    return None if any(each.startswith(_DROPPED) for each in normalized(rewritten)) else rewritten
+        new: str = scratch.execute("SELECT sql FROM sqlite_schema WHERE rowid > ?", (before,)).get
+    return None if any(each.startswith(_DROPPED) for each in normalized(new)) else new
 
 
 def translated_column(
@@ -88,7 +86,7 @@ def translated_column(
     return sql
 
 
-def _create_stand_ins(
+def _imitate(
     connection: apsw.Connection,
     scratch: apsw.Connection,
     words: list[str],
@@ -97,14 +95,12 @@ def _create_stand_ins(
     """Create stand-ins for the tables, views, functions and collations that the words may name."""
     scratch.execute(f"CREATE TABLE {_INTERIM}(a)")
     scratch.collation_needed(lambda _, name: scratch.create_collation(name, lambda *_: 0))
-    builtin_functions = {
-        name for (name,) in scratch.execute("SELECT name FROM pragma_function_list")
-    }
+    known = {name for (name,) in scratch.execute("SELECT name FROM pragma_function_list")}
     for name in {word for word, following in pairwise(words) if following == "("} | {"regexp"}:
-        if name not in builtin_functions and name.isidentifier() and len(name.encode()) < 256:
+        if name not in known and name.isidentifier() and len(name.encode()) < 256:
             scratch.create_scalar_function(name, lambda *_: None, deterministic=True)
-    list_tables = "SELECT name, type FROM sqlite_schema WHERE type IN ('table', 'view')"
-    existing = {fold(name): kind for name, kind in connection.execute(list_tables)}
+    kinds = "SELECT name, type FROM sqlite_schema WHERE type IN ('table', 'view')"
+    existing = {fold(name): kind for name, kind in connection.execute(kinds)}
     # `head` begins with CREATE, the kind of object and its name.
     head = [each for each in words[:4] if each != "unique"]
     own_name = [] if head[1:2] == ["trigger"] else head[2:3]  # It may replace a view of that name.
@@ -114,10 +110,10 @@ def _create_stand_ins(
                 columns = ", ".join(map(quoted, renamings[name].columns))
                 scratch.execute(f"CREATE TABLE {quoted(name)}({columns})")
         elif name in existing and name not in own_name:
-            _create_stand_in(connection, scratch, name, existing[name])
+            _imitate_one(connection, scratch, name, existing[name])
 
 
-def _create_stand_in(
+def _imitate_one(
     connection: apsw.Connection, scratch: apsw.Connection, name: str, kind: str
 ) -> None:
     """Create a table or view with the same columns in the scratch database."""
@@ -135,26 +131,19 @@ def _rename(scratch: apsw.Connection, renamings: Mapping[str, Renaming]) -> None
 
     Names may have been swapped, so everything gets an interim name first.
     """
-    # This rename only makes SQLite validate the object, in case nothing else is renamed.
-    first_pass, second_pass = [f"ALTER TABLE {_INTERIM} RENAME a TO b"], []
+    first, second = [f"ALTER TABLE {_INTERIM} RENAME a TO b"], []  # This one only validates.
     for number, (old, (new, columns)) in enumerate(sorted(renamings.items())):
         if new is None:
             continue
         alter = f"ALTER TABLE {quoted(old)} RENAME"
-        changed = [
-            (old_name, new_name)
-            for old_name, new_name in columns.items()
-            if new_name is None or fold(new_name) != old_name
-        ]
+        changed = [(was, now) for was, now in columns.items() if now is None or fold(now) != was]
         # Every changed column gets a reserved name, and only the dropped ones keep it.
-        for at, (old_name, _) in enumerate(changed):
-            first_pass.append(f"{alter} {quoted(old_name)} TO {_DROPPED}{at}")
-        for at, (_, new_name) in enumerate(changed):
-            first_pass += (
-                [f"{alter} {_DROPPED}{at} TO {quoted(new_name)}"] if new_name is not None else []
-            )
+        for at, (was, _) in enumerate(changed):
+            first.append(f"{alter} {quoted(was)} TO {_DROPPED}{at}")
+        for at, (_, now) in enumerate(changed):
+            first += [f"{alter} {_DROPPED}{at} TO {quoted(now)}"] if now is not None else []
         if fold(new) != old:
-            first_pass.append(f"{alter} TO {_INTERIM}{number}")
-            second_pass.append(f"ALTER TABLE {_INTERIM}{number} RENAME TO {quoted(new)}")
-    for sql in (*first_pass, *second_pass):
+            first.append(f"{alter} TO {_INTERIM}{number}")
+            second.append(f"ALTER TABLE {_INTERIM}{number} RENAME TO {quoted(new)}")
+    for sql in (*first, *second):
         scratch.execute(sql)

@@ -153,12 +153,11 @@ class Visibility:
                 yield row
 
     def _order(self, row: RowId) -> _Order:
-        table_name, primary_key = row
-        inserted = self._metadata.read_instances(table_name, primary_key)[0].inserted
+        inserted = self._metadata.read_instances(*row)[0].inserted
         # The flags put numbers before text and text before blobs, so unlike types are never
         # compared.
-        key = [(type(each) is bytes, type(each) is str, each) for each in primary_key]
-        return self._metadata.references.depth(table_name), inserted, key, row
+        key = [(type(each) is bytes, type(each) is str, each) for each in row[1]]
+        return self._metadata.references.depth(row[0]), inserted, key, row
 
     def _candidates(self) -> Iterator[tuple[LinkedTable, Key, Values]]:
         """The due rows that may have to be withheld, earliest first. All are out of their table."""
@@ -184,7 +183,6 @@ class Visibility:
             if values is not None and (
                 self.withheld_parent(table, key, values) or self._is_pinned(table, key)
             ):
-                # This makes the row due again, so a later round yields it.
                 self.take_out(table, key, values)
 
     def _barred(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
@@ -200,12 +198,12 @@ class Visibility:
         return is_pinned(self._metadata.read_instances(table.name, key))
 
     def _verdict_from(
-        self, obstacle: Verdict | _Later | None, table: LinkedTable, key: Key
+        self, found: Verdict | _Later | None, table: LinkedTable, key: Key
     ) -> Verdict:
         """Turn a probe's result into the verdict on a row that stays out in any case."""
-        if isinstance(obstacle, _Later):
-            return obstacle.verdict
-        return obstacle or _PINNED._replace(losing_site=self._writer_of(table, key))
+        if isinstance(found, _Later):
+            return found.verdict
+        return found or _PINNED._replace(losing_site=self._writer_of(table, key))
 
     def _admit(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
         """Insert a row, in place of any later rows with which it collides.
@@ -243,19 +241,16 @@ class Visibility:
                 return Verdict("schema", reason, None, self._writer_of(table, key))
         else:
             return None
-        (other_key,) = self._execute(table.find_collision, cells).fetchall()
-        other_values = table.read(self._execute, other_key) or {}
+        (other,) = self._execute(table.find_collision, cells).fetchall()
+        theirs = table.read(self._execute, other) or {}
         # SQLite's message is like `UNIQUE constraint failed: t.a, t.b`.
-        colliding_names = {fold(each) for each in reason.partition(": ")[2].split(", ")}
-        columns = [each for each in values if f"{table.name}.{each}" in colliding_names]
-        # The generator gives the losing site first, and then the winning one.
-        sites = (self._writer_of(table, each, columns) for each in (key, other_key))
-        winning = table.spelled(table.whole(other_key, other_values))
-        verdict = Verdict(
-            "unique", reason, (table.name, other_key), next(sites), next(sites), winning
-        )
-        is_earlier = self._order((table.name, key)) < self._order((table.name, other_key))
-        return _Later(other_key, other_values, verdict) if is_earlier else verdict
+        named = {fold(each) for each in reason.partition(": ")[2].split(", ")}
+        columns = [each for each in values if f"{table.name}.{each}" in named]
+        sites = (self._writer_of(table, each, columns) for each in (key, other))
+        winning = table.spelled(table.whole(other, theirs))
+        verdict = Verdict("unique", reason, (table.name, other), next(sites), next(sites), winning)
+        is_earlier = self._order((table.name, key)) < self._order((table.name, other))
+        return _Later(other, theirs, verdict) if is_earlier else verdict
 
     def _writer_of(self, table: LinkedTable, key: Key, columns: Sequence[str] = ()) -> str:
         """The site that last wrote one of these columns or, without them, the row."""

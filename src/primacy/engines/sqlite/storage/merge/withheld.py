@@ -96,10 +96,7 @@ class WithheldRows:
         """The values of a withheld row, without the columns that were added since."""
         if (conflict := self.conflict_of(name, key)) is None:
             return None
-        return {
-            fold(column): value
-            for column, value in self._metadata.conflict(conflict).losing.items()
-        }
+        return {fold(it): value for it, value in self._metadata.conflict(conflict).losing.items()}
 
     def values_of(self, table: LinkedTable, key: Key) -> Values | None:
         values = self.stored_values(table.name, key)
@@ -118,7 +115,7 @@ class WithheldRows:
         record.is_withheld = True
         cause: tuple[str | None, bytes | None] = None, None
         if verdict is not None:
-            _write_verdict(record, verdict)
+            _describe(record, verdict)
             cause = (verdict.cause[0], encode(verdict.cause[1])) if verdict.cause else cause
         metadata.keep_conflict(record)
         self._execute(_SAVE, (record.id, table.name, encode(key), *cause))
@@ -149,8 +146,8 @@ class WithheldRows:
         if new is None:
             new = dropped_name(old)
             self._execute(f"DELETE FROM {WITHHELD} WHERE tbl = ?", (new,))
-            conflicts = self._execute(f"SELECT conflict FROM {WITHHELD} WHERE tbl = ?", (old,))
-            for (conflict,) in list(conflicts):
+            found = self._execute(f"SELECT conflict FROM {WITHHELD} WHERE tbl = ?", (old,))
+            for (conflict,) in list(found):
                 self._close_record(conflict, "its table was dropped while the row was withheld")
         self._execute(
             f"UPDATE {WITHHELD} SET tbl = ?, cause_tbl = NULL, cause_key = NULL WHERE tbl = ?",
@@ -164,13 +161,8 @@ class WithheldRows:
         former = dropped_name(table.name)
         if (old := self.stored_values(former, key)) is None:
             return
-        # A value that appears under another column's name was renamed, and is not lost.
-        surviving_values = [None, *new.values()]
-        if lost := {
-            column: cell
-            for column, cell in old.items()
-            if column not in new and cell not in surviving_values
-        }:
+        kept = [None, *new.values()]
+        if lost := {it: cell for it, cell in old.items() if it not in new and cell not in kept}:
             reason = "the column was dropped while the row was withheld"
             metadata.keep_loss(table.table.name, table.named_key(key), lost, 0, reason)
         update = f"UPDATE {WITHHELD} SET tbl = ? WHERE conflict = ?"
@@ -180,15 +172,12 @@ class WithheldRows:
     def rename_column(self, name: str, old: str, new: str | None) -> None:
         for row in self.rows_of(name):
             record = self._metadata.conflict(self.conflict_of(*row) or 0)
-            renamed = (
-                (new if fold(stored) == old else stored, cell)
-                for stored, cell in record.losing.items()
-            )
+            renamed = ((new if fold(it) == old else it, cell) for it, cell in record.losing.items())
             record.losing = {column: value for column, value in renamed if column is not None}
             self._metadata.keep_conflict(record)
 
 
-def _write_verdict(record: ConflictRecord, verdict: Verdict) -> None:
+def _describe(record: ConflictRecord, verdict: Verdict) -> None:
     """Write a verdict into a conflict record.
 
     The sites stay as they were first found, because a rebuild writes all rows again.

@@ -128,8 +128,8 @@ class HazardChecks:
 
     async def refusal(self, request: Request) -> str:
         """Return why the request is refused, or nothing."""
-        async with self._ending_own_transaction():
-            reason = await self._hazard_reason(request) or await self._xa_reason(request)
+        async with self._asking():
+            reason = await self._of_hazards(request) or await self._of_xa(request)
         return reason and f"primacy: {reason}{_ALLOW}"
 
     async def fills_no_rows(self, request: Request) -> bool:
@@ -143,7 +143,7 @@ class HazardChecks:
         if may_add_rows or any(it.kind not in (b"create", b"alter") for it in request.steps):
             return False
         tables = {_quoted(each) for step in request.steps for each in step.volatile_tables}
-        async with self._ending_own_transaction():
+        async with self._asking():
             for table in sorted(tables):
                 first_row = b"SELECT 1 FROM %b LIMIT 1" % table
                 if (await self._definition(table)).startswith(b"CREATE TABLE"):
@@ -153,7 +153,7 @@ class HazardChecks:
         return True
 
     @asynccontextmanager
-    async def _ending_own_transaction(self) -> AsyncIterator[None]:
+    async def _asking(self) -> AsyncIterator[None]:
         """Roll back afterwards if the questions in this context have begun a transaction."""
         would_begin = await self._would_begin_transaction()
         try:
@@ -172,7 +172,7 @@ class HazardChecks:
         (answer,) = await self._server.run_all([bytes([packets.Command.PING])])
         return not answer.status & packets.IN_TRANSACTION
 
-    async def _hazard_reason(self, request: Request) -> str:
+    async def _of_hazards(self, request: Request) -> str:
         """Return the reason for the first real hazard, or "" if the request may pass.
 
         A hazard that a sort can cure does not count, and sets `sorting` instead.
@@ -200,13 +200,10 @@ class HazardChecks:
         for setting in (b"max_sort_length", b"sort_buffer_size"):
             if await self._differs(setting, None):
                 return b""
-        stored_columns_query = b"SHOW COLUMNS FROM %b WHERE `Extra` NOT LIKE 'VIRTUAL%%'" % table
-        types = {
-            quoted(column[0] or b""): column[1] or b""
-            for column in await self._rows(stored_columns_query) or ()
-        }
+        stored = b"SHOW COLUMNS FROM %b WHERE `Extra` NOT LIKE 'VIRTUAL%%'" % table
+        types = {quoted(it[0] or b""): it[1] or b"" for it in await self._rows(stored) or ()}
         # A fingerprint of the whole row. Rows that sort as equal must all have the same one.
-        digest = b"CONCAT(%b)" % b", ".join(
+        row = b"CONCAT(%b)" % b", ".join(
             b"IFNULL(SHA2(CAST(%b AS BINARY), 224), 'N')" % each for each in types
         )
         sortable = [each for each in types if not _UNSORTABLE.match(types[each])]
@@ -216,7 +213,7 @@ class HazardChecks:
                 for each in columns
             )
             ties = b"SELECT 1 FROM %b GROUP BY %b HAVING MIN(%b) <> MAX(%b) LIMIT 1"
-            if columns and await self._rows(ties % (table, groups, digest, digest)) == []:
+            if columns and await self._rows(ties % (table, groups, row, row)) == []:
                 return b", ".join(columns)
         return b""
 
@@ -225,9 +222,7 @@ class HazardChecks:
         table = _quoted(hazard.table)
         match hazard.kind:
             case Kind.ROW_ORDER | Kind.DUPLICATES:
-                return await self._lacks_key(table) and await self._depends_on_order(
-                    table, hazard.column
-                )
+                return await self._lacks_key(table) and await self._has_order(table, hazard.column)
             case Kind.NEEDS_KEY:
                 return await self._lacks_key(table)
             case Kind.TEMPORARY:
@@ -245,7 +240,7 @@ class HazardChecks:
             case _:
                 assert_never(hazard.kind)
 
-    async def _xa_reason(self, request: Request) -> str:
+    async def _of_xa(self, request: Request) -> str:
         """Return why an XA PREPARE is refused, or an empty string.
 
         The server answers no question between XA END and XA PREPARE, so the tables are examined
@@ -261,11 +256,9 @@ class HazardChecks:
         return _KEYLESS_XA.format(table=keyless) if keyless else ""
 
     async def _lets_others_pass(self, table: bytes) -> bool:
-        """Whether another writer can bypass locked rows on which a replica would get stuck.
+        """Whether another writer can avoid locked rows that a replica's search for its row meets.
 
-        Without a key, a replica has to search for each row, and can meet rows that the writer on
-        the primary never touched. That is possible under READ COMMITTED and READ UNCOMMITTED, and
-        otherwise only if the table has several indexes.
+        Under REPEATABLE READ, that takes another index than the one that the replica chooses.
         """
         is_mariadb = self._facts.origin.engine == "mariadb"
         variable = b"@@tx_isolation" if is_mariadb else b"@@transaction_isolation"
@@ -295,7 +288,7 @@ class HazardChecks:
         columns = await self._rows(b"SHOW COLUMNS FROM %b WHERE `Key` = 'PRI'" % table)
         return columns == [] and (await self._definition(table)).startswith(b"CREATE TABLE")
 
-    async def _depends_on_order(self, table: bytes, column: str) -> bool:
+    async def _has_order(self, table: bytes, column: str) -> bool:
         """Whether the order of the rows matters: there are several, and some need a number.
 
         An account that may not read the table cannot show otherwise, so the answer is then True.
@@ -310,10 +303,7 @@ class HazardChecks:
         """Return the name, type and default of the selected columns that meet a condition."""
         question = b"SHOW FULL COLUMNS FROM %b WHERE %b" % (_quoted(hazard.table), condition)
         # In SHOW FULL COLUMNS, these are the positions of `Field`, `Type` and `Default`.
-        columns = (
-            [row[position] or b"" for position in (0, 1, 5)]
-            for row in await self._rows(question) or ()
-        )
+        columns = ([it[at] or b"" for at in (0, 1, 5)] for it in await self._rows(question) or ())
         return [each for each in columns if hazard.names & {b"*", folded(each[0])}]
 
     async def _misreading_character_set(self, hazard: Hazard) -> str:
@@ -350,8 +340,9 @@ class HazardChecks:
             self._facts.explained[b"create_temporary_table"] += 1
             # Of the probe's remaining statements, only the second returns the values.
             _, values, _ = [await self._rows(each) for each in others]
-            real_marks = sum((row[0] or b"").count(b"?") for row in values or ())
-            if real_marks < (declared + default).count(b"?"):
+            if sum((it[0] or b"").count(b"?") for it in values or ()) < (declared + default).count(
+                b"?"
+            ):
                 return True
         return False
 
@@ -378,10 +369,8 @@ class HazardChecks:
         rows = await self._rows(state.select([b"@@global." + name, b"@@session." + name]))
         if not rows or (assignment and assignment.word == b"default"):
             return False
-        global_value, session_value = rows[0]
-        return _normalised(global_value) != _normalised(
-            assignment.word if assignment else session_value
-        )
+        usual, own = rows[0]
+        return _plain(usual) != _plain(assignment.word if assignment else own)
 
     async def _writing_code(self, hazard: Hazard) -> str:
         """Return the label of stored code that the statement can reach and that writes, or ""."""
@@ -392,7 +381,7 @@ class HazardChecks:
         return ""
 
 
-def _normalised(value: bytes | None) -> bytes:
+def _plain(value: bytes | None) -> bytes:
     """Normalise a variable's value, so that ON and 1 compare as equal."""
     text = (value or b"").lower()
     return _SWITCHES.get(text, text)

@@ -36,25 +36,20 @@ class HazardWatch:
 
     def needs_review(self, request: Request) -> bool:
         """Whether the request must be held to examine its hazards or its XA transaction."""
-        xa_concern = self.unexamined_tables(request) or self.keyless_in_prepared(request)
-        return bool(xa_concern) or any(self.open_hazards(request))
+        is_xa_open = self.unexamined_tables(request) or self.keyless_in_prepared(request)
+        return bool(is_xa_open) or any(self.open_hazards(request))
 
     def open_hazards(self, request: Request) -> Iterator[Hazard]:
         """Yield the request's hazards that the session's history does not rule out."""
         for hazard in _hazards_of(request):
             needs_order = hazard.kind in (Kind.ROW_ORDER, Kind.DUPLICATES)
             is_ordered = needs_order and hazard.table in self._ordered
-            has_default_settings = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
+            is_usual = hazard.kind is Kind.SETTINGS and not self.settings_for(hazard)
             # A question would change ROW_COUNT() and FOUND_ROWS(), which such a copy of a table
             # may be about to store.
             is_copy = hazard.kind in (Kind.CHARACTER_SET, Kind.LITERALS) and not hazard.is_certain
-            would_spoil_counts = is_copy and request.asks & {Value.ROW_COUNT, Value.FOUND_ROWS}
-            if not (
-                is_ordered
-                or has_default_settings
-                or would_spoil_counts
-                or hazard.kind is Kind.DROPPED_KEY
-            ):
+            is_unaskable = is_copy and request.asks & {Value.ROW_COUNT, Value.FOUND_ROWS}
+            if not (is_ordered or is_usual or is_unaskable or hazard.kind is Kind.DROPPED_KEY):
                 yield hazard
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:
@@ -63,7 +58,6 @@ class HazardWatch:
         return [name for name in assigned if UNLOGGED_SETTINGS[name].concerns(hazard)]
 
     def on_sent(self, request: Request) -> None:
-        """Record the request's assignments, dropped keys and XA statements as it is sent."""
         self._assigned |= request.effects.settings & UNLOGGED_SETTINGS.keys()
         for hazard in _hazards_of(request):
             if hazard.kind is Kind.DROPPED_KEY and len(self._ordered) < ITEMS_MAX:
