@@ -9,14 +9,20 @@ A plan may rest on outdated state, so each transaction compares everything that 
     branch        the writer's own primary record
     swap, settle  the writer's own primary record and the durability record
 
-An agent that adopts a running primary uses `settle` to invalidate its predecessor's pending swaps.
-
-An accepted loss applies to one durability record and ends when a later epoch records its own. An
-elected node that crashes before then does not use it up, and it never covers a second loss.
-
 A *seal* is a node's promise to refuse older epochs, with the end of its log. A *claim* makes a node
-the primary. A *branch* says where an epoch begins in the log, and a *swap* replaces the durability
-record, which names the sync set.
+the primary. A *handover* is the claim in a switchover: the old primary disables writes and stores
+an *offer* of its role, which the target accepts. A *branch* says where an epoch begins in the log,
+and a *swap* replaces the durability record, which names the sync set.
+
+An agent that restarts beside a running primary uses `settle` to rewrite the durability record, so
+that a swap which the previous agent has sent cannot take effect later.
+
+An operator can allow an election that may lose acknowledged writes. This *accepted loss* is a
+request under `FAILOVER_KEY`. It applies to the present durability record, and is deleted when a
+later epoch writes its own. So it remains valid if the elected node crashes before then, but it
+never covers a second loss.
+
+In a `StoreView`, a field such as `epoch_mod` is the revision of that record as the planner saw it.
 """
 
 import msgspec
@@ -108,9 +114,10 @@ def claim_txn(
 ) -> Txn:
     """Raise the epoch and create the primary record, bound to the lease.
 
-    A claim that loses nothing also adds the node to `heirs` in the durability record.
+    A claim that loses nothing also adds the node to the durability record's `heirs` (see `_heir`).
     """
-    # The right to claim is the old primary's offer, or else a vacancy while there is no pause.
+    # `right` checks the node's right to claim. In a switchover, `handover_mod` is the revision of
+    # the old primary's offer. Otherwise it is 0, and there must be no primary and no pause.
     if claim.handover_mod:
         right: tuple[Compare, ...] = (
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -141,7 +148,9 @@ def claim_txn(
 def _heir(store: StoreView, claim: Claim, winner: Member) -> tuple[Op, ...]:
     """Add the elected node to `heirs`, unless an operator or the policy allowed a loss.
 
-    In that case a node with more writes may still return before the promotion completes.
+    An *heir* had every acknowledged write when it was elected. That is remembered in case it
+    crashes before it writes its own durability record. If a loss was accepted, or commits need no
+    acknowledgements (`acks == 0`), a node with more writes may still return, so there is no heir.
     """
     if store.durability is None or store.durability.acks == 0 or claim.accepted_loss:
         return ()
@@ -160,7 +169,7 @@ def branch_txn(store: StoreView, branch: BranchRecord) -> Txn:
 def swap_txn(store: StoreView, swap: Swap) -> Txn:
     """Replace the durability record, if it is unchanged and this node is still primary."""
     before = store.durability
-    opens = before is None or before.epoch < swap.record.epoch
+    is_first_of_epoch = before is None or before.epoch < swap.record.epoch
     return Txn(
         compares=(
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -169,7 +178,7 @@ def swap_txn(store: StoreView, swap: Swap) -> Txn:
         ),
         then=(
             Put(DURABILITY_KEY, encoded(swap.record)),
-            *(_end_of_acceptance(store, swap) if opens else ()),
+            *(_end_of_acceptance(store, swap) if is_first_of_epoch else ()),
         ),
     )
 
@@ -178,6 +187,7 @@ def _end_of_acceptance(store: StoreView, swap: Swap) -> tuple[Op, ...]:
     """End a request to accept a loss, because the record that it applied to is being replaced."""
     request = store.failover
     if request is None:
+        # A request may have been stored since the view was read, and must not outlast the record.
         return (Delete(FAILOVER_KEY),)
     primary = swap.record.primary.node
     outcome = RequestOutcome(
@@ -218,6 +228,7 @@ def begin_handover_txn(store: StoreView, begin: BeginHandover) -> Txn:
     It stays bound to the requester's lease, so that a later primary does not carry it out after the
     requester has given up.
     """
+    # The planner begins a handover only for a pending request, so the empty one is a placeholder.
     request = store.switchover or SwitchoverRequest(request_id="")
     begun = msgspec.structs.replace(request, is_begun=True, target=begin.target)
     return Txn(
@@ -230,6 +241,7 @@ def begin_handover_txn(store: StoreView, begin: BeginHandover) -> Txn:
 
 
 def offer_txn(store: StoreView, offer: OfferHandover, last_sequence: int) -> Txn:
+    """Offer the primary role to the target, after writes have ended at `last_sequence`."""
     handover = Handover(
         request_id=offer.request_id,
         epoch=offer.epoch,
@@ -307,6 +319,7 @@ def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
 
 
 def status_txn(status: NodeStatus, reached: Reached | None = None) -> Txn:
+    """Publish a node's status and, if given, the furthest position that it has ever applied."""
     put = Put(node_key(NODES_PREFIX, status.node), encoded(status))
     if reached is None:
         return Txn(then=(put,))
@@ -330,6 +343,7 @@ def diverged_txn(record: DivergedRecord) -> Txn:
 
 
 def diverged_ended_txn(record: DivergedRecord, mod: Revision) -> Txn:
+    """Update the record with how the diverged transactions were removed from their node."""
     key = f"{DIVERGED_PREFIX}{record.ident}"
     return Txn(compares=(unchanged(key, mod),), then=(Put(key, encoded(record)),))
 

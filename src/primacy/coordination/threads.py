@@ -15,7 +15,9 @@ from typing import Any
 from primacy.clock import SystemClock
 
 POLL_FIRST_S, POLL_MAX_S = 0.001, 0.02
+"""Under gevent, a waiter polls, and doubles its pause from the first value up to the second."""
 BLOCK_MAX_S = 1.0
+"""The longest single wait for a mutex, whose `acquire` does not accept `math.inf` as a timeout."""
 
 _CLOCK = SystemClock()
 
@@ -32,16 +34,19 @@ def start_thread(work: Callable[[], None], name: str) -> None:
     if gevent is None:
         threading.Thread(target=work, name=name, daemon=True).start()
         return
+    # The *hub* is gevent's scheduler for one thread. Only the main thread's has the default loop.
     if gevent.get_hub().loop.default:
-        # Azure's library calls this on import. The first call runs a program, which gevent
-        # permits only in the main thread, and later calls return the saved answer.
+        # The Azure SDK calls `platform.processor` on import, which may happen in the new thread.
+        # The first call runs a program, which gevent permits only in the main thread. So make that
+        # call here, and later ones return the saved answer.
         platform.processor()
 
     def run() -> None:
         try:
             work()
         finally:
-            gevent.get_hub().destroy(destroy_loop=True)  # Each thread has one, with open files.
+            # A hub keeps files open, which would otherwise outlast its thread.
+            gevent.get_hub().destroy(destroy_loop=True)
 
     gevent.monkey.get_original("_thread", "start_new_thread")(run, ())
 
@@ -79,8 +84,9 @@ class Flag:
         pause_s = POLL_FIRST_S
         while not self.is_set and (left_s := until_s - _CLOCK.now_s()) > 0:
             if _gevent() is not None:
+                # Blocking on the mutex would stop all greenlets of this thread, so poll instead.
                 time.sleep(min(left_s, pause_s))  # noqa: TID251 - it switches greenlets.
                 pause_s = min(2 * pause_s, POLL_MAX_S)
             elif self._held_until_set.acquire(timeout=min(left_s, BLOCK_MAX_S)):
-                self._held_until_set.release()
+                self._held_until_set.release()  # Let the next waiter through.
         return self.is_set

@@ -83,9 +83,9 @@ UNION SELECT 'any other member of its Patroni cluster'
 WHERE (pg_stat_file('patroni.dynamic.json', true)).size IS NOT NULL
 ORDER BY 1"""
 """Lists the source's standbys. One that is down is known only from its slot, or from Patroni."""
-# Whether the last record replayed is a shutdown checkpoint at or after the given position. The 200
-# bytes allow for the checkpoint's own record.
-_AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
+# Whether the last record replayed is a shutdown checkpoint at or after the given position. Only a
+# shutdown checkpoint has no active transaction id. The 200 bytes allow for its own record.
+_AT_SHUTDOWN = (
     "SELECT oldest_active_xid::text = '0' AND redo_lsn = checkpoint_lsn AND redo_lsn >= %s::pg_lsn"
     " AND pg_last_wal_replay_lsn() - checkpoint_lsn < 200 FROM pg_control_checkpoint()"
 )
@@ -106,8 +106,8 @@ def _parameters(url: SourceUrl, **changes: str) -> dict[str, str]:
 def _slot(settings: PostgresSettings) -> str:
     """Return the name of the node's replication slot on the source.
 
-    It borrows from the derivation of passwords, which makes it unique to this node of this cluster,
-    and short enough for any node name.
+    The suffix is a hash of the cluster's secret and the node's name, for which the function that
+    derives passwords is reused. So it is unique to this node of this cluster, and of fixed length.
     """
     return f"primacy_adopt_{settings.password(f'slot {settings.node}', 1)[:16]}"
 
@@ -120,7 +120,10 @@ class PostgresSource(Source):
 
     @contextmanager
     def _connected(self, database: str = "") -> Iterator[psycopg.Connection]:
+        """Connect to `database`, or without one to `postgres`, for the catalogs that all share."""
         name = database or "postgres"
+        # `PINNED_NAMES` fixes the search path and the role, so that a database's owner cannot put
+        # other functions in the place of built-in ones.
         login = _parameters(self.url, dbname=name, client_encoding="UTF8", options=PINNED_NAMES)
         try:
             with driver.connect_blocking(login, is_for_shared=not database) as connection:
@@ -192,9 +195,13 @@ class PostgresSource(Source):
         if section.superuser not in (superusers := self._column(query)):
             remedy = f"Set postgresql.superuser = {json.dumps(superusers[0])}."
             yield Finding(f"the source has no superuser {section.superuser}", remedy)
+        # `changed` maps each setting that the source has changed to its `name=value`. Those that
+        # the cluster's configuration sets, or that primacy reserves for itself, need no warning.
         changed = {each.partition("=")[0].lower(): each for each in self._column(_CHANGED_SETTINGS)}
         names = changed.keys() - {name.lower() for name in section.settings}
         names = {name for name in names if not RESERVED.fullmatch(name)}
+        # Of the rest, those of ALTER SYSTEM are kept, because postgresql.auto.conf is copied with
+        # the data. The others are lost, because primacy writes its own configuration file.
         kept = names.intersection(self._column(_OVERRIDDEN_SETTINGS))
         if kept:
             yield Finding(
@@ -217,18 +224,22 @@ class PostgresSource(Source):
             )
 
     def _data_findings(self) -> Iterator[Finding]:
+        # The unlogged tables and sequences that no comment declares disposable.
         unlogged = [
             name
             for database in self._column("SELECT datname FROM pg_database WHERE datallowconn")
             for name in self._column(risks.INDISPENSABLE_UNLOGGED, database=database)
         ]
-        # The cutover is itself a change of primary.
+        # `risks` describes what a change of primary would lose or break. The cutover is such a
+        # change, so these findings block it.
         for each in risks.of_tablespaces(self._column(risks.TABLESPACES)) + risks.of_unlogged(
             unlogged
         ):
             yield Finding(each.message, each.remedy)
+        # These are roles and databases whose commits by default do not wait for standbys.
         for each in risks.of_weak_defaults(self._column(risks.WEAK_DEFAULTS)):
             yield Finding(each.message, each.remedy, is_blocking=False)
+        # `about` yields one finding that lists the names, or none if there are no names.
         yield from about(
             self._column("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'"),
             "logical replication slots are not copied",
@@ -285,7 +296,8 @@ class PostgresSource(Source):
             self._stop_command = tuple(shlex.split(stop_command or ""))
         except ValueError as error:
             raise Rejected(f"--stop-command: {error}", hint="Check its quotes.") from error
-        # This raises unless the source runs on this host.
+        # Without a command, the source is stopped by a signal. `_postmaster` raises unless it runs
+        # on this host.
         if not self._stop_command:
             self._postmaster()
         settings = postgres_settings(self.config, self.config.data_nodes[0])
@@ -293,9 +305,11 @@ class PostgresSource(Source):
             for statement in catalog.creations(settings):
                 with suppress(psycopg.errors.DuplicateObject):
                     connection.execute(statement.encode())
-            # These statements divide by zero if the table exists but is not a superuser's.
-            with suppress(psycopg.errors.DivisionByZero):  # The agent reports that later.
+            # These statements fail on purpose, by dividing by zero, if the heartbeat table exists
+            # but does not belong to a superuser. The agent reports that after the adoption.
+            with suppress(psycopg.errors.DivisionByZero):
                 connection.execute("; ".join(catalog.CREATE_HEARTBEAT).encode())
+            # `SECURE_SUBSCRIPTIONS` makes the commits of logical subscriptions wait for standbys.
             changes = (catalog.SECURE_SUBSCRIPTIONS, "CHECKPOINT")
             for statement in (*catalog.alterations(settings), *changes):
                 connection.execute(statement.encode())
@@ -318,6 +332,7 @@ class PostgresSource(Source):
         deadline_s = self.clock.now_s() + within_s
         try:
             if self._stop_command:
+                # The command's output goes to standard error, which is descriptor 2.
                 subprocess.run(self._stop_command, stdout=2, timeout=within_s, check=True)
             else:
                 os.kill(self._postmaster(), signal.SIGINT)  # A fast shutdown.
@@ -363,11 +378,16 @@ class PostgresReplica(Replica):
         self._wal = Wal(self._settings, self._server.programs, self._pgdata)
 
     async def start(self) -> None:
+        """Start the standby, or take over a running one, and wait until it answers.
+
+        A standby that is stuck at an incomplete WAL record is restarted without that record.
+        """
         server = self._server
         tail = await self._torn_tail()
         if not await server.process.attach() or tail is not None:
             await server.kill()
             if tail is not None:
+                # Save a copy of the affected segments before erasing the record.
                 await to_its_end(tail.keep, server.erased_wal_folder(tail.fork))
                 await to_its_end(tail.erase, self._settings.owner)
             await to_its_end(self._write_files, await server.programs.control_data(self._pgdata))
@@ -396,15 +416,19 @@ class PostgresReplica(Replica):
         # The LSN at which the newest timeline begins.
         fork = history.starts[-1][1]
         tail = wal.tail(history.timeline_at(fork), history)
+        # The copy is stuck if the old timeline has data past the fork (`tail`), the segment in
+        # which the new one begins is missing (`hole`), and no complete record ends past the fork.
         is_stuck = tail is not None and wal.hole(history, fork) and await wal.end() <= fork
         return tail if is_stuck else None
 
     def _write_files(self, control: dict[str, str]) -> None:
+        """Configure the copy as a standby of the source. `control` is from pg_controldata."""
         settings = self._settings
         wanted = {**DEFAULTS, **self._settings.parameters}
         self._server.make_directories()
         for stale in (self._pgdata / "postmaster.pid", *self._layout.sockets.glob(".s.PGSQL.*")):
             stale.unlink(missing_ok=True)
+        # Undo ALTER SYSTEM for the settings that primacy reserves or the configuration sets.
         remove_overrides(settings, self._pgdata)
         write_owned(self._pgdata / "standby.signal", "", settings.owner)
         # A standby refuses to start if these settings are below those of its primary.
@@ -442,7 +466,9 @@ class PostgresReplica(Replica):
         return str(await self._sql.value("SELECT pg_last_wal_replay_lsn()::text"))
 
     async def has_reached(self, position: str) -> bool:
-        await self._sql.value("CHECKPOINT", within_s=None)  # Shortens the one in `finish`.
+        """Return whether the copy has replayed up to `position`. An empty one counts as reached."""
+        # A checkpoint here shortens the one in `finish`, during which the source is stopped.
+        await self._sql.value("CHECKPOINT", within_s=None)
         query = "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn"
         return bool(await self._sql.value(query, position or "0/0"))
 
@@ -457,7 +483,10 @@ class PostgresReplica(Replica):
         return await to_its_end(self._install_files)
 
     def _install_files(self) -> Incarnation:
-        remove_epoch_comments(self._pgdata, self._settings.owner)  # It may have left a cluster.
+        # The source may once have been in another primacy cluster, whose epochs would still be
+        # noted in the timeline history files.
+        remove_epoch_comments(self._pgdata, self._settings.owner)
+        # The outer directory belongs to the agent. The server's user only has to pass through it.
         os.chown(self._layout.incoming, os.geteuid(), os.getegid())
         self._layout.incoming.chmod(0o711)
         directory = self._settings.data_directory()

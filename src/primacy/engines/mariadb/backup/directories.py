@@ -1,14 +1,15 @@
 """Removes DATA DIRECTORY from logged statements, so that a replay creates tables in its own data.
 
-The SQL mode NO_DIR_IN_CREATE would do the same, but the applier adds it to every statement, and
-triggers, routines and events would keep it.
+The SQL mode NO_DIR_IN_CREATE would do the same, but the applier would add it to every statement.
+Triggers, routines and events store the SQL mode of their creation, and so would keep it for ever.
 
 Whether a clause may simply be left out depends on the commas around it. So it is replaced by an
 option that has no effect, such as `MIN_ROWS 0`, padded so that the statement keeps its length.
 
-There is a second rewrite. If a loaded dump has recreated `mysql.event` or `mysql.proc`, that
-statement is wrapped so that the table is not forced into InnoDB, where a change of an event would
-crash the server. On a node, `Scheduler.repair` converts them back, but a replay has no agent.
+There is a second rewrite. Loading a dump recreates the Aria tables `mysql.event` and `mysql.proc`,
+which `enforce_storage_engine` would force into InnoDB. A change of a scheduled event would then
+crash the server. On a node, the agent converts these tables back to Aria (`Scheduler.repair`). A
+replay has no agent, so their CREATE TABLE is wrapped in a block that lifts the setting.
 
 A `Frame` is one archived transaction, which is read as a stream. A *definition* is a DDL statement.
 """
@@ -33,6 +34,7 @@ _IS_DDL = 0x20
 _TABLES = ("TABLE", "SEQUENCE")
 _PROGRAMS = ("PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE", "VIEW")
 _NEEDS_ARIA = re.compile(rb"CREATE (OR REPLACE )?TABLE (IF NOT EXISTS )?`?(event|proc)\b")
+"""Matches the creation of the table `event` or `proc`, which must stay in Aria."""
 _WITH_ANY_ENGINE = (
     b"BEGIN NOT ATOMIC SET enforce_storage_engine = NULL; %s\n;"
     b" SET enforce_storage_engine = DEFAULT; END"
@@ -56,6 +58,7 @@ def copy_transaction(
     out.write(rest := frame.read(size - len(start)))
     checksum_bytes = events.checksum_bytes(description)
     if kind == events.MARIADB_GTID:
+        # `rest[0]` has the GTID event's flags. If they mark DDL, examine all the remaining events.
         while rest[0] & _IS_DDL and frame.remaining:
             statements.append(_copy_event(frame, "mariadb", checksum_bytes, out))
     elif frame.remaining:  # MySQL logs a definition directly after its GTID.
@@ -82,6 +85,8 @@ def _copy_event(
     if engine == "mariadb" and statement.schema == "mysql" and _NEEDS_ARIA.match(text):
         changed = _WITH_ANY_ENGINE % changed
     if changed != text:
+        # `prefix` is the part of the body before the text. The new text is not compressed, so the
+        # event becomes a plain QUERY. Its checksum is cut to nothing if the log has no checksums.
         body = statement.prefix + changed
         size = len(header) + len(body) + checksum_bytes
         header = events.HEADER.pack(time, events.QUERY, server, size, end, flags)
@@ -92,9 +97,13 @@ def _copy_event(
 
 def _without_directories(statement: LoggedStatement) -> bytes:
     """Replace the clauses in a table's definition. The body of a stored program stays as it is."""
+    # `plain` is the text with ambiguous double-byte characters masked, at the same length. Latin-1
+    # gives one character for each byte, so the tokens' positions are byte offsets in `text`.
     text, plain, rules = statement.text, statement.plain.decode("latin-1"), statement.syntax
+    # The `=` is optional. Without it, a clause is always three tokens: DATA DIRECTORY '/path'.
     code = [each for each in tokens(plain, rules) if not each.is_blank and each.text != "="]
     words = [each.keyword for each in code]
+    # The first of these keywords tells what is defined, since a procedure may contain TABLE too.
     if next((each for each in words if each in _TABLES + _PROGRAMS), "") not in _TABLES:
         return text
     # Use an option that the statement does not set itself.

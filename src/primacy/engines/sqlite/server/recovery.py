@@ -1,12 +1,12 @@
 """Keeps the database file and the log consistent with each other.
 
-The file's position must lie within the log and on the same history. A new primary applies the
-records after it. A replica applies them only once its upstream has confirmed that their logs agree.
-Purging keeps every record that the file could lose in a power failure.
+The database's position must lie within the log and on the same history. If it does not, the server
+exits at startup with status 2. A new primary applies the records after that position. A replica
+applies them only once the node that it follows has confirmed that their logs agree.
 
-If the file and the log do not match, the server exits with 2 at its start. Log files beyond
-`log_keep_bytes` are purged once they are applied and no replica needs them. If the disk has less
-free space than that, files are purged even though a replica needs them.
+When the log exceeds `log_keep_bytes`, its oldest files are purged, provided that their records are
+durable in the database and no replica needs them. If the disk has less than `log_keep_bytes` free,
+they are purged even though a replica needs them.
 """
 
 from collections.abc import Iterable
@@ -56,7 +56,9 @@ class Replay:
         """Apply about `READ_BYTES` of the log, and return the database's position."""
         if not self.is_done:
             records = self._applier.advance(self._log, bytes_max=READ_BYTES)
-            if not records:  # The rest is an unfinished transaction, which the next epoch voids.
+            # If nothing was applied, the rest of the log is a transaction without a commit. The
+            # next epoch discards it, so it can be skipped.
+            if not records:
                 self._applier.skip_to(self._log.durable)
             self.heartbeat = newest_heartbeat(records) or self.heartbeat
         return self.applied
@@ -82,6 +84,8 @@ def check_same_history(reached: Point, log: Log) -> None:
             f"the database is at {reached.position}, but its log begins after {log.first.position}",
             hint=_RESTORED,
         )
+    # A point includes a checksum of the history up to it, so equal points mean equal histories.
+    # The log returns None for a record that it has purged.
     logged = log.point(reached.index)
     if logged is not None and logged != reached:
         raise Corrupt(
@@ -94,9 +98,11 @@ def check_same_history(reached: Point, log: Log) -> None:
 def purge(log: Log, path: Path, *, applied: Point, keep_bytes: int) -> None:
     """Purge durably applied records, down to `keep_bytes` of log. Blocks on disk I/O.
 
-    If less than `keep_bytes` of disk space is free, the replicas' holds are released first.
+    A replica's *hold* keeps the records that it still needs from being purged. If less than
+    `keep_bytes` of disk space is free, these holds are released first.
     """
     if log.size_bytes > keep_bytes:
+        # A power failure could undo unsynced commits, which only the log could restore.
         sync_commits(path)
         if free_bytes(log.directory) < keep_bytes:
             release_receivers(log)

@@ -1,11 +1,11 @@
-"""A MySQL session's prepared statements, each with the context in which it was read. No I/O.
+"""A MySQL session's prepared statements, each with the context in which it was prepared. No I/O.
 
 A server fixes a statement's meaning when it prepares it, from the default database and from
-settings such as `sql_mode`. The session may have changed those since. So after a move, each
-statement must be prepared again in its original `Context`.
+settings such as `sql_mode`. The session may have changed those since. So after a *move*, which
+connects the session to another server, each statement is prepared again in its original `Context`.
 
-A *move* connects the session to another server. A context's clause is the text that SET needs to
-restore one variable, and `NAMES` is the key of the clause for all character sets. Variables in
+A *clause* is the text after SET that restores one variable, such as `@@session.sql_mode = 'ANSI'`.
+The character sets share one clause, such as `NAMES utf8mb4`, under the key `NAMES`. Variables in
 `READ_AT_EXECUTION` do not affect how a statement is prepared, and are left out.
 """
 
@@ -24,9 +24,10 @@ CLAUSE_BYTES_MAX = 4096
 EXECUTE_HEAD_BYTES = 10
 """In COM_STMT_EXECUTE: the command's code, the statement's ID, the flags and an iteration count."""
 DATABASE = b"use"
-"""The name under which a context notes that its database is not known."""
+"""A context whose database is not known has an unknown value for this pretended variable."""
 AS_AT_LOGIN = b"NAMES AS AT LOGIN"
-"""Stands for the clause of SET that chooses the character sets which the login has given."""
+"""A placeholder for the `NAMES` clause while the session has the character sets of its login. It
+is replaced by a real clause when the session is restored."""
 
 _unknown_values = count()
 
@@ -37,7 +38,8 @@ class Context:
 
     database: bytes
     clauses: tuple[tuple[bytes, bytes | int], ...]
-    """Each variable with a clause of SET, or with a unique number if its value is not known."""
+    """Pairs of a variable and its clause, in the order of assignment. An unknown value has a unique
+    number instead of a clause, so that two unknown values never compare equal."""
 
     @property
     def is_known(self) -> bool:
@@ -49,14 +51,16 @@ class Context:
         if name in catalog.READ_AT_EXECUTION:
             return self
         # An assignment such as `sql_mode = concat(@@sql_mode, ...)` reads itself. The earlier value
-        # is then written into it, so that the clause can stand alone.
+        # is then written into it, so that the clause can stand alone. That value is what follows
+        # `= ` in the earlier clause, or the global value if the session has not set the variable.
         former = dict(self.clauses).get(name, b"= @@global." + name)
         if assignment.reads_itself and isinstance(former, bytes):
             value = value.replace(b"@@" + name, former.partition(b"= ")[2])
+        # Text beyond ASCII could mean something else in the character set in which it is resent.
         is_known = assignment.is_constant and value.isascii() and len(value) <= CLAUSE_BYTES_MAX
         if not is_known or (assignment.reads_itself and not isinstance(former, bytes)):
             return self.forgetting(name)
-        if assignment.word == b"default":
+        if assignment.word == b"default":  # `SET name = DEFAULT` takes the global value.
             value = b"@@global." + name
         return self._with(name, value if name == NAMES else b"@@session.%b = %b" % (name, value))
 
@@ -66,7 +70,8 @@ class Context:
 
     def _with(self, name: bytes, clause: bytes | int) -> "Context":
         """Put the clause last, in place of the earlier ones that it overrides."""
-        # `SET NAMES` overrides all five of these. Any other clause overrides only the first.
+        # `replaced` has five names: `name` itself, the three `CHARACTER_SETS` and one more.
+        # `SET NAMES` overrides all five, and any other clause only the earlier one for `name`.
         replaced = (name, *catalog.CHARACTER_SETS, b"character_set_connection")
         kept = (
             each for each in self.clauses if each[0] not in replaced[: 5 if name == NAMES else 1]
@@ -75,12 +80,13 @@ class Context:
 
 
 def context_of(database: bytes, settings: Mapping[bytes, bytes]) -> Context:
-    """Take the values that a server has reported."""
+    """Build a context from the database and the variables' values that a server has reported."""
     clauses = {
         name: b"@@session.%b = %b" % (name, value)
         for name, value in settings.items()
         if name not in catalog.READ_AT_EXECUTION
     }
+    # Join the clauses of the character sets into the single one under `NAMES`.
     names = b", ".join(clauses.pop(name) for name in catalog.CHARACTER_SETS if name in clauses)
     return Context(database, ((NAMES, names), *clauses.items()))
 
@@ -90,22 +96,24 @@ class Statement:
     """A prepared statement."""
 
     text: bytes | None
-    """None if it is too long to keep, or was computed."""
+    """None if it is too long to keep, or is not known, as after `PREPARE s FROM @text`."""
     request: Request | None
+    """The router's analysis of the text, which says what executing it does to the session."""
     context: Context
     server_id: int = 0
-    """0 until it is prepared on the current server."""
+    """The statement's ID on the current server, or 0 until it is prepared there."""
     parameter_count: int | None = None
     """None until the server has answered."""
     column_count: int = 0
     has_other_columns: bool = False
-    """Their number has changed in a move, and the next result has to say so."""
+    """Whether a move has changed the number of result columns, which the next result must say."""
     types: bytes = b""
-    """A client sends the types of the parameters only when they change."""
+    """The parameters' types as last sent. A client sends them only when they change."""
     lacks_types: bool = False
-    """Whether the current server has not been told them."""
+    """Whether the current server has not been told these types, as after a move."""
     early_execute: bytes = b""
-    """An execution that was sent before the parameter count was known."""
+    """An EXECUTE command that was sent before the server had answered PREPARE. Its types cannot be
+    located without the parameter count, so it is passed to `with_types` again after the answer."""
 
     def with_types(self, execute: bytes) -> bytes:
         """Remember the types in an EXECUTE command, or add them if the server needs them."""
@@ -116,7 +124,7 @@ class Statement:
         # After the bitmap of NULLs, a flag says whether types follow, with two bytes each.
         flag_at = EXECUTE_HEAD_BYTES + (self.parameter_count + 7) // 8
         lacked, self.lacks_types = self.lacks_types, False
-        if number(execute, flag_at, 1):
+        if number(execute, flag_at, 1):  # The one-byte flag is set.
             self.types = execute[flag_at + 1 : flag_at + 1 + 2 * self.parameter_count]
         elif lacked and self.types:
             return execute[:flag_at] + b"\1" + self.types + execute[flag_at + 1 :]
@@ -128,7 +136,7 @@ class Statements:
 
     def __init__(self, context: Context) -> None:
         self.context = context
-        """In which a statement would be read now."""
+        """The present context, which a newly prepared statement gets."""
         self.by_id: dict[int, Statement] = {}
         """By the ID that the client knows."""
         self.by_name: dict[bytes, Statement] = {}

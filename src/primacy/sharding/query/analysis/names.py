@@ -71,7 +71,7 @@ class Source:
 
     @property
     def is_partial(self) -> bool:
-        """Whether it is a table of which a shard may lack rows."""
+        """Whether a shard may lack rows of this table. Reference tables are whole on each shard."""
         return self.table is not None and self.table.scheme != "reference"
 
 
@@ -94,7 +94,9 @@ class Scope:
     node: Node
     sources: list[Source] = field(default_factory=list)
     is_irregular: bool = False
-    """Whether its joins are something other than a chain from left to right."""
+    """Whether its joins are something other than a chain from left to right, as in `a JOIN (b JOIN
+    c)`, or merge unknown columns. Then every source counts as nullable, no star is expanded, and no
+    columns count as merged."""
 
 
 class Names:
@@ -130,9 +132,12 @@ class Names:
         """Return the scope of a SELECT, UPDATE or DELETE, which is built on first use."""
         if id(node) not in self._scopes:
             self._scopes[id(node)] = scope = Scope(node)
+            # The first items are the target of UPDATE or DELETE (`this`), and what USING or FROM
+            # names. Further items hang from them or from the statement as joins.
             for item in clauses(node, "this", "using", "from_"):
                 self._add(scope, item.this if isinstance(item, exp.From) else item, None)
             self._add_joins(scope, node)
+            # A source can be NULL through its own LEFT or FULL JOIN, or a later RIGHT or FULL JOIN.
             for index, source in enumerate(scope.sources):
                 later = (each.side in ("RIGHT", "FULL") for each in scope.sources[index + 1 :])
                 source.is_nullable = (
@@ -142,7 +147,9 @@ class Names:
 
     def _add_joins(self, scope: Scope, node: Node) -> None:
         for join in node.args.get("joins") or ():
-            # A comma binds less tightly than JOIN, which matters to these joins.
+            # A comma binds less tightly than JOIN, so `a, b RIGHT JOIN c` joins `c` to `b` alone.
+            # That matters to RIGHT, FULL, NATURAL and USING. A later source without a join, such as
+            # `b` in `UPDATE a SET ... FROM b`, is treated like one after a comma.
             if join.side in ("RIGHT", "FULL") or join.method or join.args.get("using"):
                 scope.is_irregular |= any(
                     not each.join or self.text_of(each.join).startswith(",")
@@ -155,11 +162,12 @@ class Names:
     def _add(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
         """Add a FROM item and the joins that hang from it. `join` is the join that brings it in."""
         if _is_nested_join(node):
+            # Parentheses change nothing only around the first item, and without an alias.
             scope.is_irregular |= bool(scope.sources or node.alias)
             self._add(scope, node.this, join)
         else:
             source = self._source(node, join)
-            if join and join.method:
+            if join and join.method:  # NATURAL merges all columns that earlier items also have.
                 scope.is_irregular |= any(s.columns is None for s in (*scope.sources, source))
                 earlier = [name for each in scope.sources for name in each.columns or ()]
                 source.using = [
@@ -174,6 +182,7 @@ class Names:
         """Describe a FROM item, which is a CTE, a stored table, a subquery or a function."""
         alias = node.args.get("alias")
         source = Source(node, self.name(alias), join)
+        # The column names in an alias such as `t (x, y)`, which replace those of the first columns.
         renamed = clauses(alias, "columns") if alias else []
         if isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier):
             schema = self.name(node.args.get("db"))
@@ -187,7 +196,9 @@ class Names:
                 source.relation = self.context.catalog.find(schema, name)
                 source.table = self.context.table_of(source.relation)
         elif isinstance(node, exp.Subquery) or isinstance(node.this, exp.Subquery):
+            # A derived table. LATERAL adds one more node around the subquery.
             source.query = node.this.this if isinstance(node, exp.Lateral) else node.this
+        # Find the names of the columns. They remain unknown for a function, for example.
         if source.relation and source.relation.view and self.engine == "sqlite":
             # Only SQLite's catalog does not describe the columns of views.
             query = f"SELECT * FROM {self.context.quote(source.relation.name)}"
@@ -248,10 +259,13 @@ class Names:
         for source in scope.sources:
             if qualifier and not self.same(qualifier, source.alias):
                 continue
+            # `using` has the merged columns, which `*` shows only once, from the earlier source.
             using = [] if qualifier else [name_key(each, self.engine) for each in source.using]
             names = source.columns
+            # Give up if the columns are unknown, or if one has no name or a repeated name.
             if not names or len(set(filter(None, names))) < len(names) or scope.is_irregular:
                 return None
+            # In a RIGHT or FULL JOIN, a merged column's value may come from the later source.
             if using and source.side in ("RIGHT", "FULL"):
                 return None
             if self.engine != "sqlite":  # The common columns come first.
@@ -272,8 +286,10 @@ class Names:
             return self._postgresql_name(node)
         if isinstance(node, exp.Column):
             return reference[1] if reference and self.engine == "sqlite" else node.name
+        # MySQL names a string literal by its value.
         if self.context.is_mysql and node.is_string and "\0" not in node.name:
             return node.name
+        # Any other expression is named by its text, with `?` for each parameter.
         return displayed(self.text_of(item)) if has_span(item) else ""
 
     def _postgresql_name(self, node: Node) -> str:
@@ -285,7 +301,7 @@ class Names:
                 return "" if node.is_star else self.name(node)
             case exp.Dot():
                 return self._postgresql_name(node.expression)
-            case exp.Case():
+            case exp.Case():  # It takes the name of its ELSE branch, if it has one.
                 return "".join(map(self._postgresql_name, clauses(node, "default")))
             case exp.Subquery():
                 return outputs[0].name if (outputs := self.outputs(node)) else ""
@@ -303,6 +319,7 @@ class Names:
         owner = node.find_ancestor(*SCOPES, exp.SetOperation)
         while isinstance(owner, SCOPES):
             scope = self.scope(owner)
+            # Step 2: this scope's sources are hidden from its own CTEs and derived tables.
             is_hidden = any(is_within(node, each) for each in clauses(owner, "with_")) or any(
                 isinstance(each.node, exp.Subquery) and is_within(node, each.node.this)
                 for each in scope.sources
@@ -337,6 +354,8 @@ class Names:
     def _in_scope(self, scope: Scope, node: Node) -> Reference | None:
         """Resolve a name within one scope (step 3). Return None if it is absent or ambiguous."""
         candidates = self._candidates(scope, node) if isinstance(node, exp.Column) else []
+        # The first candidate stands for the others only if each is merged with it. After a RIGHT
+        # or FULL JOIN, the merged value may differ from that of the first.
         for source, name in candidates[1:]:
             is_merged = any(self.same(name, each) for each in source.using)
             if not is_merged or source.side in ("RIGHT", "FULL") or scope.is_irregular:
@@ -348,10 +367,13 @@ class Names:
         select = column.find_ancestor(*QUERIES)
         if not isinstance(column, exp.Column) or column.table or not isinstance(select, exp.Select):
             return None
+        # Climb to the clause of the SELECT that contains the name, or to its select list item.
         clause: Node = column
         while clause.parent is not None and clause.parent is not select:
             clause = clause.parent
         is_window_term = self.engine == "mariadb" and _is_window_term(column)
+        # The select list (`expressions`), FROM and WITH see no aliases, except in the ORDER BY of
+        # a window on MariaDB.
         if clause.arg_key in ("expressions", "from_", "with_") and not is_window_term:
             return None
         for item in clauses(select, "expressions"):
@@ -373,6 +395,7 @@ class Names:
         wrappers = (exp.Paren, exp.Collate) if self.engine == "sqlite" else (exp.Paren,)
         while isinstance(term.parent, wrappers):
             term = term.parent
+        # A whole term lies two levels below ORDER BY or DISTINCT ON, with one sqlglot node between.
         if clause.arg_key in ("order", "distinct") and term.parent and term.parent.parent is clause:
             return True
         if self.context.is_mysql and clause.arg_key == "having":
@@ -414,6 +437,7 @@ class Names:
 
     def is_self_contained(self, query: Node) -> bool:
         """Whether the query refers to no outer column and to no CTE outside its own text."""
+        # It must not read a CTE of another query. A WITH on `query` itself counts as outside too.
         for source in self.sources:
             if source.cte and is_within(source.node, query):
                 owner = source.cte.find_ancestor(exp.Query, *SCOPES)
@@ -421,12 +445,15 @@ class Names:
                     return False
         columns = list(query.find_all(exp.Column))
         outer = [each for each in self.scopes if is_within(query.parent, each.node)]
+        # A qualified name that cannot be resolved must have a qualifier that the query defines.
         unresolved = (each for each in columns if each.table and not self.resolve(each))
         if outer and not all(self._is_named_within(query, each) for each in unresolved):
             return False
+        # A bare name of uncertain origin must not be one that an enclosing query could supply.
         for column in filter(self.is_uncertain, columns):
             if any(self._may_define(each, column, query) for each in outer):
                 return False
+        # All other names must resolve to the query's own sources.
         references = filter(None, map(self.resolve, columns))
         return all(is_within(source.node, query) for source, _ in references)
 
@@ -476,5 +503,7 @@ def _is_nested_join(node: Node) -> bool:
         return False
     inner = node.this
     if isinstance(inner, exp.Subquery):
+        # The outer parentheses hold a FROM item if the inner ones have an alias or a join, as in
+        # `((SELECT 1) AS a JOIN b)`. In `((SELECT 1))` they hold just a query.
         return bool(inner.alias or inner.args.get("joins")) or _is_nested_join(inner)
     return isinstance(inner, exp.Table)

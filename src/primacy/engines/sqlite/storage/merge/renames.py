@@ -1,14 +1,16 @@
 """Translates the names in a message for the renames and drops that its writer did not know of.
 
+A *site* is one of several linked clusters, and a *message* a change that another site, its
+*writer*, has made. A *stamp* is a change's logical time.
+
 If this site renames `a` to `b` while another inserts into `a`, that row belongs in `b`. Each site
 therefore keeps its past renames in order, with a drop as a rename to None. A message says which
 changes its writer had seen, and the *unseen* renames are applied to its names one after another.
 
-The other site may also create a different `a` of its own. The rename is then *detached*: it gets
-that message's stamp too, and so counts as seen in all messages that follow from it.
-
-A *site* is one of several linked clusters, and a *message* a change that another site, its
-*writer*, has made. A *stamp* is a change's logical time.
+The other site may instead create a different `a` of its own, whose rows do not belong in `b`. The
+rename is then *detached* from the name: the stamp of the creating message is added to its `stamps`.
+A rename counts as seen by a writer that has seen any of its stamps, so it is not applied to the
+messages of those who know the new `a`.
 """
 
 from collections.abc import Callable
@@ -27,7 +29,8 @@ COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
 class Renames:
     """The site's past renames.
 
-    `parent` is the present name of a column's table, or None for a table.
+    The methods serve both tables and columns. For a column, the argument `parent` is the present
+    name of its table. For a table, it is None.
     """
 
     def __init__(self, metadata: Metadata) -> None:
@@ -72,12 +75,16 @@ class Renames:
     ) -> str | None:
         """Return the name here for an object that the message creates, or None if it is dropped.
 
-        If an object of that name was renamed or dropped here and `fits` its definition, the new one
-        is taken to be the same object. Otherwise it keeps its name.
+        Both sites may have created the same object, which this site has since renamed or dropped.
+        `fits` is given the definition of such an earlier object, and says whether the new one is
+        the same. If so, the new one follows its renames. Otherwise it keeps its name.
         """
+        # Detach the renames of different objects that had this name. Afterwards `path` has the
+        # renames of the same object, or is empty.
         while (path := self.unseen(parent, name, message)) and not fits(path[0].definition):
             self.detach(path[:1], message)
-        # The object keeps its name, which must not be one that another has got here meanwhile.
+        # With an empty `path` the object keeps its name, so no unseen rename may have given that
+        # name to another object.
         for past in [] if path else self.all_unseen(parent, message):
             if past.new == name:
                 what = f"one site created {name} while another renamed {past.old} to that name"
@@ -85,14 +92,20 @@ class Renames:
         return path[-1].new if path else name
 
     def renamings(self, sql: str, message: Message) -> dict[str, Renaming]:
-        """How the tables that a statement may name have changed without its writer's knowledge."""
+        """How the tables that a statement may name have changed without its writer's knowledge.
+
+        The keys are the writer's names of the tables. A dropped table has `Renaming(None)`.
+        """
         renamings = {}
         tables = self._changed_names(None, message)
+        # `normalized` splits the SQL into tokens. Any of them may be a table's name.
         for name in set(normalized(sql)) if self._metadata.renames else ():
             if (current := tables.get(name, name)) is None:
                 renamings[name] = Renaming(None)
             elif table := self._metadata.table(current):
                 changed = self._changed_names(current, message)
+                # `spelling` maps each present column's lower-case name to its declared one. A
+                # dropped column is looked up as "", and so maps to None.
                 columns = {old: table.spelling.get(new or "") for old, new in changed.items()}
                 if changed or name in tables:
                     renamings[name] = Renaming(table.table.name, table.spelling | columns)
@@ -101,12 +114,15 @@ class Renames:
     def _changed_names(self, parent: str | None, message: Message) -> dict[str, str | None]:
         """Map the names that have changed unseen by the writer to the present ones.
 
-        A dropped object maps to None, and so does a name that an object has got unseen.
+        None means that the name denotes nothing here for this writer: its object was dropped, or
+        the name arose only from an unseen rename. After `a` is renamed to `b`, the result is
+        `{"a": "b", "b": None}`.
         """
         names: dict[str, str | None] = {}
         for past in self.all_unseen(parent, message):
             if past.old not in names:
                 current = self.current_name(parent, past.old, message)
+                # If two old names lead to the same present one, only the first is mapped to it.
                 names[past.old] = None if current in names.values() else current
             if past.new is not None:
                 names.setdefault(past.new, None)
@@ -118,12 +134,14 @@ class Renames:
         A reference to a dropped table keeps that table's last name.
         """
         edits = []
-        for parent, columns in referenced_names(sql) if self._metadata.renames else ():
-            name = parent.name
+        # Each foreign key gives the tokens of its referenced table and of that table's columns.
+        for table, columns in referenced_names(sql) if self._metadata.renames else ():
+            name = table.name
             for past in self.all_unseen(None, message):
                 name = past.new if past.old == name and past.new else name
-            edits.append((parent, name))
+            edits.append((table, name))
             edits += ((it, self.current_name(name, it.name, message) or it.name) for it in columns)
+        # Edit from the end, so that the positions of earlier tokens stay valid.
         for token, name in reversed(edits):
             if name != token.name:
                 sql = sql[: token.start] + quoted(name) + sql[token.end :]
