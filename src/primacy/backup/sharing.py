@@ -15,8 +15,8 @@ the blocks of a segment that were new in one backup.
 
 A backup is full if `backup.full_every_s` has passed, or if an object of its possible parents is
 known to be lost or damaged. If `full_every_s` is less than the retention period, the archive also
-keeps two independent copies. When all backups that count descend from one full backup, another full
-one is therefore due as soon as that one is older than half of `every_s`.
+keeps two backups that share no object. If all sound backups descend from a single full backup, a
+second one is therefore due once the first is half as old as `backup.every_s`, the backup interval.
 
 The backup's first object is its index, which lists each segment with all its layers, at most six. A
 restore therefore needs no other backup's manifest or index. It makes one request for each layer,
@@ -76,15 +76,18 @@ def choose_parent(catalog: Catalog, node: str, now_s: float, full_every_s: float
 
     A backup of the same node is preferred, since the pages of two nodes can all differ.
     """
-    # A parent needs the marker object which says that it may be shared, and no doubt about it.
+    # A parent needs the note in the archive which says that it may be shared. `doubts` has the
+    # backups that have failed a verification or come from a damaged node. The newest is last.
     usable = [
         each
         for each in catalog.bases
         if VERIFIED + each.id + SHAREABLE in catalog.objects and each.id not in catalog.doubts
     ]
+    # `full_s` is the time of the full backup from which a backup descends. With `abs`, a time far
+    # in the future, from a wrong clock, also leads to a full backup.
     if not usable or abs(now_s - usable[-1].full_s) >= full_every_s:
         return None
-    # These descend from the same full backup, which `full_s` identifies by its time.
+    # The candidates are the backups that descend from the same full backup as the newest.
     related = [each for each in usable if each.full_s == usable[-1].full_s]
     if any(each.uses(name) for each in related for name in catalog.marked):
         return None  # Where one object is damaged, others may be.
@@ -96,6 +99,8 @@ def is_second_copy_due(catalog: Catalog, now_s: float, every_s: float) -> bool:
 
     One damaged object could ruin them all. That is so in a new archive, and after damage.
     """
+    # A *sound* backup is complete and has no doubt against it. One of an older format has a
+    # `full_s` of 0 and shares nothing, so it is its own origin.
     origins = {each.full_s or each.time_s for each in catalog.sound_bases}
     return len(origins) == 1 and now_s - min(origins) >= every_s / 2
 
@@ -133,17 +138,20 @@ def _decoded(encoded: msgspec.Raw) -> Segment:
 
 
 def _intact_index(archive: Archive, parent: Base) -> Index:
-    """Return the parent's index, or nothing if one of its objects is lost or has been altered.
+    """Return the parent's index, or an empty one if any of its objects is lost or altered.
 
     An object is read only if the storage says that it was written after the parent was complete.
     """
     try:
+        # The manifest, `parent.name`, is the last object that a backup writes.
         complete_s = archive.storage.stat(parent.name).modified_s
         index = read_index(archive, parent)
     except (Corrupt, NotFound):
+        # If the manifest is there, the fault lies with the index, which is part 0.
         if archive.storage.exists(parent.name):
             archive.mark([parent.part_name(0)])
         return []
+    # List, in parallel, the objects of the parent and of each backup whose layers it uses.
     objects: dict[str, Stored] = {}
     for listed in in_order(archive.blocks_of, [parent.id, *parent.shared], SMALL_REQUESTS):
         objects |= listed
@@ -156,12 +164,13 @@ def _intact_index(archive: Archive, parent: Base) -> Index:
 
     layers = (each for _, encoded in index for each in _decoded(encoded).layers)
     lost_names = [each.name for each in layers if is_lost(each)]
+    # Only the first few are marked, which is enough to have the damage reported.
     archive.mark_some(lost_names)
     return [] if lost_names else index
 
 
 class SharingWriter:
-    """Takes a base backup's stream. The archive has a pin for it from the start."""
+    """Stores a base backup's stream. Creating the writer takes the pin and checks the parent."""
 
     def __init__(
         self, archive: Archive, transfers: Transfers, base_id: str, parent: Base | None
@@ -172,14 +181,16 @@ class SharingWriter:
         self._pin = pins.Pin(archive, base_id)
         self._parent_segments: dict[bytes, list[msgspec.Raw]] = {}
         """The parent's segments by key. It is empty if nothing can be shared."""
+        # A full backup takes a pin too. `take` returns whether there is a parent that still exists.
         if self._pin.take(parent) and parent is not None:
             for key, encoded in _intact_index(archive, parent):
                 self._parent_segments.setdefault(key, []).append(encoded)
+        # The splitter calls `_submit` with the data of each complete segment, a `Cut`.
         self._splitter = Splitter(self._submit)
         self._index: Index = []
         self._lock = threading.Lock()
         self._used_objects: dict[str, dict[int, int]] = {}
-        """The stored size of each object, by its owner and number."""
+        """The stored size of each object, by the id of the backup that wrote it and its number."""
         self.parts = 1
         """The number of this backup's own objects. Number 0 is reserved for the index."""
         self.stored_bytes = 0
@@ -208,8 +219,12 @@ class SharingWriter:
         self._transfers.submit(send, cut.data)
 
     def _send(self, at: int, key: bytes, starts: list[tuple[int, int]], data: bytearray) -> None:
-        """Store a segment unless the parent has it unchanged, and enter it in the index at `at`."""
-        self._pin.show_progress()
+        """Store a segment unless the parent has it unchanged, and enter it in the index at `at`.
+
+        `key`, `starts` and `data` are the fields of its `Cut`. `starts` says where each stretch of
+        a file begins in `data` and in that file, so that blocks can be aligned to their file.
+        """
+        self._pin.show_progress()  # Otherwise the pin would expire.
         blocks = Blocks(Cut(key, data, starts))
         parent_segments = list(map(_decoded, self._parent_segments.get(key, ())))
         segment = next((each for each in parent_segments if each.digest == blocks.digest), None)
@@ -224,10 +239,13 @@ class SharingWriter:
         layer_of_block: dict[bytes, Layer] = {}
         for each in parent_segments:
             layer_of_block |= self._layers_by_hash(each)
+        # Only a few layers are reused, and not those of which a restore would read too much in
+        # vain. The blocks of the others go into the new layer again.
         reused_layers = blocks.kept_layers(layer_of_block)
         block_map, new_blocks = blocks.new_layer(layer_of_block, reused_layers)
         with self._lock:
-            # The stored size is 0 until the object has been written.
+            # The fields are the owner, the object's number, the size of its blocks, and its stored
+            # size, which is 0 until the object has been written.
             layer = Layer(self._id, self.parts, sum(map(len, new_blocks)), 0)
             self.parts += 1
         frames = itertools.chain([block_map], blocks.frames(new_blocks))

@@ -83,13 +83,16 @@ class DamageHandler:
     def check_if_doubted(self, view: View) -> None:
         """Start this node's own check once for each doubt that another node raises."""
         mark = view.store.suspects.get(view.node)
+        # A node lists as `bad_donors` the nodes from which it has cloned a damaged copy.
         doubts = [
             f"its copy failed the check on {node}"
             for node, status in view.store.nodes.items()
             if view.node in status.bad_donors
         ]
-        # The copy is disputed. A check would not help if the cause is known to be a change that was
-        # not replicated, which a mark with `seen_on` and without `is_vote` says.
+        # A disputed copy is checked too, unless the cause is known to be an unreplicated change.
+        # `seen_on` then names the node on which clients saw that change. With `is_vote`, it instead
+        # names a past or present primary that a majority contradicts, so either side may be
+        # damaged.
         if mark is not None and not mark.is_wrong and (mark.is_vote or not mark.seen_on):
             doubts.append(describe(mark))
         doubt = "; ".join(doubts)
@@ -99,6 +102,7 @@ class DamageHandler:
 
     async def report_damage(self, action: do.ReportDamage, view: View) -> None:
         """Mark this node's data as wrong, and clear the engine's finding once that is recorded."""
+        # Here and below, an empty incarnation stands for a node that has no readable data.
         member = Member(view.node, view.incarnation or Incarnation(""))
         await suspects.mark_suspect(
             self._store, member, action.cause, action.detail, wall_s=self._clock.wall_s()
@@ -109,13 +113,19 @@ class DamageHandler:
             self._handling.damage.finding = ""
 
     async def report_mismatch(self, action: do.ReportMismatch, _: View) -> None:
-        """Put a record that does not match this node's rows to the vote, and mark the losers."""
+        """Mark the faulty copies after a log record has failed to match this node's rows.
+
+        `action.groups` has the copies, grouped by whether they agree about the record. A majority
+        outvotes the rest. Without one, all are marked as disputed.
+        """
         judgement = await suspects.record_mismatch(
             self._store,
             action.groups,
             action.detail,
             data_node_count=len(self.policy.data_nodes),
             wall_s=self._clock.wall_s(),
+            # If replicas can all misapply the log in the same way, their majority proves nothing
+            # against the primary that wrote it, and leads only to a dispute.
             protects_authors=self._engine.capabilities.replicas_share_mistakes,
         )
         nodes = " ".join(each.node for each in judgement.outvoted or judgement.disputed)
@@ -123,9 +133,15 @@ class DamageHandler:
         await self._catch_up()
 
     async def overrule(self, action: do.Overrule, _: View) -> None:
-        """Have the engine apply the mismatched records, whose author has been found to be wrong."""
+        """Have the engine apply the log records that do not match this node's rows.
+
+        The primary that wrote them has turned out to have wrong data, but clients were told that
+        they had committed.
+        """
         await self._require_handling().overrule(action.epoch)
-        self._builder.diverged.clear()  # The engine may have stopped the server meanwhile.
+        # Forget the results of earlier searches for diverged transactions, since the engine may
+        # have stopped the server meanwhile.
+        self._builder.diverged.clear()
 
     async def inherit_mark(self, _: do.InheritMark, view: View) -> None:
         """Give this node's new copy the mark that its donor's data has."""
@@ -156,11 +172,13 @@ class DamageHandler:
         """Record the origin of the clone that the block makes, and whether its copy is damaged.
 
         The record comes first, so that a crash neither gives the clone a vote nor loses the data
-        that it replaces. The first copies of a history have a vote, because nothing preceded them.
+        that it replaces. The exception is a node's first copy in a new cluster. It has a vote at
+        once, so its record is written afterwards, when its incarnation is known.
         """
         self._note_fatal_record(donor, view)
         key = node_key(COPIES_PREFIX, view.node)
         is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
+        # `tracks_damage` says that the feature level allows these records.
         if view.store.tracks_damage and not is_first:
             record = _copy_record(view, donor)
             if record != view.store.copies.get(view.node):
@@ -173,6 +191,7 @@ class DamageHandler:
             raise
         self._builder.damage = replace(self._builder.damage, bad_donors=frozenset())
         if view.store.tracks_damage and is_first:
+            # `voter` is the only incarnation of the node that has a vote.
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
             await self._put(key, encoded(first))
@@ -204,13 +223,15 @@ class DamageHandler:
 
 
 def _is_first_copy(view: View, policy: Policy) -> bool:
-    """Whether this node takes its first copy of a history that it has been part of all along."""
+    """Whether this is the node's first clone, in a new cluster that it has always belonged to."""
     store = view.store
+    # The node has had data if it has a record of a clone, or of a position that it has reached.
     is_known = view.node in store.copies or view.node in store.reached
-    # Such a passive node is being added or removed, and so was not there from the start.
+    # Passive nodes are kept out of the sync set. One that is not configured as `never_promote` is
+    # being added or removed, and so was not there from the start.
     if is_known or view.node in policy.passive - policy.never_promote:
         return False
-    # The history has not got beyond its first epoch.
+    # The cluster is new while it has no durability record, or is in its first recorded epoch.
     return store.durability is None or store.epoch <= min(store.branches, default=store.epoch)
 
 
@@ -222,27 +243,34 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     """
     store, incarnation = view.store, view.incarnation or Incarnation("")
     mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
-    # Clients have seen a change on another node, `seen_on`, that was not replicated to this one.
+    # The mark is about a change that clients saw on the node `seen_on` and that was not replicated.
+    # This copy does not have that change (`is_origin`), and no majority has voted against `seen_on`
+    # (`is_vote`), so the copy has nothing worth keeping.
     lacks_change = mark is not None and mark.seen_on and not (mark.is_origin or mark.is_vote)
     if is_before_horizon(view):
+        # The data is so old that its log cannot be compared with the history that the store keeps.
         why_kept = BEFORE_HORIZON.text
     elif not incarnation or lacks_change:
         why_kept = ""
     elif mark is not None and not mark.is_wrong and has_pending_reinit(view, view.node):
+        # An operator has decided a dispute against this copy with `primacy reinit`.
         why_kept = f"its data is discarded, since {BY_OPERATOR}: {mark.detail}"
     elif mark is not None:
         why_kept = describe(mark)
     elif store.is_doubted(donor):
         why_kept = f"it was copied from {donor}, {SUSPECTED_DONOR}"
     else:
+        # The engine may have found a fault that has no mark yet. Both are empty otherwise.
         why_kept = view.engine.replication.mismatch or view.damage.finding
     is_voter = has_vote(Member(view.node, incarnation), store.copies, store.suspects)
     return CopyRecord(
         node=view.node,
         donor=donor,
         epoch=store.epoch,
+        # The old data keeps any vote until it is replaced. The clone's incarnation has none.
         voter=incarnation if is_voter else Incarnation(""),
         replaces=incarnation,
         why_kept=why_kept,
+        # If the donor's mark is of a kind that clones inherit, `inherit_mark` copies it later.
         awaits_mark=donor_mark is not None and donor_mark.is_inherited,
     )

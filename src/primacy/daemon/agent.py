@@ -91,7 +91,10 @@ API_LOADED_AFTER_S = 20.0
 an upgrade may replace the installed files while the agent runs."""
 
 EXIT_REMOVED = 78
-"""The service unit does not restart an agent that exits with this status."""
+"""The exit status after the node's removal or a `Halt`, an error that needs an operator.
+
+The service unit does not restart an agent that exits with it.
+"""
 
 AGENT_FILES = 4096
 """File descriptors for the store's 1,000 clients, peers and log, the HTTP API and cloning."""
@@ -101,10 +104,12 @@ def run_node(
     config: Config, node: str, *, path: Path, launcher: Path | None, is_json: bool
 ) -> None:
     """Run the agent until SIGTERM or SIGINT, or until a component fails permanently."""
+    # Take over the listening sockets that the previous agent has kept open across its `exec`.
     kept_listeners.inherit()
     name = NodeId(node)
     clock = SystemClock()
     log = event_sink(clock, name, is_json=is_json, state_dir=config.state_dir(node))
+    # This thins out the reports of short stalls of the event loop, and passes on all other events.
     events = StallSummary(log, clock.now_s)
     parts = Components(config, path.absolute(), name, clock, events, launcher)
     lifecycle = ProcessLifecycle()
@@ -113,31 +118,37 @@ def run_node(
     raise_priority()
     run_dir = config.state_dir(node) / "run"
     _check_level(config.state_dir(node))
+    # Without the guard's folder, the node is new. The deadline page outlives a removed state
+    # directory, so it may still show the epochs of an earlier node.
     if node in config.data_nodes and not Layout(config.state_dir(node)).guard.exists():
-        reset_page(adapter_for(config).page(config, name))  # It outlives a removed state directory.
+        reset_page(adapter_for(config).page(config, name))
     _exit_if_removed(config, node)
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
         try:
             loops.run(until_signal(lambda: _node(parts, lifecycle), lifecycle))
         except* Halt as errors:
+            # A node that was removed or moved also stops its database and router.
             if lifecycle.is_leaving:
                 loops.run(stop_services(config, node))
             _halt(first_error(errors))
-        lifecycle.before_restart()
+        lifecycle.before_restart()  # A drill uses this hook to keep the agent away for a while.
     _exit_if_removed(config, node)
     if lifecycle.is_leaving:
         loops.run(stop_services(config, node))
     sys.stderr.flush()
     flush_log()
     if lifecycle.should_restart:
-        if installed_release():  # An earlier release would hold the ports without using them.
+        # The result is empty if an old release has been installed meanwhile. That would hold the
+        # inherited ports open without using them.
+        if installed_release():
             kept_listeners.pass_on()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     os._exit(0)  # Everything is closed. Interpreter shutdown would only delay the next agent.
 
 
 def _check_level(state_dir: Path) -> None:
+    """Exit if the cluster's feature level, as noted on disk, is too new for this release."""
     try:
         FeatureGate(state_dir).check_supported()
     except Rejected as error:
@@ -162,6 +173,11 @@ def _exit_if_removed(config: Config, node: str) -> None:
         sys.exit(EXIT_REMOVED)
 
 
+# This starts the store first, then the tasks that every node has, then those of a data node or a
+# witness, and last the HTTP API. `monitor` runs the doctor's checks, and its `start_watch` tests
+# whether the node could start again. `supervise_services` runs the side processes, and notes in
+# `kept_services` those of an old release that it has to leave running. `causes` records why a
+# primary was lost, in a format that needs feature level 2.
 async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
     # Each event passes through the monitor, the recorder of causes and the counter to the log.
     counted = Counted(parts.events)
@@ -218,9 +234,9 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             tasks.create_task(_serve_as_witness(parts, lifecycle, store), name="witness")
         if parts.config.api.enabled:
             api = tasks.create_task(_api(parts, server, window, counted), name="api")
-            lifecycle.stop_first(api)
+            lifecycle.stop_first(api)  # It is slow to stop, so the lease is renewed meanwhile.
         else:
-            kept_listeners.release("api")
+            kept_listeners.release("api")  # Close the port if the previous agent has left it open.
 
 
 def _start_upkeep(
@@ -241,16 +257,19 @@ async def _start_store(
     Comparisons cover the store and the data, so their schedule starts here too.
     """
     tasks.create_task(Schedule(parts, store).run(), name="comparisons")
-    # With such an engine, the copies are also compared after each schema change.
+    # If the engine's replicas can all misapply the log in the same way without an error, the copies
+    # are also compared after each schema change.
     if parts.config.engine.capabilities.replicas_share_mistakes:
         tasks.create_task(MigrationSchedule(parts, store).run(), name="migrations")
     if parts.config.store.url:
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")
         return None
-    # A twin is a second machine with this node's identity.
+    # Refuse to start if a *twin*, a second machine with this node's identity, answers.
     await twins.refuse_if_answered(parts)
+    # This does nothing unless the cluster starts from a restored backup.
     await restored.create_store(parts)
+    # The local member tells the client of each new leader, so that it switches over at once.
     server = store_server(parts, window, on_leader=cast(StoreClient, store).led_by)
     tasks.create_task(run_member(server, parts, store), name="store")
     tasks.create_task(report_older_disk(server, parts, store), name="store-report")
@@ -265,7 +284,12 @@ async def _follow_configuration(
     server: StoreServer | None,
     tasks: asyncio.TaskGroup,
 ) -> NodeFollower:
-    """Start the tasks that keep the configuration file, the nodes and the router current."""
+    """Start the tasks that keep the configuration file, the nodes and the router current.
+
+    `config_sync` installs the file that is published in the store. It hands changes of the nodes to
+    `nodes.follow`, and *adopts* the settings that need no restart into the running `parts.config`.
+    `pass_on_settings` then brings those to the node's other processes.
+    """
     config_sync = ConfigSync(
         parts.path, parts.node, lifecycle.name, store=store, clock=parts.clock, events=parts.events
     )
@@ -282,6 +306,7 @@ async def _follow_configuration(
 
     config_sync.is_router_current = routers.is_current
     config_sync.on_adopted = pass_on_settings
+    # A router of an earlier release cannot follow a change of the nodes, and is restarted.
     nodes.on_change.append(lambda: tasks.create_task(routers.check_adopted()))
     tasks.create_task(routers.run(), name="router-keeper")
     tasks.create_task(allowed.run(), name="allowed-clients")
@@ -328,6 +353,7 @@ def _check_restart(parts: Components) -> None:
     after = load(parts.path)
     if (tls := after.network(parts.node).tls) is not None:
         tls.check()
+    # The key is PostgreSQL's `shared_preload_libraries`. A missing library would stop its start.
     has_new_libraries = any(each.key == PRELOAD_KEY for each in changes(parts.config, after))
     if has_new_libraries and (problems := server_setting_problems(after)):
         raise Rejected(str(problems[0]), hint=f"Correct {parts.path} on every host.")

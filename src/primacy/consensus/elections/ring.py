@@ -3,6 +3,10 @@
 `Election` travels once around the ring and collects the ids of the live nodes. `Coordinator`
 then travels around it with the highest id. Every hop is acknowledged, so that a dead successor
 can be skipped. When elections overlap, the one with the higher initiator continues.
+
+Each sender numbers the messages that it sends in `hop`, and the `Ack` repeats that number. A node's
+*rank* is its index in `nodes`, and "higher" always refers to it. The base class, `Elector`, sends
+the leader's heartbeats and calls `_initiate` when they stop.
 """
 
 import math
@@ -67,8 +71,10 @@ class Ring(Elector[Election | Coordinator | Ack]):
         self._successors = self._nodes[after:] + self._nodes[: after - 1]
         """All other nodes, in the order of the ring from this one on."""
         self._unacknowledged: dict[int, _Hop] = {}
+        """The messages that await their `Ack`, by hop number."""
         self._last_hop = 0
         self._initiator = node
+        """The node that began the election which this one has joined, while `is_electing`."""
 
     def _initiate(self) -> None:
         self._join((self.node,))
@@ -77,30 +83,38 @@ class Ring(Elector[Election | Coordinator | Ack]):
         if isinstance(message, Ack):
             self._unacknowledged.pop(message.hop, None)
             return
+        # Ignore a message that names no node, or one that is not in this ring.
         named = message.ids if isinstance(message, Election) else (message.leader, *message.route)
         if not named or not set(named) <= set(self._nodes):
             return
         self._effects.append(Send(sender, Ack(message.hop)))
         if isinstance(message, Coordinator):
+            # `_on_claim` follows the winner, unless this node or its live leader ranks higher.
             self._on_claim(message.leader)
             self._forward(message, message.route)
         elif self.node in message.ids:
+            # The election has been here before, so it has gone all the way round.
             self._announce(message.ids)
         elif not self.is_electing or self._rank(message.ids[0]) >= self._rank(self._initiator):
+            # An election is dropped only if this node is in one with a higher initiator.
             self._join((*message.ids, self.node))
 
     def _join(self, ids: tuple[NodeId, ...]) -> None:
         """Pass an election on. `ids` are the nodes that it has visited, ending with this one."""
+        # A node that still hears from a leader keeps it, and only passes the election on.
         if self._live_leader() is None:
             self._set_leader(None)
             self.is_electing = True
             self._initiator = ids[0]
+            # If no winner is known by then, this node starts a new election. Each node of the ring
+            # may take one heartbeat interval to be skipped.
             self._due_s = self._timeout_at_s() + len(self._nodes) * self._timing.heartbeat_s
         self._forward(Election(ids), self._successors)
 
     def _announce(self, ids: tuple[NodeId, ...]) -> None:
         """End an election that has gone round, and send its winner to the nodes that took part."""
-        # Nodes listed before this one were skipped on the way back here, so they are down.
+        # The election normally ends at its initiator. If it ends at a later node, the earlier ones
+        # have not answered on the second round and are down: at b, (a, b, c) leaves (b, c).
         live = ids[ids.index(self.node) :]
         winner = max(live, key=self._rank)
         self._on_claim(winner)

@@ -40,11 +40,13 @@ def run_copy(database: Database, client: Client, sql: str) -> bytes:
     """Run a COPY statement in either direction, and return its command tag."""
     executor = database.executor
     database.blocks.check_not_failed()
+    # End the snapshot of an earlier query whose rows have not all been read.
     executor.end_query()
     if database.blocks.is_open:
         database.blocks.before_statement()
     try:
         if (copy := parse_copy(sql)).is_load:
+            # `load` calls `_input` with the number of columns, and returns the number of rows.
             return b"COPY %d" % load(executor, sql, partial(_input, database, client))
         return b"COPY %d" % _copy_out(database, client, copy)
     except Exception as error:
@@ -52,13 +54,13 @@ def run_copy(database: Database, client: Client, sql: str) -> bytes:
         move_position(error, None)
         raise
     finally:
-        executor.end_statement()
+        executor.end_statement()  # This gives back the planner that the session has borrowed.
 
 
 def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
     """Ask the client for rows of `width` columns, and yield its data until it sends CopyDone."""
     link = client.link
-    client.flush(queries.copy_response(b"G", width))
+    client.flush(queries.copy_response(b"G", width))  # G is CopyInResponse.
     try:
         while (kind := link.peek()) != FrontendType.COPY_DONE:
             if database.executor.is_cancelled:
@@ -72,9 +74,10 @@ def _input(database: Database, client: Client, width: int) -> Iterator[bytes]:
             if kind == FrontendType.COPY_FAIL:
                 reason = body[:-1].decode(errors="replace")
                 raise SqlError("57014", f"COPY from stdin failed: {reason}")
+            # The protocol requires that Flush and Sync be ignored during COPY.
             if kind not in (FrontendType.FLUSH, FrontendType.SYNC):
                 raise messages.violation(f"unexpected message type {kind:#04x} during COPY")
-        link.take_body()
+        link.take_body()  # Consume the CopyDone.
     except (OSError, Corrupt) as error:
         raise ClientGone from error
 
@@ -84,11 +87,14 @@ def _copy_out(database: Database, client: Client, copy: Copy) -> int:
     executor, blocks = database.executor, database.blocks
     # Planning any statement yields the context, which has the current map and catalog.
     context = executor.run(lambda: executor.plan("SELECT 1", None)).context
+    # `relation` is None for COPY (query), and for a name that the catalog does not have.
     relation = None if copy.query else context.catalog.find(copy.schema, copy.table)
     query = Statement(copy.query or _table_query(context.catalog, relation, copy))
+    # A statement without result columns has None as its `fields`.
     if query.verb not in PLANNED_WORDS or (fields := database.describe(query).fields) is None:
         raise syntax_error("COPY needs a query, or a statement with RETURNING")
     names = [each.name.decode() for each in fields]
+    # FORCE_QUOTE may name only columns of the result.
     if unknown := set(copy.format.force_quote) - {"*", *names}:
         raise SqlError("42703", f'column "{min(unknown)}" does not exist')
     # The preamble is CopyOutResponse, and the header line as CopyData if there is one.
@@ -96,10 +102,13 @@ def _copy_out(database: Database, client: Client, copy: Copy) -> int:
     if copy.format.has_header:
         header = row_writer(copy.format, names, is_header=True)
         preamble += messages.message(b"d", header([each.name for each in fields]))
+    # Use the planner unless the shards' own output can be passed on, as the introduction explains.
+    # `table_of` treats None as an unsharded table.
     is_table = relation is not None and not relation.view
     is_sharded = context.table_of(relation).is_sharded
     if not is_table or (is_sharded and blocks.is_open and executor.level != "REPEATABLE READ"):
         return _format_rows(database, client, query, preamble, row_writer(copy.format, names))
+    # Outside a transaction block, open one for this COPY, so that all shards share a snapshot.
     if is_own_block := not blocks.is_open:
         blocks.begin(
             ("ISOLATION LEVEL REPEATABLE READ" if is_sharded else "") + " READ ONLY",
@@ -115,7 +124,7 @@ def _copy_out(database: Database, client: Client, copy: Copy) -> int:
 def _relay_table(
     database: Database, client: Client, copy: Copy, query: str, preamble: bytes
 ) -> int:
-    """Each shard writes its own rows, within the snapshot of the transaction."""
+    """Pass on each shard's COPY output, in the transaction's snapshot. Returns the row count."""
     executor = database.executor
     options = copy.format.options()
 
@@ -126,6 +135,7 @@ def _relay_table(
         shards = (
             list(context.map.shards_of(table)) if table.is_sharded else [context.map.first_shard]
         )
+        # Each shard gets the SELECT with filters for any rows that it stores but does not own.
         selects = ShardStatement(query).requests(Run(context, executor, {}), shards)
         # Let every shard accept the query now, while a newer map can still lead to a retry.
         executor.read([Request(each.shard, f"{each.sql} LIMIT 0") for each in selects])
@@ -139,6 +149,7 @@ def _relay_table(
         with closing(executor.relay(shard, wire.Request(sql), write=False)) as reply:
             for chunk in reply.chunks:
                 _send(database, client, chunk)
+        # The shard's command tag has its number of rows, as in `COPY 42`.
         count += int(reply.tag.split()[1])
     client.send(queries.COPY_DONE)
     return count
@@ -157,6 +168,7 @@ def _format_rows(
     with closing(database.execute_inner(query)) as output:
         client.send(preamble)
         for rows in map(queries.decode_rows, output.chunks or ()):
+            # A message's length includes the four bytes of the length itself.
             lines = [pack(BackendType.COPY_DATA, len(line) + 4) + line for line in map(write, rows)]
             _send(database, client, b"".join(lines))
             count += len(rows)
@@ -171,13 +183,17 @@ def _send(database: Database, client: Client, chunk: bytes) -> None:
 
 
 def _table_query(catalog: Catalog, relation: Relation | None, copy: Copy) -> str:
-    """COPY leaves out generated columns, and the rows of tables that inherit from this one."""
+    """Return the SELECT that is equivalent to copying a table.
+
+    Like COPY, it leaves out generated columns, and the rows of tables that inherit from this one.
+    """
     if relation is None:
         names = ", ".join(quote(each, ENGINE) for each in copy.columns) or "*"
         return f"SELECT {names} FROM {copy.table_sql}"
     stored = [each.name for each in relation.columns if not each.is_generated]
     names = ", ".join(quote(each, ENGINE) for each in copy.columns or stored)
     children = (each for each in catalog.relations.values() if relation.name in each.inherits)
-    # A child with a `parent` is a partition, and ONLY would leave a partitioned table empty.
+    # `inherits` covers both inheritance and partitioning, but only a partition has a `parent`. ONLY
+    # is added just for inheritance, because it would leave a partitioned table empty.
     only = "ONLY " if any(not each.parent for each in children) else ""
     return f"SELECT {names} FROM {only}{copy.table_sql}"

@@ -32,10 +32,15 @@ MEMBERSHIP_FAULTS: dict[str, float] = {
     "isolate-minority": 2,
     "late-peers": 1,
 }
-"""The fault mix of the seeds that are about membership."""
+"""The relative weight of each fault in the runs that test membership.
+
+The first four are defined here, and the others in other modules.
+"""
 
 CHECKS_PER_LEASE = 100
+"""How often `_when` tests its condition in the time of one lease."""
 OPERATOR_LOOKS_AFTER_S = 30.0
+"""How long after `heal` the simulated operator wipes the members that have not rejoined."""
 
 
 class MembershipFaults:
@@ -44,6 +49,8 @@ class MembershipFaults:
         # The number of targets written so far, and the encoded value of the latest.
         self._serial = 0
         self._value = b""
+        # While `_replace_voter` is in progress, no other fault writes a target. `_is_healed` says
+        # that the run's faults have ended, so steps that are still scheduled must do no harm.
         self._is_replacing = self._is_healed = False
         self.kinds: dict[str, Callable[[NodeId], None]] = {
             "change-voters": self._change_voters,
@@ -58,6 +65,8 @@ class MembershipFaults:
         for name, node in self._context.nodes.items():
             if node.policy.passive:
                 self._set_passive(name, frozenset())
+        # A serial of 0 means that the members were never changed. A replacement in progress ends by
+        # asking for all nodes itself.
         if self._serial and not self._is_replacing:
             self._want(self._context.names)
         if self._serial:
@@ -66,7 +75,8 @@ class MembershipFaults:
     def _empty_unwilling_disks(self) -> None:
         """Wipe the members that cannot join again, as an operator would.
 
-        A founding member that was removed before it saw any change joins only with an empty disk.
+        A member of the initial configuration may be removed before any later configuration has
+        reached it. It can then rejoin only with an empty disk.
         """
         context = self._context
         leader = context.leader()
@@ -77,7 +87,9 @@ class MembershipFaults:
             own = node.member.member
             if name in group.members or own is None or not isinstance(own.raft, Raft):
                 continue
-            # It still believes in the initial configuration, of which it was a member.
+            # The leader's configuration lacks this member, but the member still goes by the initial
+            # one, in which it was admitted. `is_stored` is true only of a configuration from the
+            # log.
             if own.raft.is_admitted and not own.raft.membership.is_stored:
                 node.crash_agent()
                 node.member.wipe()
@@ -101,6 +113,7 @@ class MembershipFaults:
 
         self._change_voters(name)
         delay_s = context.rng.choice([0.0, context.ttl_s / 5 * context.rng.random()])
+        # The delay starts as soon as a leader has applied the new target.
         self._when(lambda _: True, lambda: context.after(delay_s, cut))
 
     def _replace_voter(self, name: NodeId) -> None:
@@ -112,11 +125,14 @@ class MembershipFaults:
         others = [each for each in context.names if each != name]
 
         def wipe() -> None:
-            # A voter that was never admitted is as good as wiped, and two are too many.
+            # A member records its admission by listing itself in `hard.incarnations`, on its disk.
+            # One that was never admitted cannot vote, just like a wiped one, and the group may not
+            # survive two of those. So the wipe happens only if all have been admitted.
             disks = {each: node.member.files for each, node in context.nodes.items()}
             if not self._is_healed and all(each in disks[each].hard.incarnations for each in disks):
                 context.nodes[name].crash_agent()
                 context.nodes[name].member.wipe()
+                # Start the agent again after a random delay between 0.02 s and one lease.
                 context.later(0.02, context.ttl_s, context.revive, name)
             self._change_to(others, add_again)
 
@@ -132,6 +148,7 @@ class MembershipFaults:
     def _drain(self, name: NodeId) -> None:
         """Make one node passive. The agents learn of it at different times."""
         context = self._context
+        # The remaining data nodes must suffice for a primary and `acks` replicas.
         if name in context.data and len(context.data) - 1 > context.nodes[name].policy.acks:
             context.world.trace.sometimes("node drained")
             for each in context.data:
@@ -151,22 +168,23 @@ class MembershipFaults:
     def _change_to(self, voters: list[NodeId], then: Callable[[], None]) -> None:
         """Ask for these voters, and call `then` once no other configuration is in effect.
 
-        The leader may have begun another change just before it applied this target. That takes
-        effect at once, and the loss of a disk could then cost it its majority.
+        The leader may have begun another change just before it applied this target. Raft uses a
+        configuration as soon as it is appended, so a wipe could then cost the leader its majority.
+        The latest one in its log must therefore equal the one that its store has applied.
         """
 
         def is_reached(member: StoreMember) -> bool:
-            now = member.kv.membership
-            if now is None or not isinstance(member.raft, Raft) or member.raft.membership != now:
+            applied, raft = member.kv.membership, member.raft
+            if applied is None or not isinstance(raft, Raft) or raft.membership != applied:
                 return False
             # `outgoing` has the old voters for as long as a change is in progress.
-            return not now.outgoing and not now.learners and list(now.voters) == voters
+            return not applied.outgoing and not applied.learners and list(applied.voters) == voters
 
         self._want(voters)
         self._when(is_reached, then)
 
     def _when(self, holds: Callable[[StoreMember], bool], then: Callable[[], None]) -> None:
-        """Wait until a leader has applied the latest target and its state satisfies `holds`."""
+        """Call `then` once a leader has applied the latest target and satisfies `holds`."""
         context = self._context
         leader = self._context.leader()
         member = None if leader is None else context.nodes[leader].member.member

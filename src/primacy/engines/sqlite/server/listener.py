@@ -72,7 +72,10 @@ WRITE_BUFFER_MAX = 1 << 20
 """While a connection has more unsent data than this, its requests are not processed."""
 
 CLIENT_SILENT_S = 30.0
-"""A lost client's transactions and cursors have their own timeouts."""
+"""How long a client's host may leave packets unanswered before its connection is aborted.
+
+The client's transactions and cursors do not depend on this, since they have their own timeouts.
+"""
 
 LINGER_S = 1.0
 """How long a former primary ignores requests before it closes a connection.
@@ -84,14 +87,23 @@ _REQUESTS = (Run, End, Fetch, Settle)
 
 
 class Connection(asyncio.Protocol):
-    """One client's connection."""
+    """One client's connection, which passes through these stages:
+
+    1. Opening, while `_head` is not None: the first bytes may be a PROXY header or begin TLS.
+    2. Login, while `_session` is None: `_login` and `_challenge` are set as they are exchanged.
+    3. Serving: requests go to `_session`. The routed and the direct connection of one session are
+       *twins*. The routed one has the `_ticket`, and ends the other when it ends.
+    4. Lingering after a demotion, once `_close_timer` is set: all input is ignored.
+
+    In an error for the client, the `Branch` is the error's class, which says if a retry is safe.
+    """
 
     def __init__(self, listener: "SqlListener") -> None:
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._backlog: Backlog | None = None
-        """Received messages that are being worked through, while reading is paused."""
+        """Received messages that are being worked through while reading is paused, or None."""
         self._is_slow = False
         """Whether too much unsent data has built up. See `WRITE_BUFFER_MAX`."""
         self._head: bytes | None = b""
@@ -104,11 +116,13 @@ class Connection(asyncio.Protocol):
         self._close_timer: asyncio.TimerHandle | None = None
         self._silence: SilenceWatch
         self.client = ""
+        """The client's address, for the log."""
         self._user: User | None = None
+        """The verifier and rights with which the client logged in, or None without a password."""
         self._may_expect_tls = False
         """Whether the client may be in its TLS handshake, where it cannot read a plain message."""
         self._is_proxied = False
-        """Whether the check for a PROXY header is over, even if there was none."""
+        """Whether the check for a PROXY header is over. It is also true if there was none."""
         self._is_routed = False
         """Whether there was such a header, so that the client came through a router."""
         self._ticket = b""
@@ -146,7 +160,8 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         self._listener.tickets.pop(self._ticket, None)
-        # The session ends with its first connection, which has the ticket, or with the one in use.
+        # The session ends with its routed connection, which has the ticket, or with the one that
+        # has sent the latest request, which is `session.client`.
         if self._session is not None and (self._ticket or self._session.client is self):
             self._session.leave()
             if self._twin is not None:
@@ -168,7 +183,7 @@ class Connection(asyncio.Protocol):
             self._session.wait_for_client(is_slow=False)
 
     def data_received(self, data: bytes) -> None:
-        if self._close_timer is not None:
+        if self._close_timer is not None:  # The connection is only lingering.
             return
         try:
             if self._head is not None:
@@ -176,6 +191,8 @@ class Connection(asyncio.Protocol):
             payloads = self._decoder.feed(data)
             if self._transport is None or self._transport.is_closing():
                 return
+            # Much input is handled over several turns of the event loop, so that other clients and
+            # timers are not kept waiting.
             if len(payloads) > 1 or len(data) > PIECE_BYTES:
                 self._transport.pause_reading()
                 self._backlog = Backlog(self._transport, payloads, self._receive, self._end_backlog)
@@ -183,6 +200,7 @@ class Connection(asyncio.Protocol):
             elif payloads:
                 self._receive(payloads[0])
             if self._session is None:
+                # Before the login, even an incomplete message must stay within a small limit.
                 self._check_size(self._decoder.buffered_bytes)
         except PrimacyError as error:
             self._reject(error)
@@ -195,7 +213,7 @@ class Connection(asyncio.Protocol):
                 self._check_size(len(payload))
             message = from_client(payload)
             if session is not None and isinstance(message, _REQUESTS):
-                session.client = self
+                session.client = self  # Of two twins, the one that has asked gets the answer.
                 session.on_message(message)
             else:
                 self._on_message(message)
@@ -246,6 +264,7 @@ class Connection(asyncio.Protocol):
             leader, last = self._listener.leader, session.last_received
             self._send(Failure(0, branch, what, hint, leader=leader, last_received=last))
             self._close_timer = asyncio.get_running_loop().call_later(LINGER_S, self.close)
+        # Only the routed connection passes this on, so that the twins do not call each other.
         if self._twin is not None and self._ticket:
             self._twin.end(branch, what, hint)
 
@@ -255,15 +274,16 @@ class Connection(asyncio.Protocol):
             return data
         self._head += data
         if not self._is_proxied:
-            # This is the client's address and the header's length, or None if more bytes are
-            # needed.
+            # None means that more bytes are needed. Without a header, the result is ("", 0).
             header = header_in(self._head)
             if header is None:
                 return b""
-            self.client = header[0] or self.client
-            self._is_routed = header[1] > 0
-            self._head = self._head[header[1] :]
+            client_address, header_bytes = header
+            self.client = client_address or self.client
+            self._is_routed = header_bytes > 0
+            self._head = self._head[header_bytes:]
             self._is_proxied = True
+        # Wait for enough bytes to tell a TLS handshake from a plain message.
         if len(self._head) < SNIFF_BYTES:
             return b""
         rest, self._head = self._head, None
@@ -291,7 +311,9 @@ class Connection(asyncio.Protocol):
 
     def _greet(self) -> None:
         greeting = self._listener.greeting()
-        if self._lacks_tls:  # The role makes the client log in and learn that it needs TLS.
+        if self._lacks_tls:
+            # Hide the cluster's details until TLS has begun. Claiming to be the primary makes a
+            # client without TLS try to log in here, and so learn that it needs TLS.
             greeting = msgspec.structs.replace(
                 greeting, cluster="", database="", epoch=0, leader="", role=ServerRole.PRIMARY
             )
@@ -342,10 +364,10 @@ class Connection(asyncio.Protocol):
             raise Rejected("this server requires TLS", hint="Add ?tls_ca=PATH/ca.crt to the URL.")
         self._listener.check_login(login)
         verifier = self._listener.verifier_of(login.user)
-        holder = identity_of(self._transport) if self._transport else None
-        # No password is needed if the server has no users, or if a client whose certificate is not
-        # a user's gives no user name.
-        if verifier is None or (holder and holder.kind is not Kind.USER and not login.user):
+        peer_cert = identity_of(self._transport) if self._transport else None
+        # No password is needed if the server requires no login. Nor is it if the client gives no
+        # user name and has the certificate of a node, an administrator or a database server.
+        if verifier is None or (peer_cert and peer_cert.kind is not Kind.USER and not login.user):
             self._welcome(b"")
             return
         if not self._listener.has_current_users:
@@ -363,9 +385,12 @@ class Connection(asyncio.Protocol):
         if login is None or challenge is None or greeting is None:
             return  # Unreachable: a challenge follows the greeting and the login.
         verifier = self._listener.verifier_of(login.user)
+        # An unknown user gets a decoy verifier, which matches no password. The refusal then does
+        # not reveal which users exist.
         user = self._listener.users.get(login.user) or (User(verifier) if verifier else None)
         transcript = login_transcript(greeting, login, challenge)
         signature = None
+        # A user has two verifiers while a previous password still works.
         for each in user.verifiers if user else ():
             if user and (matched := signature_for(each, proof.proof, transcript=transcript)):
                 signature, self._user = matched, User(each, user.is_read_only)
@@ -393,6 +418,7 @@ class Connection(asyncio.Protocol):
         )
         if self._is_routed:
             self._ticket = self._listener.new_ticket(self)
+        # With a ticket, the client also gets the address for its direct connection.
         self._send(Welcome(signature, self._listener.address if self._ticket else "", self._ticket))
 
     def _on_attach(self, attach: Attach) -> None:
@@ -446,6 +472,7 @@ class SqlListener:
         self.refused_count = 0
         self.address = str(Address(spec.host, spec.port))
         self.tickets: dict[bytes, Connection] = {}
+        """The routed connection of each ticket that has not been used yet."""
         self._spec = spec
         self.network = spec.network
         self._needs_login = users is not None or spec.network.requires_tls
@@ -455,6 +482,7 @@ class SqlListener:
         self._nonce = nonce
         self._events = events
         self._secret = hashlib.sha256(nonce(NONCE_BYTES)).digest()
+        """The key from which the decoy verifiers of unknown users are derived."""
         self._connections: set[Connection] = set()
         self._server: asyncio.Server | None = None
 
@@ -483,7 +511,7 @@ class SqlListener:
         # `may_answer` checks that a primary's lease has not run out.
         is_open = state.role is ServerRole.PRIMARY and state.may_answer()
         return Greeting(
-            VERSIONS.oldest,
+            VERSIONS.oldest,  # The client chooses a version between this and the newest.
             self._spec.cluster,
             self._spec.database,
             self._spec.node,
@@ -492,7 +520,7 @@ class SqlListener:
             state.leader,
             self._nonce(NONCE_BYTES),
             self._needs_login,
-            self.network.tls is not None,
+            self.network.tls is not None,  # Whether TLS is offered.
             VERSIONS.newest,
             can_settle=True,
         )
@@ -547,6 +575,7 @@ class SqlListener:
 
     async def __aenter__(self) -> "SqlListener":
         address = Address(self._spec.host, self._spec.port)
+        # UNWRAPPED accepts plain TCP, since `Connection` starts TLS itself after the greeting.
         self._server = await self.network.listen(
             address, lambda: Connection(self), name="SQL", admit=Admit.UNWRAPPED
         )
