@@ -79,32 +79,35 @@ def tree(pid):
 
 
 class Patroni:
-    """Three Patroni nodes and one etcd server on loopback."""
+    """Three Patroni nodes and their etcd on loopback."""
 
-    def __init__(self, stack):
+    def __init__(self, stack, etcd_members=1):
         installed = subprocess.check_output([sys.executable, INSTALLER, "patroni"], text=True)
         self._program = Path(installed.strip()) / "bin/patroni"
-        self._root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patroni-")))
+        self.root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patroni-")))
         if USER:
-            shutil.chown(self._root, USER)
-        ports = stack.enter_context(closing(PortBlocks(random.Random()))).take(8)
+            shutil.chown(self.root, USER)
+        ports = stack.enter_context(closing(PortBlocks(random.Random()))).take(6 + 2 * etcd_members)
         self.url, self.ports = "user=postgres password=bench dbname=postgres", ports[:3]
         self._api, self._etcd, self._running = ports[3:6], ports[6], {}
-        client, peer = (f"http://{HOST}:{port}" for port in ports[6:])
-        etcd = self._spawn(
-            *("etcd", "--listen-client-urls", client, "--advertise-client-urls", client),
-            *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-            *("--initial-cluster", f"default={peer}"),
-        )
-        stack.callback(etcd.wait)
-        stack.callback(etcd.kill)
+        urls = [f"http://{HOST}:{port}" for port in ports[6:]]
+        peers = {f"etcd{number}": url for number, url in enumerate(urls[etcd_members:])}
+        for client, (name, peer) in zip(urls[:etcd_members], peers.items(), strict=True):
+            etcd = self._spawn(
+                *("etcd", "--name", name, "--data-dir", self.root / name),
+                *("--listen-client-urls", client, "--advertise-client-urls", client),
+                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+                *("--initial-cluster", ",".join(map("=".join, peers.items()))),
+            )
+            stack.callback(etcd.wait)
+            stack.callback(etcd.kill)
         for node in range(3):
             stack.callback(self._kill, node)
         wait_for(lambda: self._request(self._etcd, "GET", "/health"), "etcd")
 
     def heal(self):
         for node in set(range(3)) - set(self._running):
-            path = self._root / f"{node}.yml"
+            path = self.root / f"{node}.yml"
             path.write_text(json.dumps(self._config(node)))
             self._running[node] = self._spawn(self._program, path)
         wait_for(self._roles, "a healthy Patroni cluster")
@@ -134,8 +137,8 @@ class Patroni:
         return roles if len(roles) == 3 else None
 
     def _postmaster(self, node):
-        pid = int((self._root / f"n{node}/postmaster.pid").read_text().split()[0])
-        if pid < 0 or bytes(self._root) not in Path(f"/proc/{pid}/cmdline").read_bytes():
+        pid = int((self.root / f"n{node}/postmaster.pid").read_text().split()[0])
+        if pid < 0 or bytes(self.root) not in Path(f"/proc/{pid}/cmdline").read_bytes():
             raise ProcessLookupError(pid)
         return pid
 
@@ -147,10 +150,10 @@ class Patroni:
                 send(tree(self._postmaster(node)), signal.SIGKILL)
 
     def _spawn(self, *argv):
-        with (self._root / "log").open("ab") as log:
-            environment = {"PATH": os.defpath, "HOME": str(self._root), "LC_ALL": "C.UTF-8"}
+        with (self.root / "log").open("ab") as log:
+            environment = {"PATH": os.defpath, "HOME": str(self.root), "LC_ALL": "C.UTF-8"}
             return subprocess.Popen(
-                argv, stdout=log, stderr=log, cwd=self._root, user=USER, env=environment
+                argv, stdout=log, stderr=log, cwd=self.root, user=USER, env=environment
             )
 
     def _request(self, port, method, path, body=None):
@@ -182,8 +185,8 @@ class Patroni:
                 "listen": database,
                 "connect_address": database,
                 "bin_dir": str(find_bin_dir()),
-                "data_dir": str(self._root / f"n{node}"),
-                "pgpass": str(self._root / f"n{node}.pgpass"),
+                "data_dir": str(self.root / f"n{node}"),
+                "pgpass": str(self.root / f"n{node}.pgpass"),
                 "use_pg_rewind": True,
                 "basebackup": {"checkpoint": "fast"},
                 "parameters": parameters,
