@@ -116,6 +116,11 @@ class Name:
             self._due_s = 0.0
         self._has_connected = has_connected
 
+    def prefer(self, address: str) -> None:
+        """Put an address that has answered first, also for the database server and the file."""
+        with _CACHE.lock:
+            self.addresses = _with_first(address, self.addresses)
+
     def refresh_if_due(self) -> None:
         if self.is_literal or self.lookup is not None or _now_s() < self._due_s:
             return
@@ -141,10 +146,15 @@ class Name:
                 self.looked_up = found or self.looked_up
                 self.answer_count += bool(found)
                 if found and set(found) != set(self.addresses):  # Name servers vary the order.
-                    self.addresses = found
+                    self.addresses = _with_first(next(iter(self.addresses), ""), found)
                 self._error, self._took_s = failure, _now_s() - self._began_s
                 self.lookup, self.is_new, self._due_s = None, False, _now_s() + FRESH_S
             lookup.set_result(None)
+
+
+def _with_first(address: str, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Move `address` to the front, if it is among the addresses."""
+    return tuple(sorted(addresses, key=lambda each: each != address))
 
 
 class _Cache:
@@ -261,11 +271,17 @@ def wait_for_first(hosts: Iterable[str], *, needs_majority: bool = False) -> Non
 
 def create_connection(host: str, port: int, within_s: float | None) -> socket.socket:
     """Like `socket.create_connection`. `within_s` applies to the look-up and to each address."""
+
+    def connect(address: str) -> socket.socket:
+        opened = socket.create_connection((address, port), within_s)
+        known(host).prefer(address)
+        return opened
+
     *preferred, last = addresses_of(host, within_s or FIRST_S)
     for address in preferred:
         with suppress(OSError):
-            return socket.create_connection((address, port), within_s)
-    return socket.create_connection((last, port), within_s)
+            return connect(address)
+    return connect(last)
 
 
 def libpq_addresses(hosts: str, ports: str) -> dict[str, str]:

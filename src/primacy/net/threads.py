@@ -8,9 +8,10 @@ and no other is under way. A name has *moved* if the resolver now gives it other
 """
 
 import asyncio
+import socket
 import ssl
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import ParamSpec, TypeVar
@@ -19,6 +20,9 @@ from primacy.net import names
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+NEXT_ADDRESS_S = 0.1
+"""How long one address of a host is tried alone, before the next is tried as well (RFC 8305)."""
 
 
 async def in_new_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -108,9 +112,52 @@ async def open_transport(
 
     async def connect(address: str) -> asyncio.Transport:
         is_fresh, answer_count = name.is_fresh, name.answer_count
-        transport, _ = await loop.create_connection(factory, address, port)
+        if len(name.addresses) > 1 and address == name.addresses[0]:
+            address, opened = await _first_to_answer(name.addresses, port)
+            name.prefer(address)
+            transport, _ = await loop.create_connection(factory, sock=opened)
+        else:
+            transport, _ = await loop.create_connection(factory, address, port)
         if not is_fresh:
             loop.call_later(names.GRACE_S, close_if_moved, transport, address, answer_count)
         return transport
 
     return await on_first_address(host, connect)
+
+
+async def _first_to_answer(addresses: Sequence[str], port: int) -> tuple[str, socket.socket]:
+    """Connect to one of a host's IP addresses, and return it with the socket. Raises `OSError`.
+
+    The attempts overlap, because a silent address would otherwise use up the caller's time limit.
+    """
+    loop = asyncio.get_running_loop()
+    winner: asyncio.Future[tuple[str, socket.socket]] = loop.create_future()
+
+    async def attempt(address: str) -> None:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP) as opened:
+            opened.setblocking(False)  # noqa: FBT003 - it takes no keyword.
+            await loop.sock_connect(opened, (address, port))
+            if not winner.done():
+                winner.set_result((address, opened.dup()))
+
+    untried, running = list(addresses), set[asyncio.Task[None]]()
+    try:
+        while not winner.done():
+            if untried:
+                running.add(loop.create_task(attempt(untried.pop(0))))
+            within_s = NEXT_ADDRESS_S if untried else None
+            ended, running = await asyncio.wait(
+                running, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
+            )
+            errors = [error for task in ended if (error := task.exception())]
+            if not (untried or running or winner.done()):
+                raise errors[0]
+    except asyncio.CancelledError:
+        if not winner.cancel():
+            winner.result()[1].close()
+        raise
+    finally:
+        for task in running:
+            task.cancel()
+    return winner.result()

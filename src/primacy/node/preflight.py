@@ -142,6 +142,8 @@ def _refusal(host: str, port: int) -> str | None:
             names.awaited(host)  # The host may have moved while the node was down.
             listen(Address(host, port)).close()
     except OSError as error:
+        if error.errno == errno.EADDRNOTAVAIL and not names.is_literal(host):
+            return f"the name has the address {names.known(host).addresses[0]}, not this host's"
         return (error.strerror or str(error)).lower()
     return None
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import random
 import socket
 import threading
 from contextlib import closing
@@ -10,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.integration.coordination.conftest import Cluster
 from tests.polling import eventually
 from tests.ports import free_ports
 from tests.resolver import resolver as resolver
@@ -17,6 +19,7 @@ from tests.resolver import resolver as resolver
 from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.clock import SystemClock
 from primacy.config import ConfigRejected
+from primacy.coordination.embedded.client import StoreClient
 from primacy.daemon.agent_tasks.allowed_clients import AllowedClientsFile
 from primacy.deploy import ports, remote
 from primacy.engines.mariadb.accounts import Login
@@ -104,6 +107,37 @@ async def test_connection_to_a_kept_address_ends_once_the_name_is_known_to_have_
         await eventually(lambda: moves.is_closing() and names.known("stays.test").answer_count)
         assert not stays.is_closing()
         stays.abort()
+
+
+@pytest.fixture
+def half_silent_port():
+    """A port that accepts connections at TWO. At ONE, its queue is full, so it does not answer."""
+    with socket.create_server((ONE, 0), backlog=0) as silent:
+        port = silent.getsockname()[1]
+        with socket.create_connection((ONE, port)), socket.create_server((TWO, port)):
+            yield port
+
+
+async def test_silent_address_does_not_hide_the_next_one(resolver, half_silent_port):
+    resolver.addresses |= {"a.test": [ONE, TWO], "b.test": [ONE, TWO]}
+    async with asyncio.timeout(30):
+        transport = await open_transport("a.test", half_silent_port, asyncio.Protocol)
+    assert transport.get_extra_info("peername")[0] == TWO
+    transport.abort()
+    names.create_connection("b.test", half_silent_port, 1.0).close()
+    assert names.known("a.test").addresses == names.known("b.test").addresses == (TWO, ONE)
+
+    resolver.addresses["a.test"] = [ONE, "127.0.0.4", TWO]
+    await eventually(lambda: len(names.refreshed("a.test").addresses) == 3)
+    assert names.libpq_addresses("a.test", "1")["hostaddr"] == f"{TWO},{ONE},127.0.0.4"
+    with pytest.raises(ConnectionRefusedError):
+        await open_transport("a.test", free_ports(1)[0], asyncio.Protocol)
+
+
+def test_name_with_the_address_of_another_host_is_explained(resolver):
+    resolver.addresses["a.test"] = ["192.0.2.1"]
+    (problem,) = port_problem("port", "a.test", free_ports(1)[0])
+    assert "192.0.2.1, not this host's" in problem.rule
 
 
 def test_process_follows_the_agents_file_and_ignores_damage(resolver, tmp_path):
@@ -214,3 +248,15 @@ async def test_deploy_check_names_an_own_name_on_loopback(resolver, tmp_path):
     obstacles = await ports.check_network(goal, hosts, facts)
     assert len(obstacles) == 6
     assert "a.test resolves its own name to 127.0.1.1. Set the node's `listen`" in str(obstacles)
+
+
+async def test_store_client_leaves_a_member_that_has_taken_the_leaders_address(tmp_path):
+    async with Cluster(tmp_path).running() as cluster:
+        leader = await cluster.leader()
+        await eventually(lambda: len(cluster.followed) == 3)
+        follower = next(node for node in cluster.nodes if node != leader)
+        addresses = {leader: cluster.addresses[follower]}
+        async with StoreClient(addresses, SystemClock(), random.Random(1)) as client:
+            assert (await client.status()).node == follower
+            addresses |= cluster.addresses
+            assert not (await client.range("key")).items

@@ -448,6 +448,10 @@ class StoreClient:
             self._try_next(node)  # The caller may have timed out because of this member.
             raise
         self._untrusted.pop(node, None)
+        # Another member has answered and named `node` as the leader, so the two have exchanged
+        # their addresses. The next connection uses the address that the name has by then.
+        if isinstance(answer, Failure) and answer.leader == node:
+            connection.close()
         if answer == NO_CONNECTIONS:  # Another member may have room.
             connection.close()
             raise raised_by(NO_CONNECTIONS)
