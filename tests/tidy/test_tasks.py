@@ -16,6 +16,7 @@ AWAITED = {
     "coordination/recipes/group.py",
     "operations/backup/proof.py",
     "daemon/backup_service.py",
+    "net/threads.py",
     "node/orders.py",
     "engines/mysql/clone.py",
     "engines/postgresql/connection.py",

@@ -75,3 +75,11 @@ def wait_for(read, expected):
     while (found := read()) != expected:
         assert time.monotonic() < deadline_s, found
         time.sleep(0.2)
+
+
+@contextmanager
+def single_mariadb(name, **options):
+    settings = {"cluster": {"name": name, "lease_ttl_s": 10}}
+    options |= {"engine": "mariadb", "nodes": 1, "partitions": False}
+    with primacy.local_cluster(settings=settings, **options) as site:
+        yield site

@@ -1,6 +1,5 @@
 """Real MariaDB servers, linked by their own replication."""
 
-from contextlib import contextmanager
 
 import pymysql
 import pytest
@@ -11,11 +10,11 @@ from tests.integration.multiprimary.sites import (
     isolate,
     links,
     relayed,
+    single_mariadb,
     verify,
     wait_for,
 )
 
-import primacy
 from primacy.engines.mariadb.accounts import agent_user
 from primacy.errors import Rejected
 from primacy.local.group import local_group
@@ -59,14 +58,6 @@ def update_one_row_at_both(one, two):
     verify(one)
     found = command(one, "conflicts", "list")["conflicts"]
     assert [{"id": 1000, "v": "second"}] in [each.get("losing") for each in found]
-
-
-@contextmanager
-def single(name, **options):
-    settings = {"cluster": {"name": name, "lease_ttl_s": 10}}
-    options |= {"engine": "mariadb", "nodes": 1, "partitions": False}
-    with primacy.local_cluster(settings=settings, **options) as site:
-        yield site
 
 
 @pytest.mark.parametrize("topology", ["ring", pytest.param("star", marks=pytest.mark.soak)])
@@ -132,12 +123,12 @@ def test_sites_survive_a_network_cut(topology):
 
 @pytest.mark.soak
 def test_site_joins_from_a_copy_expires_and_leaves(tmp_path):
-    with single("east") as east:
+    with single_mariadb("east") as east:
         run(east, TABLE)
         insert(east, "a")
         command(east, "link", "copy", tmp_path / "copy")
         insert(east, "b")
-        with single("west", source=tmp_path / "copy") as west:
+        with single_mariadb("west", source=tmp_path / "copy") as west:
             insert(west, "c")
             command(west, "link", "add", "east", command(east, "link", "url")["url"])
             command(east, "link", "add", "west", command(west, "link", "url")["url"])
@@ -163,7 +154,10 @@ def test_site_joins_from_a_copy_expires_and_leaves(tmp_path):
 
 @pytest.mark.soak
 def test_backup_of_a_site_holds_the_writes_and_repairs_of_all_sites(tmp_path):
-    with single("east", backup=str(tmp_path / "archive")) as east, single("west") as west:
+    with (
+        single_mariadb("east", backup=str(tmp_path / "archive")) as east,
+        single_mariadb("west") as west,
+    ):
         east.wait_until_archived()
         command(east, "link", "add", "west", west.config_path)
         run(west, TABLE)
@@ -190,7 +184,7 @@ def test_backup_of_a_site_holds_the_writes_and_repairs_of_all_sites(tmp_path):
         east.wait_until_archived()
         command(east, "restore", "--output", tmp_path / "restored")
 
-        with single("north", source=tmp_path / "restored") as north:
+        with single_mariadb("north", source=tmp_path / "restored") as north:
             assert values(north) == ["a", "east", "winner"]
             command(north, "link", "add", "west", west.config_path, code=2)
             assert run(north, "SELECT @@gtid_domain_id") == [0]

@@ -18,7 +18,6 @@ from tests.integration.crash.run import play
 from tests.integration.crash.schedule import draw_round_with_names
 from tests.integration.crash.short_rounds import SETUP
 from tests.integration.multiprimary import mariadb_sql, sites
-from tests.integration.multiprimary.test_mariadb_sites import single
 from tests.integration.partial import clients
 from tests.integration.partial.testbed import NODES, configured
 from tests.loops import why_no_loop
@@ -231,7 +230,11 @@ def test_no_lease_on_an_outside_store_is_lost():
 @pytest.mark.soak
 @in_namespaces
 def test_mariadb_link_connects_again_without_a_name_server():
-    with closing(NameServers()) as name_servers, single("east") as east, single("west") as west:
+    with (
+        closing(NameServers()) as name_servers,
+        sites.single_mariadb("east") as east,
+        sites.single_mariadb("west") as west,
+    ):
         name_servers.addresses["east.test"] = "127.0.0.1"
         sites.command(east, "link", "add", "west", west.config_path)
         url = sites.command(east, "link", "url")["url"].replace("127.0.0.1", "east.test")
