@@ -63,6 +63,7 @@ from primacy.codes import ReasonCode
 from primacy.coordination.api import Store
 from primacy.coordination.pagination import read_all
 from primacy.engines.api import Engine
+from primacy.engines.safeguards import ReadsSafeguards
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
 from primacy.replication.records import HANDOVER_KEY, PREFIX, PRIMARY_KEY, SWITCHOVER_KEY
@@ -198,6 +199,8 @@ class Agent:
             tasks.create_task(self._watch(), name="agent-watch")
             tasks.create_task(self._confirm_contact(), name="agent-confirm")
             tasks.create_task(self._observe(), name="agent-observe")
+            if isinstance(self._engine, ReadsSafeguards):
+                tasks.create_task(self._watch_safeguards(self._engine), name="agent-safeguards")
             tasks.create_task(self._watch_exit(), name="agent-exit")
             tasks.create_task(self._write_heartbeats(), name="agent-heartbeat")
             tasks.create_task(self._lease.run(self._wake.set), name="agent-lease")
@@ -263,8 +266,10 @@ class Agent:
                     self._poll_now.set()
                 upstream = self._builder.engine.replication.upstream
                 # An idle replica polls its database whenever its upstream has reported.
-                if self._idleness.is_idle and f"{PREFIX}nodes/{upstream}" in updates:
-                    self._poll_now.set()
+                if f"{PREFIX}nodes/{upstream}" in updates:
+                    self._idleness.upstream_reported_at_s = now_s
+                    if self._idleness.is_idle:
+                        self._poll_now.set()
 
     def _log_unreadable(self, keys: list[str]) -> None:
         for key in keys:
@@ -311,8 +316,8 @@ class Agent:
                 await self._observe_once()
             every_s = OBSERVE_SOON_S if self._is_polling_fast else OBSERVE_EVERY_S
             if self._idleness.is_idle and not self._is_polling_fast:
-                is_replica = self._builder.engine.is_read_only
-                every_s = idleness.REPLICA_EVERY_S if is_replica else idleness.PRIMARY_EVERY_S
+                idle_s = self._idleness.interval_s(self._builder.engine, self._clock.now_s())
+                every_s = max(every_s, idle_s)
             try:
                 async with asyncio.timeout(every_s):
                     await self._poll_now.wait()
@@ -331,12 +336,32 @@ class Agent:
             if (crash_loop := self._builder.progress.observe(observation, asked_at_s)) is not None:
                 self._failures[Start.__name__] = crash_loop
         if self._may_idle:
-            self._idleness.observe(before, observation, self._clock.now_s())
+            unit = self._engine.capabilities.position_unit
+            self._idleness.observe(before, observation, self._clock.now_s(), unit)
         if self._executor.damage.poll() or self._builder.engine != before:
             self._wake.set()
             self._publisher.wake()
         if self._show is not None:
             self._show(self._snapshot())
+
+    async def _watch_safeguards(self, engine: ReadsSafeguards) -> None:
+        """While idle, read the safeguards at the normal interval, and poll when they change."""
+        before = None
+        while True:
+            await self._clock.sleep(OBSERVE_EVERY_S)
+            if not self._idleness.is_idle:
+                before = None
+                continue
+            try:
+                current = await engine.safeguards()
+            except PrimacyError:
+                current = None
+            # The first reading has nothing to be compared with, so a poll vouches for it.
+            if current is None or current != before:
+                self._poll_now.set()
+            if current is None or before not in (None, current):
+                self._idleness.interrupt(self._clock.now_s())
+            before = current
 
     async def _watch_exit(self) -> None:
         """Poll immediately when the database or its guard exits."""

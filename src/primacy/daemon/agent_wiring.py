@@ -105,7 +105,5 @@ async def agent_of(
             instance=instance,
             restart=restart,
             restore_dir=Layout(config.state_dir(node)).restore,
-            # Only with primacy's own server may an idle agent look less often. Other servers must
-            # be watched for changed settings and unknown replicas.
-            may_idle=config.engine.is_builtin,
+            may_idle=True,
         )

@@ -22,7 +22,6 @@ from primacy.sim.core.network import STORE_FLOWS, Network
 from primacy.sim.core.world import NodeClock, World
 from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.guard_model import Page, SimGuard
-from primacy.sim.engines.sqlite_model import SqliteModel
 from primacy.sim.parameters import Setup
 from primacy.sim.store.member_host import MemberHost, StoreParts
 from primacy.sim.store.store_client import SimStore
@@ -252,7 +251,7 @@ class Node:
             read_page=self.page.view,
             read_host=self.engine.host_view,
             events=emit,
-            may_idle=isinstance(self.engine, SqliteModel),
+            may_idle=True,
         )
         task = loop.create_task(agent.run(), name=f"agent-{self.name}")
         task.add_done_callback(lambda done: self._agent_ended(done.exception()))

@@ -1,6 +1,5 @@
 """Real MariaDB servers, linked by their own replication."""
 
-
 import pymysql
 import pytest
 from tests.integration.multiprimary.mariadb_sql import run, values

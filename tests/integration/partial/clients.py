@@ -86,6 +86,8 @@ class Writer(threading.Thread):
         self.newest_sent_s = 0.0
         """The time at which the newest acknowledged row was sent."""
         self.stopping = threading.Event()
+        self.resting_until_s = 0.0
+        """Until this time it keeps its connection, but writes nothing."""
         hosts = sorted(config.members, key=lambda name: name != first_host)
         self._addresses = [config.node(name).rw for name in hosts]
         self._config = config
@@ -106,7 +108,7 @@ class Writer(threading.Thread):
             cursor.execute(f"INSERT INTO writes VALUES ({row}, '{payload}')")
             self.acknowledged[row] = time.monotonic()
             self.newest_sent_s = sent_s
-            self.stopping.wait(WRITE_EVERY_S)
+            self.stopping.wait(max(WRITE_EVERY_S, self.resting_until_s - time.monotonic()))
 
     def longest_pause_s(self, since_s: float) -> float:
         times_s = [at_s for at_s in list(self.acknowledged.values()) if at_s > since_s]

@@ -14,6 +14,7 @@ LEASE_S = 8.0  # Long enough for a busy machine.
 
 def pytest_addoption(parser):
     parser.addoption("--lease", type=float, default=LEASE_S, help="The lease, in seconds.")
+    parser.addoption("--idle", action="store_true", help="Begin each fault on an idle cluster.")
     parser.addoption(
         "--within",
         type=float,

@@ -1,7 +1,8 @@
 """Each partial failure, on the primary and on a replica that leads the store.
 
 `make soak PART=partial ARGS="--lease 3"` prints the pauses for the performance page, and
-`ARGS="-s -k sqlite-primary-no_inodes"` runs one case with its timeline.
+`ARGS="-s -k sqlite-primary-no_inodes"` runs one case with its timeline. With `--idle`, the
+clients rest from five seconds before each fault until one second after it.
 """
 
 import itertools
@@ -17,6 +18,7 @@ from tests.integration.partial.testbed import Testbed, messages
 from tests.polling import until
 
 from primacy.cluster.control.answers import ClusterAnswer
+from primacy.cluster.idleness import IDLE_AFTER_S
 from primacy.codes import ReasonCode
 from primacy.security.node_sync import REFRESH_S
 
@@ -180,6 +182,10 @@ def check_writes_resume(bed: Testbed, request, role: str, fault: str, column: st
     with Trial(bed, role, FAULTS[fault]) as trial:
         writers = {name: trial.start_writer(name) for name in bed.hosts}
         until(lambda: all(each.acknowledged for each in writers.values()), "the first writes")
+        if request.config.getoption("idle"):
+            for each in writers.values():
+                each.resting_until_s = time.monotonic() + IDLE_AFTER_S + 3
+            time.sleep(IDLE_AFTER_S + 2)
         bed.log(f"applying {fault} to {trial.node}")
         began_s = time.monotonic()
         with trial.fault.apply(bed, bed.hosts[trial.node]):

@@ -201,6 +201,9 @@ class BinlogEngine(ReleasedNames, ABC):
             local_objects=self._upkeep.audit.local_objects,
         )
 
+    async def safeguards(self) -> object:
+        return await self._upkeep.safeguards()
+
     async def _observe_once(self) -> Observation:
         """Run a health check and the repairs that follow it, and describe the server."""
         if self._lifecycle.is_step_due:

@@ -28,7 +28,7 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.drift import repair_drift, required_variables
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.observe import Status, Upstream
+from primacy.engines.mariadb.observe import Status, Upstream, is_read_only, semi_sync_counters
 from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
@@ -56,6 +56,8 @@ class Upkeep:
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
         self._unacknowledged = UnacknowledgedCommits(settings, notices)
         self._required: Mapping[str, str] = {}
+        self._safeguards: object = ""
+        """Their last reading, which stands while a round of repairs uses the connection."""
         self._ran_s = self._replica_ran_s = float("-inf")
         # The default, `bool`, always returns False.
         self.is_overruling: Callable[[], bool] = bool
@@ -161,6 +163,26 @@ class Upkeep:
             with suppress(PrimacyError):
                 async with self._server.changing:
                     await self._repair_replica(upstream, has_other_delay=has_other_delay)
+
+    async def safeguards(self) -> object:
+        """Read the watched variables, and on a primary the state of its acknowledgements."""
+        dialect = self._settings.dialect
+        names = ["read_only", dialect.ack_switch, dialect.wait_switch, *self._required]
+        if dialect.engine == "mysql":
+            names.append("rpl_semi_sync_source_wait_for_replica_count")
+        # One column is much cheaper to decode than twenty.
+        statement = f"SELECT CONCAT_WS(' ', {', '.join(f'@@global.{name}' for name in names)})"
+
+        def query(connection: Connection) -> object:
+            variables = str(value(connection, statement))
+            if is_read_only(variables.partition(" ")[0]):
+                return variables
+            counters = semi_sync_counters(connection)
+            return variables, counters.get("source_status"), counters.get("source_clients")
+
+        if not (self._session.is_busy or self._is_suspended):
+            self._safeguards = await self._session.run(query, within_s=EVERY_S)
+        return self._safeguards
 
     async def _end_wait_for_prepared(self, status: Status) -> None:
         """Stop an applier that has waited `XA_WAIT_S` for a prepared XA transaction.

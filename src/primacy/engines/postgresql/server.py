@@ -97,6 +97,9 @@ class Server:
     Both are 0 unless this agent has started the server on a primary's data.
     """
 
+    latest_sample: Sample | None = None
+    """What `sample` last read through SQL, or None if that has failed since."""
+
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings = settings
         self.clock = clock
@@ -412,7 +415,7 @@ class Server:
         self.prefer_database(DATABASES[0])
         self.role = Role()
         self.is_detached = self.lacks_sql = self.is_locked_out = self.has_handed_over = False
-        self.stream = None
+        self.stream = self.latest_sample = None
         self.may_await_tail = False
         self.notices.conditions.clear()
 
@@ -478,11 +481,13 @@ class Server:
         try:
             sample = await self._read_sample(within_s)
         except Unavailable as error:
+            self.latest_sample = None
             self.is_locked_out = isinstance(error, LockedOut)
             if self.lacks_sql:
                 return self._sample_without_sql()
             raise
         self.lacks_sql = self.is_locked_out = False
+        self.latest_sample = sample
         return sample
 
     def _sample_without_sql(self) -> Sample:

@@ -40,7 +40,7 @@ from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, Server
 from primacy.engines.postgresql.server_log import is_removed_wal
 from primacy.engines.postgresql.settings import node_role
-from primacy.engines.postgresql.timelines import format_lsn
+from primacy.engines.postgresql.timelines import History, format_lsn
 from primacy.engines.postgresql.upstream import UpstreamState, read_stream, read_upstream
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
@@ -219,6 +219,8 @@ class Standby:
         if server.lacks_sql:
             await self.ask_upstream(node_role(server.settings.node))
         history = server.wal.history()
+        if self._is_known_to_stream(target, history):
+            return
         sample = await server.sample()
         # A hole is the start of a timeline whose first segment is missing here.
         if self.target is target and server.wal.hole(history, sample.replayed) is not None:
@@ -244,6 +246,14 @@ class Standby:
             target.refusals = 0
             raise
         self._record_failure(target, sample)
+
+    def _is_known_to_stream(self, target: Target, history: History) -> bool:
+        """Whether the last health check shows that there is nothing to repair or to forget."""
+        server, latest = self._server, self._server.latest_sample
+        has_failed = target.failures or target.refusals or target.error or target.obstacle
+        if latest is None or has_failed or server.role.is_attaching:
+            return False
+        return latest.is_streaming and server.wal.hole(history, latest.replayed) is None
 
     def _record_failure(self, target: Target, sample: Sample) -> None:
         """Take the reason for a failure to stream from the server's log, and store it in `target`.
