@@ -70,6 +70,7 @@ from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.log_rotation import keep_logs_bounded
+from primacy.runtime.memory import use_one_heap
 from primacy.runtime.page import reset_page
 from primacy.runtime.priority import raise_priority
 from primacy.runtime.release import installed_release
@@ -104,6 +105,7 @@ def run_node(
     config: Config, node: str, *, path: Path, launcher: Path | None, is_json: bool
 ) -> None:
     """Run the agent until SIGTERM or SIGINT, or until a component fails permanently."""
+    use_one_heap()  # Otherwise the agent grows for hours, as large buffers visit each thread.
     # Take over the listening sockets that the previous agent has kept open across its `exec`.
     kept_listeners.inherit()
     name = NodeId(node)
