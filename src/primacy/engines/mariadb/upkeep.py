@@ -181,7 +181,10 @@ class Upkeep:
             return variables, counters.get("source_status"), counters.get("source_clients")
 
         if not (self._session.is_busy or self._is_suspended):
-            self._safeguards = await self._session.run(query, within_s=EVERY_S)
+            current = await self._session.run(query, within_s=EVERY_S)
+            if current != self._safeguards:
+                self._ran_s = float("-inf")  # The health check that follows must not skip repairs.
+            self._safeguards = current
         return self._safeguards
 
     async def _end_wait_for_prepared(self, status: Status) -> None:
