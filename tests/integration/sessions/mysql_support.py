@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import pymysql
 from tests import servers
+from tests.polling import until
 
 import primacy
 
@@ -74,3 +75,33 @@ def as_root(cluster, *statements):
 
 def server_of(connection):
     return rows(connection, "SELECT @@port")[0][0]
+
+
+def in_empty_database(cluster, **options):
+    as_root(
+        cluster,
+        "DROP DATABASE IF EXISTS hazards",
+        "CREATE DATABASE hazards",
+        f"GRANT ALL ON hazards.* TO {APP}",
+        f"GRANT CREATE USER ON *.* TO {APP}",
+    )
+    return opened(cluster, cluster.url, database="hazards", **options)
+
+
+def answer_on_all_nodes(cluster, question):
+    """Return the primary's answer, once every replica has applied its log and gives the same."""
+    token = as_root(
+        cluster,
+        "CREATE TABLE IF NOT EXISTS app.marks (n serial)",
+        "INSERT INTO app.marks VALUES ()",
+        "SELECT MAX(n) FROM app.marks",
+    )
+    answers = []
+    for node in (cluster.primary, *cluster.replicas):
+        with root_of(cluster, node) as server:
+            until(lambda at=server: rows(at, "SHOW TABLES FROM app LIKE 'marks'"), "it has marks")
+            until(lambda at=server: rows(at, "SELECT MAX(n) FROM app.marks") == token, "it applies")
+            rows(server, "USE hazards")
+            answers.append(rows(server, question))
+    assert answers == answers[:1] * len(answers)
+    return answers[0]

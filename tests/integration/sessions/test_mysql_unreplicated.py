@@ -21,7 +21,9 @@ from tests.integration.sessions.mysql_hazards import (
 )
 from tests.integration.sessions.mysql_support import (
     APP,
+    answer_on_all_nodes,
     as_root,
+    in_empty_database,
     mysql_cluster,
     opened,
     root_of,
@@ -125,17 +127,6 @@ def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
         rows(client, "ALTER TABLE users ALTER public_id SET DEFAULT (UUID())")
         rows(client, "UPDATE users SET public_id = UUID() WHERE public_id IS NULL")
         assert rows(client, "SELECT count(DISTINCT public_id) FROM users") == ((2,),)
-
-
-def in_empty_database(cluster, **options):
-    as_root(
-        cluster,
-        "DROP DATABASE IF EXISTS hazards",
-        "CREATE DATABASE hazards",
-        f"GRANT ALL ON hazards.* TO {APP}",
-        f"GRANT CREATE USER ON *.* TO {APP}",
-    )
-    return opened(cluster, cluster.url, database="hazards", **options)
 
 
 def cases_for(cluster):
@@ -263,25 +254,6 @@ def test_a_failed_insert_of_a_load_undoes_only_itself(single):
     with in_empty_database(single) as client:
         fail_in_bulk_insert(client)
         assert rows(client, "SELECT * FROM t") == ((1,), (2,), (4,))
-
-
-def answer_on_all_nodes(cluster, question):
-    """Return the primary's answer, once every replica has applied its log and gives the same."""
-    token = as_root(
-        cluster,
-        "CREATE TABLE IF NOT EXISTS app.marks (n serial)",
-        "INSERT INTO app.marks VALUES ()",
-        "SELECT MAX(n) FROM app.marks",
-    )
-    answers = []
-    for node in (cluster.primary, *cluster.replicas):
-        with root_of(cluster, node) as server:
-            until(lambda at=server: rows(at, "SHOW TABLES FROM app LIKE 'marks'"), "it has marks")
-            until(lambda at=server: rows(at, "SELECT MAX(n) FROM app.marks") == token, "it applies")
-            rows(server, "USE hazards")
-            answers.append(rows(server, question))
-    assert answers == answers[:1] * len(answers)
-    return answers[0]
 
 
 @pytest.mark.soak

@@ -48,6 +48,7 @@ INTERRUPTED = (1205, 1213, 1317, *TIMED_OUT)
 """After a lock timeout, a deadlock or a KILL, the client gets the error instead of an answer."""
 
 _ALLOW = ' To allow it, set router.unreplicated_writes = "refuse" or "allow".'
+_UNEDITABLE = " If you cannot edit the script, run it on a scratch server and load a dump of that."
 _UNORDERED = (
     "{table} has no primary key, so each node has its rows in another order and would get another"
     " result. Give it a unique key on NOT NULL columns first, which may be invisible, and repeat"
@@ -181,6 +182,7 @@ class HazardChecks:
             if cause := hazard.is_certain or await self._cause(hazard):
                 table, engine = _shown(hazard.table), self._facts.origin.engine
                 reason = _REASONS[hazard.kind].format(table=table, name=cause, engine=engine)
+                reason += _UNEDITABLE
                 # A lock on one table would keep the request's other statements from theirs.
                 is_alone = len(request.steps) == 1 and request.steps[0].kind == b"alter"
                 name = _quoted(hazard.table)

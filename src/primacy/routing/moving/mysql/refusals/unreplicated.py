@@ -31,7 +31,8 @@ UNLOGGED_WRITE = (
 VOLATILE_DEFAULT = (
     "primacy: each node would compute different values for the added column. Add it without this"
     " default, set the default in a second ALTER TABLE, and fill the existing rows with UPDATE. Or"
-    " run this statement while the rows are in another table, and then insert them again." + _ALLOW
+    " run this statement while the rows are in another table, and then insert them again. Or run"
+    " the script on a scratch server and load a dump of that." + _ALLOW
 )
 REPLACEMENT = (
     "primacy: a failover during CREATE OR REPLACE TABLE ... SELECT can destroy the old table."
