@@ -25,8 +25,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, py
 
 INVISIBLE_KEY = "ALTER TABLE t ADD place SERIAL INVISIBLE"
 AFTER_THE_SCRIPT = {
-    "copied-members": [],
-    "declared-members": [],
+    "declared-members": ["UPDATE t SET c = '📂'"],
     "renamed-temporary": [],
     "like-temporary": [],
     "weeks": [],
@@ -74,7 +73,9 @@ def copy_database(engine, source, target):
 
     client, dumper = PROGRAMS[engine]
     options = ("--single-transaction", "--routines", "--events", "--add-drop-database")
-    run(client, target, text=run(dumper, source, *options, "--databases", "hazards"))
+    dump = run(dumper, source, *options, "--databases", "hazards")
+    # The manual has the user put back the emoji that a dump loses from a definition.
+    run(client, target, text=dump.replace(b"enum('?','?')", "enum('📁','📂')".encode()))
 
 
 def reimport_tablespace(scratch, client, discard):
