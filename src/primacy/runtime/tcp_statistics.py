@@ -18,7 +18,9 @@ Congestion control keeps the losses of a link that is merely saturated well belo
 """
 
 _NETLINK_SOCK_DIAG = 4
-_SOCK_DIAG_BY_FAMILY = 20
+_TCPDIAG_GETSOCK = 18
+"""The older form of the request. It covers IPv4 and IPv6 in one walk over the kernel's table of
+connections, and that walk takes a millisecond or more however empty the table is."""
 _DUMP_REQUEST = 0x301
 _ERROR, _DONE = 2, 3
 _INET_DIAG_INFO = 2
@@ -27,8 +29,8 @@ _SENDING_STATES = sum(1 << state for state in (1, 4, 8, 9, 11))
 
 _HEADER = struct.Struct("=IHH8x")
 """Of `nlmsghdr`: the length, type and flags."""
-_REQUEST = struct.Struct("=BBBxIH46x")
-"""Of `inet_diag_req_v2`: the family, protocol, extensions, states and local port."""
+_REQUEST = struct.Struct("=3xBH46xI4x")
+"""Of `inet_diag_req`: the extensions, local port and states."""
 _SOCKET = struct.Struct("=B23x16s4xQ20x")
 """Of `inet_diag_msg`: the family, remote address and cookie."""
 _ATTRIBUTE = struct.Struct("=HH")
@@ -72,18 +74,14 @@ def sent_and_lost_packets(sock: socket.socket) -> tuple[int, int] | None:
 
 def accepted_connections(port: int) -> list[TcpStatistics]:
     """List the connections to a local port. Blocks, and raises `OSError` if it is not supported."""
-    families = (socket.AF_INET, socket.AF_INET6)
-    parsed = (_parse(message) for family in families for message in _dump(family, port))
-    return [each for each in parsed if each is not None]
+    return [each for each in map(_parse, _dump(port)) if each is not None]
 
 
-def _dump(family: int, port: int) -> Iterator[bytes]:
+def _dump(port: int) -> Iterator[bytes]:
     """Ask the kernel for the sockets on a local port, and yield its message about each."""
     extensions = 1 << (_INET_DIAG_INFO - 1)
-    request = _REQUEST.pack(
-        family, socket.IPPROTO_TCP, extensions, _SENDING_STATES, socket.htons(port)
-    )
-    header = _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST)
+    request = _REQUEST.pack(extensions, socket.htons(port), _SENDING_STATES)
+    header = _HEADER.pack(_HEADER.size + len(request), _TCPDIAG_GETSOCK, _DUMP_REQUEST)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(1.0)
         kernel.send(header + request)

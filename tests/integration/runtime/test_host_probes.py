@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 import uvloop
@@ -75,6 +76,18 @@ def test_counters_are_those_of_the_accepting_side():
         (counters,) = accepted_connections(listener.getsockname()[1])
     assert (counters.peer, counters.delivered_bytes) == ("localhost", 999)
     assert (counters.sent_packets, counters.lost_packets, counters.timeouts) == (1, 0, 0)
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="The machine has no IPv6.")
+def test_connections_of_both_families_are_listed_and_those_of_other_ports_are_not():
+    with ExitStack() as stack:
+        opened = stack.enter_context
+        port = opened(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        opened(socket.create_server(("::1", port), family=socket.AF_INET6))
+        other = opened(socket.create_server(("127.0.0.1", 0))).getsockname()
+        for address in (("127.0.0.1", port), ("::1", port), other):
+            opened(socket.create_connection(address))
+        assert [each.peer for each in accepted_connections(port)] == ["localhost"] * 2
 
 
 def test_a_connection_that_uvloop_has_closed_has_no_counters():
