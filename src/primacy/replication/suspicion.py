@@ -165,6 +165,7 @@ def origins(seen_on: NodeId | None, suspects: Mapping[NodeId, SuspectRecord]) ->
 
 def on_side_of(mark: SuspectRecord, member: Member) -> SuspectRecord:
     """Return the mark for another copy that has the same data as the marked one."""
+    # `has_seen_data` is left out where possible, because a mark with it needs feature level 7.
     follows_from_name = mark.is_origin == (mark.seen_on == member.node)
     return msgspec.structs.replace(
         mark,
@@ -225,14 +226,18 @@ def judge_mismatch(
     3. If one group has the votes of a majority of the data nodes, the others are outvoted. If that
        would outvote an author, all are disputed instead.
     4. Without a majority, all are disputed.
+
+    With three data nodes, {a, c} outvotes {b}. But if c is a clone of a without a vote, it may only
+    repeat a's damage, so all three are disputed.
     """
     wrong = {Member(each.node, each.incarnation) for each in suspects.values() if each.is_wrong}
     sides = [side for group in groups if (side := sorted(set(group) - wrong, key=str))]
     if len(sides) <= 1:
         return Judgement()
     everyone = tuple(each for side in sides for each in side)
-    is_for_operator = any(each.seen_on for each in suspects.values())
-    for side in () if is_for_operator else sides:
+    if any(each.seen_on for each in suspects.values()):
+        return Judgement(disputed=everyone)
+    for side in sides:
         if 2 * sum(has_vote(each, copies, suspects) for each in side) > data_node_count:
             losers = tuple(each for each in everyone if each not in side)
             if author := next((each for each in authors if each in losers), None):

@@ -71,21 +71,20 @@ def _next_step(view: View, policy: Policy) -> Plan:
 def _with_damage(view: View, policy: Policy, step: Plan) -> Plan:
     """Choose between `step`, the next step for this node's role, and one that concerns damage.
 
-    A step that ends this node's writes always goes first. Otherwise damage is dealt with first,
-    unless that action keeps failing. Even then, `step` waits if it could destroy data that has yet
-    to be kept.
+    A step that ends this node's writes always goes first. Otherwise damage is dealt with first.
+    While that action fails, `step` goes ahead, unless it could destroy data that has yet to be
+    kept.
     """
     if isinstance(step.action, GiveUp | Kill | Demote):
         return step
     first = plan_damage(view, policy)
     if first is None:
         return step if step.action else plan_discard(view) or step
-    is_failing = type(first.action).__name__ in view.failures
-    # If the action for damage keeps failing, a harmless step may go ahead. So may a clone, unless
-    # that action is the one that sets the old data aside.
-    may_go_on = step.action is not None and not isinstance(step.action, Clone | ForgetOldData)
-    is_requested = isinstance(step.action, Clone) and not isinstance(first.action, KeepOldData)
-    return step if is_failing and (may_go_on or is_requested) else first
+    if step.action is None or isinstance(step.action, ForgetOldData):
+        return first
+    if isinstance(step.action, Clone) and isinstance(first.action, KeepOldData):
+        return first  # A clone deletes the data that the previous clone has set aside.
+    return step if type(first.action).__name__ in view.failures else first
 
 
 def _by_role(view: View, policy: Policy) -> Plan:

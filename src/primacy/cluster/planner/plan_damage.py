@@ -6,8 +6,8 @@ same record side with the replica. If the author loses, the replicas apply its r
 because clients were told that they committed. See docs/contributors/protocols/damage.md.
 
 A *mark* in `store.suspects` says that a node's data is wrong or disputed. `store.copies` describes
-each node's last clone, and `view.damage.mismatch_by` is a position at or after the mismatched
-record.
+each node's last clone. The exact position of a mismatched record is not known: it is after
+`view.engine.applied`, and no later than `view.damage.mismatch_by`, where the log then ended.
 
 A record's *author* is the primary that wrote it. To *overrule* a mismatch is to apply the record
 anyway. The *donor* is the node from which a clone was made, and the clone's `replaces` is the
@@ -31,8 +31,8 @@ from primacy.cluster.older_copies import own_shortfall
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import View, has_pending_reinit
 from primacy.engines.api import ServerState
-from primacy.model import Member
-from primacy.replication.suspicion import BY_OPERATOR, judge_mismatch, origins
+from primacy.model import Epoch, Member
+from primacy.replication.suspicion import BY_OPERATOR, SuspectRecord, judge_mismatch, origins
 
 DISPUTE_AFTER_S = 5.0
 """How long the other nodes have to reach a mismatched record before it is reported as disputed."""
@@ -92,16 +92,7 @@ def _report_own(view: View, policy: Policy) -> Plan | None:
         reason = f"its data is damaged: {finding}"
         return act(ReportDamage(cause="damaged", detail=finding, reason=reason))
     mark = view.store.suspects.get(view.node)
-    # `seen_on` is the node on which clients have seen a change that was not replicated. In such a
-    # dispute, a `reinit` decides against this node's side only on the primary, or on the first node
-    # that has the change. On any other replica it is an ordinary request for a copy.
-    is_ordinary = (
-        mark is not None
-        and mark.seen_on
-        and not view.is_primary
-        and origins(mark.seen_on, view.store.suspects)[:1] != [view.node]
-    )
-    if mark is not None and not is_ordinary and has_pending_reinit(view, view.node):
+    if mark is not None and has_pending_reinit(view, view.node) and _decides_dispute(view, mark):
         detail = f"{BY_OPERATOR}: {mark.detail}"
         return act(ReportDamage(cause="damaged", detail=detail, reason=detail))
     if len(policy.data_nodes) > 1 and (lost := own_shortfall(view)):
@@ -110,17 +101,36 @@ def _report_own(view: View, policy: Policy) -> Plan | None:
     return None
 
 
+def _decides_dispute(view: View, mark: SuspectRecord) -> bool:
+    """Whether a `reinit` of this disputed node declares its data wrong, or only asks for a copy.
+
+    Suppose that clients have seen an unreplicated change on a, that b is a clone of a, and that c
+    lacks the change. A `reinit` of a discards the change, so `mark_suspect` marks b too. One of b
+    or c only replaces that node. A primary must be marked in any case, because that is what makes
+    it hand over.
+    """
+    if not mark.seen_on or view.is_primary:
+        return True
+    return origins(mark.seen_on, view.store.suspects)[:1] == [view.node]
+
+
 def is_mismatch_open(view: View) -> bool:
     """Whether a record does not match this node's rows, and this node may be the one that is right.
 
-    A mismatch in records that the cluster's history has dropped cannot be put to a vote.
+    Suppose that this node has applied 1/10 and that `mismatch_by` is 1/20. A failover may since
+    have dropped some of the records 11 to 20, and the other nodes cannot vote on a dropped record:
+
+        epoch 2 begins at    dropped     is_mismatch_open    has_dropped_records
+        21 or later          none        True                False
+        12 to 20             some        True                True
+        11 or earlier        all         False               True
     """
     store, end = view.store, view.damage.mismatch_by
     if not store.tracks_damage or not view.engine.replication.mismatch or store.is_wrong(view.node):
         return False
-    # The next record to apply is dropped if a later epoch begins at it or before it.
     later = [each.first_sequence for each in store.branches.values() if each.epoch > end.epoch]
-    return min(later, default=end.sequence + 1) > view.engine.applied.sequence + 1
+    last_surviving = min(later) - 1 if later else end.sequence
+    return view.engine.applied.sequence < last_surviving
 
 
 def has_dropped_records(view: View) -> bool:
@@ -128,6 +138,23 @@ def has_dropped_records(view: View) -> bool:
     end = view.damage.mismatch_by
     later = (each for each in view.store.branches.values() if each.epoch > end.epoch)
     return any(each.first_sequence <= end.sequence for each in later)
+
+
+def _overrule(view: View, recorded_epoch: Epoch) -> Plan | None:
+    """Plan to overrule the mismatch if a primary whose records remain to be applied is wrong.
+
+    The record may be of the epoch that this node is applying, or of any later one. `Overrule`
+    covers its epoch and all earlier ones, so naming the newest wrong primary covers the others too.
+    """
+    store = view.store
+    # A stopped server may report epoch 0, which must not make every past primary count.
+    applying_epoch = view.engine.applied.epoch or recorded_epoch
+    for epoch in sorted(store.branches, reverse=True):
+        author = store.branches[epoch].node
+        if epoch >= applying_epoch and store.is_wrong(author):
+            reason = f"the data of {author} is wrong, so its records are applied despite a mismatch"
+            return act(Overrule(epoch=epoch, reason=reason))
+    return None
 
 
 def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
@@ -138,12 +165,8 @@ def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
     store, engine = view.store, view.engine
     if not is_mismatch_open(view) or store.durability is None:
         return None
-    for epoch in sorted(store.branches, reverse=True):
-        author = store.branches[epoch].node
-        if (engine.applied.epoch or store.durability.epoch) <= epoch and store.is_wrong(author):
-            reason = f"the data of {author} is wrong, so its records are applied despite a mismatch"
-            return act(Overrule(epoch=epoch, reason=reason))
-    # The first group agrees with the author, and the second with this node.
+    if (overruling := _overrule(view, store.durability.epoch)) is not None:
+        return overruling
     groups = _sides(view, policy, store.durability.primary)
     judgement = judge_mismatch(
         groups, data_node_count=len(policy.data_nodes), copies=store.copies, suspects=store.suspects
@@ -161,7 +184,10 @@ def _sides(view: View, policy: Policy, author: Member) -> tuple[tuple[Member, ..
     """Return the copies that agree with the record's author, and those that agree with this one."""
     store, mismatch = view.store, view.engine.replication.mismatch
     end = view.damage.mismatch_by
-    # Only then does a node that has applied the log up to `end` prove to have passed the record.
+    # A node that has applied the log up to `end` has passed the record, with two exceptions that
+    # could outvote an intact copy. A stopped server does not know where its log ends, so `end` may
+    # be before the record. And a node in a later epoch is beyond a dropped record without having
+    # applied it.
     is_exact = view.engine.state is ServerState.RUNNING and not has_dropped_records(view)
     passed, stopped = [], [member_of(view, view.node)]
     for node in policy.data_nodes:

@@ -29,7 +29,10 @@ def plan_drain(
 
 
 def plan_departures(view: View, policy: Policy, target: NodeId) -> Plan | None:
-    """Let idle sessions leave before a switchover begins, so that they do not prolong its pause."""
+    """Let idle sessions leave before a switchover begins, so that they do not prolong its pause.
+
+    A router has at most `drain_s` to report. One that asks for more time has `departures_s`.
+    """
     store, nodes = view.store, (view.node, target)
     busy = _unreported(view, nodes, store.switchover_mod)
     if not busy or not policy.drain_s:

@@ -58,7 +58,11 @@ def is_doubtful(view: View, record: DurabilityRecord) -> bool:
 
 
 def has_more(one: SealNote, other: SealNote) -> bool:
-    """Whether the log of `one` goes beyond that of `other`, and not merely into a later epoch."""
+    """Whether the log of `one` goes beyond that of `other`, and not merely into a later epoch.
+
+    A log that ends with the epoch row 2/11 sorts after one that ends at 1/12, but lacks its last
+    two records.
+    """
     return one.received > other.received and one.received.sequence > other.received.sequence
 
 

@@ -156,6 +156,9 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     2. Exclude any node that might acknowledge from outside the new sync set.
     3. Once enough replicas have the row, record them as the sync set.
     4. If the policy is to degrade and its timeout has passed, record those that have it.
+
+    Step 2 comes first because the server counts any replica's acknowledgement. An outsider could
+    confirm a write that no member has, and an election among the members would lose it.
     """
     own = Member(view.node, view.incarnation or Incarnation(""))
     holders = [node for node in ack_nodes(view, policy) if _has_received(view, node, row)]

@@ -70,12 +70,15 @@ def plan_primary(view: View, policy: Policy) -> Plan:
 
     `view.transition` is a change of the sync set in progress. `has_handed_over` says that the
     server was shut down for a switchover or an upgrade.
+
+    `_open` enables writes whenever it finds them disabled. Everything that must be settled before a
+    write, or that has disabled writes on purpose, therefore comes before it.
     """
     record = view.store.durability
     if record is None:
         return wait("no durability record")
     if view.engine.has_handed_over and view.store.handover is not None:
-        return _during_handover(view, policy)
+        return _during_handover(view, policy)  # The next check would step down, ending the offer.
     prerequisite = plan_prerequisites(view, policy, record.epoch)
     if prerequisite is not None:
         return prerequisite
@@ -358,6 +361,7 @@ def _problem_with(
     ):
         state = _unfit_state(view, policy, target)
         return f"{target} is not a healthy replica of this primary: {state}"
+    # This node is exempt: in a rolling upgrade, it takes the new version before it follows.
     if older := [n for n in unable_to_follow(view.store.nodes, target) if n != view.node]:
         return f"{target} runs version {status.version}, which {', '.join(older)} cannot follow"
     if shares_site(policy.ack_sites, view.node, target) and target not in policy.passive:

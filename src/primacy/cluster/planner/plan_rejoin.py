@@ -78,9 +78,12 @@ REQUESTED = Reason(ReasonCode.COPY_REQUESTED, "a new copy was requested")
 def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     """Plan for a stopped server that has data.
 
-    Blank or torn data is replaced. Otherwise the diverged transactions are saved, and then the node
-    is cloned if that was requested or it cannot start. In all other cases its server starts. Here
-    `as_primary` means only that the start does not truncate the log.
+    1. Replace blank or torn data.
+    2. Save the diverged transactions, once the primary has begun its epoch.
+    3. Clone the node if that was requested, or if it cannot start.
+    4. Start without truncating the log, if nothing has diverged or truncating cannot remove it.
+       That is all that `as_primary` means here.
+    5. Start and truncate. A node that the old durability record names first waits for the new one.
     """
     # The log is empty, and the node has never taken part in an epoch.
     if view.engine.received == ORIGIN and view.engine.sealed_epoch == 0:
@@ -103,8 +106,8 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_copy_requested(view, policy, record):
         return plan_clone(view, policy, record, REQUESTED)
     failed_starts = view.failures.get(Start.__name__, 0)
-    # `is_copy_useless` says that the cause of the failure is outside the data, such as a setting.
     is_hopeless = keeps_failing(view) and may_be_replaced(view, policy, record)
+    # `is_copy_useless` says that the cause of the failure is outside the data, such as a setting.
     if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         text = f"its server could not start {failed_starts} times"
         return plan_clone(view, policy, record, Reason(ReasonCode.REPLICA_CANNOT_START, text))
@@ -285,7 +288,9 @@ def plan_repair_by_copy(view: View, policy: Policy, record: PrimaryRecord) -> Pl
 def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
     """Plan to replace data that is known to be wrong by an intact copy.
 
-    A replica that still works goes on until the sync set can do without it.
+    Even wrong data may hold the only copy of an acknowledged write, so it stays until the primary
+    is known to have them all. A replica that still works goes on until the sync set can do without
+    it.
 
     Returns None if the data is not marked as wrong, or if it may not be replaced yet.
     """
@@ -300,14 +305,13 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
         is_examined = record.epoch in view.diverged or SaveDiverged.__name__ in view.failures
         if not is_examined:
             return None  # Diverged transactions are saved first, if the log can be read.
-        is_useless = Start.__name__ in view.failures or record.epoch not in view.diverged
+        cannot_replicate = Start.__name__ in view.failures or record.epoch not in view.diverged
     else:
-        is_useless = engine.replication.error is not None
-    # `is_useless` means that the node cannot work as a replica with this data.
-    if not (is_useless or is_spare(view, record)) or engine.state is ServerState.HUNG:
+        cannot_replicate = engine.replication.error is not None
+    if not (cannot_replicate or is_spare(view, record)) or engine.state is ServerState.HUNG:
         return None
     if _is_doubted(view, record.node) and _intact_replica(view, policy, record) is None:
-        return None
+        return None  # There is no intact copy to replace it with.
     return plan_clone(view, policy, record, Reason(ReasonCode.DATA_WRONG, describe(mark)))
 
 
@@ -424,7 +428,8 @@ def _is_version_usable(view: View, record: PrimaryRecord, donor: NodeId) -> bool
     nodes = view.store.nodes
     if is_newer(nodes.get(record.node), nodes[donor]):
         return False
-    return not all(is_newer(nodes[donor], nodes.get(each)) for each in (record.node, view.node))
+    is_ahead_of_primary = is_newer(nodes[donor], nodes.get(record.node))
+    return not (is_ahead_of_primary and is_newer(nodes[donor], nodes.get(view.node)))
 
 
 def _is_healthy(view: View, policy: Policy, record: PrimaryRecord, node: NodeId) -> bool:

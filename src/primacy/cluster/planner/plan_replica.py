@@ -1,8 +1,7 @@
 """Plans for a node while another is primary: clone, rejoin, follow or accept a handover.
 
 A former primary's log is checked for diverged transactions before its server starts. While the
-durability record still names it as primary, its log is not truncated, because it may hold the only
-copy of acknowledged writes.
+durability record still names it, truncating that log is delayed (see `CUT_NAMED_AFTER_TTLS`).
 
 In this module, `record` is the record of the present primary. A lease whose epoch is 0 was taken in
 advance, for a claim that has not been made.
@@ -77,7 +76,8 @@ def plan_replica(view: View, policy: Policy) -> Plan:
     """End any epoch that this node has led, and then plan for the state of its server.
 
     An operator's task runs when there is nothing else to do. While an action keeps failing, only a
-    restart of the agent or the end of a task takes its place.
+    restart of the agent or the end of a task takes its place. That lets an operator undo a setting
+    with which the server cannot start.
     """
     record = view.store.primary
     if record is None:
@@ -95,11 +95,10 @@ def plan_replica(view: View, policy: Policy) -> Plan:
         or _next_step(view, policy, record)
     )
     step = _unless_paused(view, unless_unreplicated(view, step))
-    is_failing = type(step.action).__name__ in view.failures
-    task = plan_task(view, policy) if step.action is None or is_failing else None
-    if step.action is not None and not (task and isinstance(task.action, RestartAgent | EndTask)):
-        return step
-    return task or step
+    if step.action is None:
+        return plan_task(view, policy) or step
+    task = plan_task(view, policy) if type(step.action).__name__ in view.failures else None
+    return task if task and isinstance(task.action, RestartAgent | EndTask) else step
 
 
 def _replace_if_too_old(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
@@ -153,7 +152,8 @@ def _while_disputed(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
     """End this node's role as primary of an earlier epoch, before it does anything else.
 
-    A server without writes or waiting commits is demoted, and any other is given up. If the node
+    A server without writes or waiting commits is demoted. Any other is given up, which kills it:
+    releasing a waiting commit would show clients a write that the new primary may lack. If the node
     has no such role, the result is None, unless its server accepts writes and must be killed.
     """
     lease_epoch = view.lease.epoch if view.lease else Epoch(0)
@@ -226,8 +226,8 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     source = upstream_of(view, policy, record)
     # An upstream has purged log that this node needs, but the next upstream may still have it.
     is_elsewhere = replication.is_purged and replication.upstream != source.upstream
-    is_diverged = replication.is_diverged and not view.is_salvage_hopeless
-    is_broken = replication.error is not None and not is_diverged and not is_elsewhere
+    may_rewind = replication.is_diverged and not view.is_salvage_hopeless
+    is_broken = replication.error is not None and not may_rewind and not is_elsewhere
     is_requested = is_copy_requested(view, policy, record)
     needs_copy = is_broken and not view.engine.is_copy_useless and not is_requested
     if needs_copy and view.store.pause is None and _is_repair_due(view, policy, record):
@@ -240,9 +240,10 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     is_attached = (
         view.engine.following_epoch == record.epoch and replication.upstream == source.upstream
     )
-    # An applier error prevents attaching to any upstream, so the local log is repaired first.
-    is_known = is_attached or _is_repair_due(view, policy, record)
-    if is_known and replication.is_diverged and view.store.pause is None:
+    # Divergence counts once the node is attached to the present upstream. But a stopped applier
+    # can look the same and prevents attaching, so an error that lasts counts too.
+    is_confirmed = is_attached or _is_repair_due(view, policy, record)
+    if is_confirmed and replication.is_diverged and view.store.pause is None:
         if view.diverged.get(record.epoch) is None:
             text = f"diverged: {replication.error}; its logs are read first"
             return kill(ReasonCode.DIVERGED, text)
@@ -279,8 +280,8 @@ def _catch_up_in_version(view: View, record: PrimaryRecord) -> Plan | None:
         return None
     primary = view.store.nodes.get(record.node)
     wanted = series_of(upgrade.version)
-    # Go on only if this server's major version is known and older, and the primary has the new one.
-    if not () < series_of(engine.version) < wanted == series(primary):
+    is_older = () < series_of(engine.version) < wanted  # An unknown version is the empty tuple.
+    if not is_older or series(primary) != wanted:
         return None
     reason = f"version {engine.version} cannot follow {record.node}, which runs {upgrade.version}"
     return act(SwitchPrograms(bin_dir=upgrade.bin_dir, reason=reason))

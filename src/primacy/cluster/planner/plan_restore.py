@@ -52,8 +52,9 @@ SOURCES = {
 def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | None:
     """Plan for an established primary while a restore forbids writes (rule 1).
 
-    It ends any switchover, disables writes, records where its log ends, and then waits. Returns
-    None if there is no restore, or after the switch.
+    It ends any switchover, disables writes, records where its log ends, and then waits. A primary
+    that is elected meanwhile records the end again, because its epoch row has extended the log.
+    Returns None if there is no restore, or after the switch.
     """
     restore = view.store.restore
     switchover = view.store.switchover

@@ -55,7 +55,7 @@ def why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> Reason | None:
     before = view.store.durability
     # Without a durability record, no promotion has completed, and one node may win every time.
     won_count = view.store.epoch_version if before is None else epoch - before.epoch
-    # The limits below grow with the number of elections since a promotion last completed.
+    # The limits below grow with each incomplete promotion, so a long recovery eventually finishes.
     attempts = max(1, won_count)
     others = (node for node in policy.data_nodes if node != view.node)
     are_others_alive = view.store.pause is None and any(

@@ -104,7 +104,13 @@ def plan_sync_set(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
 
 
 def _step_toward(view: View, policy: Policy, record: DurabilityRecord, goal: Goal) -> Plan:
-    """Plan the next prerequisite of a change, and finally its marker."""
+    """Plan the next prerequisite of a change, and finally its marker.
+
+    The marker vouches only for earlier writes, so every later one must already satisfy the new
+    record. If c left {b, c} while still connected, it alone could acknowledge a write after the
+    marker, and the new record would let b be elected without that write. For the same reason, a
+    higher count is in force on the server, and outsiders are excluded, before the marker.
+    """
     for node in _leaving(record, goal.record):
         if not is_cut_off(view, node):
             why = f"the sync set is changing: {goal.reason}"
@@ -194,17 +200,18 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     kept = tuple(each for each in record.members if each not in leaving)
     acknowledging = [each for each in kept if acknowledges(view, record, each)]
     # A starved member reports that it acknowledges, but the log has stopped reaching it.
-    starved_count = sum(
-        is_starved(view, policy, each.node, for_s=policy.stuck_after_s) for each in acknowledging
+    unstarved_count = sum(
+        not is_starved(view, policy, it.node, for_s=policy.stuck_after_s) for it in acknowledging
     )
-    if leaving and len(acknowledging) - starved_count >= record.acks:
+    if leaving and unstarved_count >= record.acks:
         reasons = ", and ".join(_why_leaving(view, policy, each) for each in leaving)
         return Goal(_with_members(record, kept), reasons)
     is_degrading = policy.on_timeout == "degrade"
     if policy.acks < record.acks:
         lowered = _changed(record, acks=policy.acks, members=record.members)
         return Goal(lowered, f"the policy asks for acks = {policy.acks}")
-    possible = min(policy.acks, len(acknowledging) - (starved_count if is_degrading else 0))
+    # With `degrade`, the count rises with each member that returns. Otherwise it rises in one step.
+    possible = min(policy.acks, unstarved_count if is_degrading else len(acknowledging))
     if record.acks < possible and (is_degrading or possible == policy.acks):
         raised = _changed(record, acks=possible, members=record.members)
         names = ", ".join(each.node for each in acknowledging)
@@ -227,6 +234,7 @@ def _degraded_goal(
         reason = f"commits have waited for {view.blocked_for_s:.1f} s and the policy says degrade"
     else:
         return None
+    # The count falls even if all members look healthy, or the commits would go on waiting.
     acks = min(len(remaining), record.acks - 1)
     members = tuple(remaining) if acks else ()
     return Goal(_changed(record, acks=acks, members=members, is_degraded=not acks), reason)
@@ -235,9 +243,9 @@ def _degraded_goal(
 def _is_to_stop(view: View, node: NodeId) -> bool:
     """Whether an operator's task will stop the node's server once the sync set can spare it."""
     task, status = view.store.tasks.get(node), view.store.nodes.get(node)
-    if task is None or status is None or task.kind == "reinit":
-        return has_pending_reinit(view, node)
-    return task.stops(status)
+    if task is None or status is None:
+        return False
+    return has_pending_reinit(view, node) if task.kind == "reinit" else task.stops(status)
 
 
 def _asynchronous_goal(record: DurabilityRecord) -> Goal | None:

@@ -7,7 +7,7 @@ Once it has another, only the outcome is recorded, so a task takes effect only o
 A task waits while the sync set cannot spare the node.
 
 A task ends with `is_done` true for success and false for failure. `view.why_failed` has the last
-error of each kind of action, by the name of its class.
+error of each kind of action that is failing, by the name of its class.
 """
 
 from primacy.cluster.actions import (
@@ -30,7 +30,7 @@ from primacy.replication.upgrade import series_of
 
 LOOK_AGAIN_S = 0.2
 SWITCH_WITHIN_S = 20.0
-"""How long a change of programs that keeps failing is tried."""
+"""The age of a task beyond which a failed change of programs is not tried again."""
 UNCURED_AFTER_S = 10.0
 """After this time, a restarted agent reports success even if replication still fails.
 
@@ -45,27 +45,34 @@ def plan_task(view: View, policy: Policy) -> Plan | None:
     if task is None or record is None:
         return None
     if view.store.pause is not None and task.kind == "reinit":
-        return _end_when_healthy(
-            view, task, is_done=False, reason="paused: no copy of the data is made"
-        )
+        return end_task(view, task, is_done=False, reason="paused: no copy of the data is made")
     match task.kind:
+        case "restart-agent" if task.of == view.agent:
+            return restart_agent(view, task)
         case "restart-agent":
-            if task.of == view.agent and (why := view.why_failed.get(RestartAgent.__name__)):
-                reason = f"{view.node} would not start again: {why}"
-                return _end(view, task, is_done=False, reason=reason)
-            if task.of == view.agent:
-                return act(RestartAgent(reason="a restart of the agent was requested"))
-            error = view.engine.settings_error  # An engine may reload its settings here.
-            is_running = view.engine.state is ServerState.RUNNING
-            if not error and is_running and view.state_for_s >= UNCURED_AFTER_S:
-                return _end(view, task, is_done=True, reason="the agent has restarted")
-            return _end_when_healthy(
-                view, task, is_done=not error, reason=error or "the agent has restarted"
-            )
+            return _after_agent_restart(view, task)
         case "restart-database":
             return _restart_database(view, policy, record, task)
         case "reinit":
             return _reinit(view, record, task)
+
+
+def restart_agent(view: View, task: NodeTask) -> Plan:
+    """Plan for the agent that is to be replaced, which stays if a new one could not start."""
+    if why := view.why_failed.get(RestartAgent.__name__):
+        reason = f"{view.node} would not start again: {why}"
+        return end_task(view, task, is_done=False, reason=reason)
+    return act(RestartAgent(reason="a restart of the agent was requested"))
+
+
+def _after_agent_restart(view: View, task: NodeTask) -> Plan | None:
+    """Plan the new agent's report. It is a failure if the server has refused the new settings."""
+    if error := view.engine.settings_error:
+        return end_task(view, task, is_done=False, reason=error)
+    reason = "the agent has restarted"
+    if view.engine.state is ServerState.RUNNING and view.state_for_s >= UNCURED_AFTER_S:
+        return end_task(view, task, is_done=True, reason=reason)
+    return _succeed_once_healthy(view, task, reason)
 
 
 def is_to_be_copied(view: View) -> bool:
@@ -96,24 +103,17 @@ def _restart_database(
     5. Otherwise stop it. The ordinary plan then starts it again.
     """
     if record.node == view.node:
-        return _end_when_healthy(
-            view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCHOVER_HINT}"
-        )
+        return _refuse_on_primary(view, task)
     if view.engine.state is not ServerState.RUNNING:
         # Report a failed start only if its cause is outside the data, such as a setting. Otherwise
         # the node repairs itself.
-        why = view.why_failed.get(Start.__name__) if view.engine.is_copy_useless else None
-        return (
-            _end(view, task, is_done=False, reason=f"{view.node}: {why} {REVERT_HINT}")
-            if why
-            else None
-        )
+        if view.engine.is_copy_useless and (why := view.why_failed.get(Start.__name__)):
+            return end_task(view, task, is_done=False, reason=f"{view.node}: {why} {REVERT_HINT}")
+        return None
     if task.of != str(view.engine.starts):
         if view.engine.settings_error:
-            return _end_when_healthy(view, task, is_done=False, reason=view.engine.settings_error)
-        return _end_when_healthy(
-            view, task, is_done=True, reason="the server has restarted and is replicating"
-        )
+            return end_task(view, task, is_done=False, reason=view.engine.settings_error)
+        return _succeed_once_healthy(view, task, "the server has restarted and is replicating")
     obstacle = _would_block(view)
     if obstacle:
         return wait(obstacle, LOOK_AGAIN_S)
@@ -142,16 +142,17 @@ def _stop_outside_upgrade(view: View, task: NodeTask) -> Plan:
     if series_of(installed) != series_of(view.engine.version):
         why = f"are of version {installed}; see `primacy upgrade`" if installed else "do not run"
         reason = f"{view.node} would not start again, because the installed programs {why}"
-        return _end(view, task, is_done=False, reason=reason)
+        return end_task(view, task, is_done=False, reason=reason)
+    # The programs were updated in place, and an empty `bin_dir` keeps their directory.
     switch = SwitchPrograms(bin_dir="", reason=f"version {installed} has been installed")
     return _switch_programs(view, task, switch)
 
 
 def _switch_programs(view: View, task: NodeTask, switch: SwitchPrograms) -> Plan:
     """Plan the change of programs, or fail the task once that has kept failing."""
-    if SwitchPrograms.__name__ in view.failures and view.store.task_for_s > SWITCH_WITHIN_S:
-        why = view.why_failed[SwitchPrograms.__name__]
-        return _end(view, task, is_done=False, reason=f"{view.node}: {why}")
+    why = view.why_failed.get(SwitchPrograms.__name__)
+    if why is not None and view.store.task_for_s > SWITCH_WITHIN_S:
+        return end_task(view, task, is_done=False, reason=f"{view.node}: {why}")
     return act(switch)
 
 
@@ -160,18 +161,14 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
     if record.node == view.node and view.node in view.store.suspects:
         return None  # It hands over first.
     if record.node == view.node:
-        return _end_when_healthy(
-            view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCHOVER_HINT}"
-        )
+        return _refuse_on_primary(view, task)
     if task.of == view.incarnation:  # `plan_replica` clones it once it has left the sync set.
         obstacle = _would_block(view)
         return wait(f"a new copy was requested, but {obstacle}", LOOK_AGAIN_S) if obstacle else None
     # The task is done only when the replaced data has been deleted.
     if view.engine.has_old_data:
         return None
-    return _end_when_healthy(
-        view, task, is_done=True, reason=f"{view.node} has a new copy of {record.node}'s data"
-    )
+    return _succeed_once_healthy(view, task, f"{view.node} has a new copy of {record.node}'s data")
 
 
 REVERT_HINT = (
@@ -181,23 +178,23 @@ REVERT_HINT = (
 SWITCHOVER_HINT = "ask for a switchover first"
 
 
-def _end_when_healthy(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan | None:
-    """Plan to record the task's outcome. Success is reported only once the node is healthy."""
+def _refuse_on_primary(view: View, task: NodeTask) -> Plan:
+    reason = f"{view.node} is the primary: {SWITCHOVER_HINT}"
+    return end_task(view, task, is_done=False, reason=reason)
+
+
+def _succeed_once_healthy(view: View, task: NodeTask, reason: str) -> Plan | None:
     replication = view.engine.replication
-    record = view.store.primary
-    is_primary = record is not None and record.node == view.node
-    is_healthy = is_primary or (
+    is_healthy = view.is_primary or (
         view.engine.state is ServerState.RUNNING
         and replication.is_receiving
         and replication.is_applying
         and replication.error is None
     )
-    if is_done and not is_healthy:
-        return None
-    return _end(view, task, is_done=is_done, reason=reason)
+    return end_task(view, task, is_done=True, reason=reason) if is_healthy else None
 
 
-def _end(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan:
+def end_task(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan:
     return act(
         EndTask(
             node=view.node,

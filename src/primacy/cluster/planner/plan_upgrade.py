@@ -19,11 +19,9 @@ from primacy.cluster.actions import (
     BeginUpgrade,
     Convert,
     EndRequest,
-    EndTask,
     FailUpgrade,
     Plan,
     Relink,
-    RestartAgent,
     StopAtEnd,
     StopForUpgrade,
     SwitchToUpgrade,
@@ -31,6 +29,7 @@ from primacy.cluster.actions import (
     wait,
 )
 from primacy.cluster.planner.plan_drain import plan_drain
+from primacy.cluster.planner.plan_task import end_task, restart_agent
 from primacy.cluster.policy import Policy
 from primacy.cluster.upgrade import live_attempt
 from primacy.cluster.view import View, is_silent
@@ -136,25 +135,11 @@ def _task_of_held(view: View) -> Plan | None:
     task = view.store.tasks.get(view.node)
     if task is None:
         return None
-    # `refusal` is the reason for refusing the task, or empty if it is done. `task.of` is the agent
-    # process to be replaced, so a different one has already restarted.
     if task.kind != "restart-agent":
-        refusal = f"{view.node} is not changed: {HELD}"
-    elif task.of != view.agent:
-        refusal = ""
-    elif restart_error := view.why_failed.get(RestartAgent.__name__):
-        refusal = f"{view.node} would not start again: {restart_error}"
-    else:
-        return act(RestartAgent(reason="a restart of the agent was requested"))
-    return act(
-        EndTask(
-            node=view.node,
-            mod=view.store.task_mods[view.node],
-            request_id=task.request_id,
-            is_done=not refusal,
-            reason=refusal or "the agent has restarted",
-        )
-    )
+        return end_task(view, task, is_done=False, reason=f"{view.node} is not changed: {HELD}")
+    if task.of == view.agent:
+        return restart_agent(view, task)
+    return end_task(view, task, is_done=True, reason="the agent has restarted")
 
 
 def plan_reuse(view: View) -> Plan | None:

@@ -44,7 +44,9 @@ from primacy.replication.records import DurabilityRecord, NodeStatus, SealNote
 from primacy.replication.upgrade import BEFORE_SWITCH
 
 ERRANT_WAIT_TTLS = 2.0
-"""How many leases a node with errant transactions defers to an equally advanced node."""
+"""How many leases a node defers to an equally advanced one if it has errant transactions, wrong
+data or fewer failover slots.
+"""
 
 SUSPECT_WEIGHT = -1_000_000
 """Ranks a node whose data is wrong below every equally advanced node."""
@@ -125,15 +127,19 @@ def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch
 
 
 def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Verdict) -> Plan:
-    """Re-elect the previous primary, which has every write, unless a replica claims first."""
+    """Re-elect the previous primary, which has every write, unless a replica claims first.
+
+    It defers to the replicas for a time. It then seals and compares its log with theirs, in case it
+    has come back with older files. If a member has restarted, it seals at once, because the members
+    wait for that seal (`plan_former.plan_deference`).
+    """
     candidates, timeout_s = _who_may_go_first(view, policy, record)
     timeout_s += _back_off_s(view, policy)  # Or a broken node could win every race at its end.
     left_s = timeout_s - view.store.vacant_for_s
     epoch = Epoch(view.store.epoch + 1)
-    # A primary that stopped only for an upgrade neither lets others go first nor compares logs.
-    is_sound = _has_left_for_upgrade(view, record)
-    is_deferring = bool(candidates) and left_s > 0 and not is_sound
-    is_compared = view.store.tracks_damage and len(policy.data_nodes) > 1 and not is_sound
+    is_after_upgrade = _has_left_for_upgrade(view, record)
+    is_deferring = bool(candidates) and left_s > 0 and not is_after_upgrade
+    is_compared = view.store.tracks_damage and len(policy.data_nodes) > 1 and not is_after_upgrade
     if is_compared and (not is_deferring or plan_former.is_doubtful(view, record)):
         own = plan_former.current_seal(view, view.node)
         if own is None:
@@ -388,30 +394,32 @@ def _judge_by_seals(
     if record.acks > 0:
         kept = {member.node for member in record.members} - set(accepted)
         # Use the seals of members that are not given up, and of nodes that could lead. An older
-        # copy's seal is left out, since that node may have acknowledged more than it has now.
+        # copy's seal is left out unless its loss is accepted, since that node may have
+        # acknowledged more than it has now.
         seals = [note for note in notes if note.node in kept or note in candidates]
         seals = [it for it in seals if it.node in accepted or not seal_shortfall(view.store, it)]
         return judge_sealed(record, own, seals, priority=weights, accepted_loss=accepted)
-    is_lossy = _may_lose(policy, record)
-    if is_lossy and not record.is_lossy and record.primary.node not in accepted:
+    former = record.primary.node
+    if former in accepted:
+        return judge_lossy(own, candidates, priority=weights)
+    if not _may_lose(policy, record):
+        return Verdict(
+            is_allowed=False,
+            reason=f"epoch {record.epoch} was degraded to no acknowledgements: only {former} is"
+            " certain to have every write. Bring it back, or accept the loss with `primacy failover"
+            f" --accept-loss {former}`",
+        )
+    if not record.is_lossy:
         why = f"epoch {record.epoch} was degraded, and degrade_failover = lossy"
         return judge_lossy(own, candidates, priority=weights, why=why)
-    if is_lossy and record.primary.node not in accepted and _was_away(view, policy, own):
-        former = record.primary.node
+    if _was_away(view, policy, own):
         return Verdict(
             is_allowed=False,
             reason=f"{own.node} is not known to have followed {former} until that failed, and may"
             f" lack many writes. Bring {former} back, or accept the loss with `primacy failover"
             f" --accept-loss {former}`",
         )
-    if is_lossy or record.primary.node in accepted:
-        return judge_lossy(own, candidates, priority=weights)
-    return Verdict(
-        is_allowed=False,
-        reason=f"epoch {record.epoch} was degraded to no acknowledgements: only "
-        f"{record.primary.node} is certain to have every write. Bring it back, or accept "
-        f"the loss with `primacy failover --accept-loss {record.primary.node}`",
-    )
+    return judge_lossy(own, candidates, priority=weights)
 
 
 def _was_away(view: View, policy: Policy, own: SealNote) -> bool:
