@@ -61,12 +61,20 @@ class Remembered:
     row: Branch | None = None
     """The newest epoch row that was seen in the tables."""
     is_written_on: bool = False
-    """Whether errant transactions were seen on the server."""
+    """Whether a client has written on this replica: the running server showed errant writes."""
 
     def holds(self, branch: Branch) -> bool:
         """Return whether the branch's row is known to be in the data, even if not in the log."""
         is_in_base = branch.epoch <= self.base.epoch and branch.first_sequence <= self.base.sequence
         return is_in_base or branch == self.row
+
+
+@dataclass(frozen=True, slots=True)
+class _Divergence:
+    """The first sequence that the cluster does not share, and the epoch to report for it."""
+
+    epoch: Epoch
+    sequence: int
 
 
 def branch_of(row: EpochRow) -> Branch:
@@ -108,17 +116,20 @@ async def save_diverged(
         return Diverged()
 
     shared_branches, reading = await _find_shared(settings, reached_branches, last_file, known)
+    # Step 2: the first later branch that the log reaches without having its row, or None.
     missed_branch = parting(reached_branches, shared_branches, end)
     errant_start = await _find_errant_start(settings, shared_branches, last_file, known)
     nothing_diverged = Diverged(is_certain=reading.is_whole and last_file.is_whole)
-    candidates = [each for each in (errant_start, missed_branch) if each is not None]
+    candidates = [] if errant_start is None else [errant_start]
+    if missed_branch is not None:
+        candidates.append(_Divergence(missed_branch.epoch, missed_branch.first_sequence))
     if not candidates:
         return nothing_diverged
 
-    divergence = min(candidates, key=lambda each: each.first_sequence)
+    divergence = min(candidates, key=lambda each: each.sequence)
     if errant_start is not None:  # The rows that were read so far may begin after it.
-        reading = await read_from(settings, divergence.first_sequence)
-    tail = [each for each in reading.changes if each.gtid.sequence >= divergence.first_sequence]
+        reading = await read_from(settings, divergence.sequence)
+    tail = [each for each in reading.changes if each.gtid.sequence >= divergence.sequence]
     if not tail:
         return nothing_diverged
 
@@ -147,13 +158,20 @@ async def _find_errant_start(
     shared_branches: Sequence[Branch],
     last_file: Reading,
     known: Remembered,
-) -> Branch | None:
+) -> _Divergence | None:
     """Return where errant writes made the log diverge within its newest shared epoch, or None.
 
     That point follows the last shared transaction. The first errant write can have a higher
-    sequence if another was being applied at the time. Errant writes are normally at the end of the
-    log, because none from the primary can follow them. If `gtid_strict_mode` was switched off they
-    may not be, and the whole epoch is read.
+    sequence if another was being applied at the time.
+
+    Errant writes are normally at the end of the log, because none from the primary can follow them.
+    The newest file is then enough if it shows where they begin. Otherwise the whole epoch is read.
+    With P for a transaction of the primary and E for an errant one, the newest file may be:
+
+        P P E E    They begin in this file.
+        E E E E    They may begin in an earlier file.
+        P E P P    `gtid_strict_mode` was switched off, so there may be others anywhere.
+        P P P P    There are none, unless `known.is_written_on` says that an earlier file has some.
     """
     if not shared_branches:
         return None
@@ -166,16 +184,15 @@ async def _find_errant_start(
     gtids = last_file.transactions
     if not errant_among(gtids) and not known.is_written_on:
         return None
-    # The newest file begins with an errant write, or does not end with one.
-    may_begin_in_earlier_file = errant_among(gtids[:1]) or not errant_among(gtids[-1:])
-    if may_begin_in_earlier_file:
+    begins_with_errant, ends_with_errant = errant_among(gtids[:1]), errant_among(gtids[-1:])
+    if begins_with_errant or not ends_with_errant:
         gtids = (await read_from(settings, branch.first_sequence, has_rows=False)).transactions
     errant_writes = errant_among(gtids)
     if not errant_writes:
         return None
     first_errant = errant_writes[0].sequence
     shared_sequences = [each.sequence for each in gtids if each.sequence < first_errant]
-    return replace(branch, first_sequence=max(shared_sequences, default=first_errant - 1) + 1)
+    return _Divergence(branch.epoch, max(shared_sequences, default=first_errant - 1) + 1)
 
 
 async def read_from(
@@ -184,16 +201,17 @@ async def read_from(
     """Read the binary log from `first_sequence` on."""
     program = settings.installed.binlog
     files = await files_from(program, binary_logs(settings.layout.data), first_sequence)
-    start = before(first_sequence)
+    start = before(first_sequence)  # For sequence 1 this is "", which reads the files whole.
     reading = await read_logs(program, files, start=start, has_rows=has_rows)
     if reading.changes or not start:
         return reading
-    return await read_logs(program, files, has_rows=has_rows)  # The log begins after `start`.
+    # The log begins after `start`, as a clone's can, so read all that there is.
+    return await read_logs(program, files, has_rows=has_rows)
 
 
 async def _save(
     settings: MariaDbSettings,
-    divergence: Branch,
+    divergence: _Divergence,
     tail: list[Change],
     reading: Reading,
     *,
@@ -206,11 +224,11 @@ async def _save(
     folder = settings.layout.diverged / ident
     await to_its_end(make_private, folder)
     files = binary_logs(settings.layout.data)
-    log_begins_later = reading.changes[0].gtid.sequence > divergence.first_sequence
+    log_begins_later = reading.changes[0].gtid.sequence > divergence.sequence
     saved_log = await save_logs(
         settings.installed.binlog,
-        await files_from(settings.installed.binlog, files, divergence.first_sequence),
-        start="" if log_begins_later else before(divergence.first_sequence),
+        await files_from(settings.installed.binlog, files, divergence.sequence),
+        start="" if log_begins_later else before(divergence.sequence),  # "" saves the files whole.
         replayable=folder / SQL_NAME,
         readable=folder / READABLE_NAME,
     )
@@ -219,14 +237,14 @@ async def _save(
         ident=ident,
         epoch=divergence.epoch,
         count=len(lost_writes),
-        # `is_own` means a change of primacy's own rows only, such as a heartbeat.
+        # "Own" means primacy's and not this node's: they change only rows such as the heartbeat.
         own_count=sum(1 for each in lost_writes if each.is_own),
         first=str(tail[0].gtid),
         last=str(last),
         tables=tuple(sorted({table for each in tail if not each.is_own for table in each.tables})),
         path=str(folder / SQL_NAME),
         is_certain=saved_log.is_whole,
-        parts_at=divergence.first_sequence,
+        parts_at=divergence.sequence,
         # Why the tail cannot be undone row by row, if it cannot.
         obstacle=obstacle(tail, saved_log),
     )

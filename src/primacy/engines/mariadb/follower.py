@@ -5,8 +5,10 @@ transactions. But each epoch has one writer, whose first write is its *epoch row
 therefore diverge exactly where their epoch rows differ, or where one continues past the start of
 the other's next epoch.
 
-The *receiver* and the *applier* are the server's I/O and SQL threads. The *acknowledgement relay*,
-or just the relay, is a local proxy that syncs the relay log before it passes an acknowledgement on.
+A *peer* is any other data node. The *upstream* is the peer from which this node gets the log: the
+primary, or another replica. The *receiver* and the *applier* are the server's I/O and SQL threads.
+The *acknowledgement relay*, or just the relay, is a local proxy that syncs the relay log before it
+passes an acknowledgement on.
 
 1. Check that this server accepts no writes, has no waiting commit and has no errant transaction.
 2. Stop the receiver and apply the relay log, which step 5 discards.
@@ -17,9 +19,13 @@ or just the relay, is a local proxy that syncs the relay log before it passes an
    earlier release has started has no relay until it restarts.
 5. Point the server to its upstream, and start both threads.
 
-The primary's server hangs if a replica reconnects while its old connection is still open and
-silent, until any acknowledging connection receives something or closes. Its error log then ends
-with `Stop semi-sync binlog_dump`.
+The replication password has two *versions* (`accounts.py`). Each server changes to the newer one
+when its own agent learns of feature level 5, so `history_of` tries both and remembers which worked.
+
+Restarting the receiver, in `_point` or `_switch_acknowledging`, can meet a fault of the server that
+this module does not handle. If the old connection is still open and silent, the primary hangs until
+any acknowledging connection receives something or closes. Its error log then ends with
+`Stop semi-sync binlog_dump`.
 """
 
 import asyncio
@@ -110,10 +116,11 @@ class Attached:
     """The primary's history. Empty if the node was already following it."""
 
     def still_published(self, published: Position) -> Position:
-        """Limit the position that this node has published to the primary's history.
+        """Return how much of the position that this node has published still binds it.
 
-        What lies beyond the end of its epoch on the primary is no longer needed. The node must have
-        reached the returned position again before it may seal.
+        The node may not seal while its log ends before that position. But it can never get back
+        what the primary's history lacks, so that part is dropped. If the node has published
+        sequence 30 of epoch 5, and epoch 7 begins at 28 on the primary, then 27 remains.
         """
         later_starts = [row.sequence for row in self.theirs.epochs if row.epoch > published.epoch]
         if not later_starts:  # The primary may just not have applied the rest yet.
@@ -162,12 +169,19 @@ class Follower:
         """The replica that could not serve as the upstream in the last `attach`."""
 
     def upstream_node(self, upstream: Upstream | None) -> NodeId | None:
-        """Return the node at the upstream's address, or the one that could not be followed."""
+        """Return the node to report as the upstream. The cases are tested in this order:
+
+        1. The last `attach` found that this log has diverged: the primary that it was to follow.
+        2. The last `attach` could not use a replica as the upstream: that replica.
+        3. The server has no upstream, or its receiver is due to return to the relay: None, so that
+           the agent attaches it again.
+        4. Otherwise: the peer to which the receiver connects, or None if that is no peer's address.
+        """
         if self.refusal is not None:
             return self.refusal.primary
-        if upstream is None or self.unserved_by is not None:
+        if self.unserved_by is not None:
             return self.unserved_by
-        if self.relay_watch.is_return_due:  # The agent then attaches this node again.
+        if upstream is None or self.relay_watch.is_return_due:
             return None
         destination = self._relay.destination(upstream)
         return next((node for node, it in self._settings.peers.items() if it == destination), None)
@@ -177,28 +191,23 @@ class Follower:
     ) -> Attached:
         """Follow `primary`, directly or through the replica `via`, with both threads started.
 
-        If the node already follows that upstream, only its acknowledgements are switched. Raises
-        `Conflict` if the server is still a primary or has diverged, and `Unavailable` if the
+        `acknowledge` says whether the receiver is to acknowledge commits. If the node already
+        follows that upstream, only this is switched, unless the receiver has bypassed the relay and
+        is due to return to it. That takes all the steps of the introduction.
+
+        Raises `Conflict` if the server is still a primary or has diverged, and `Unavailable` if the
         upstream does not answer or is not ready for this node yet.
         """
         self.refusal = None
         self.unserved_by = None
         self.primary = primary
         source = via or primary
-        # This is true if the receiver bypasses the relay, and is now to connect through it again.
-        is_returning = self.relay_watch.begin_attaching()
+        must_return_to_relay = self.relay_watch.begin_attaching()
         await self._server.wait_for_receiver_start()
         status = await self._server.status()
         upstream = status.upstream
-        is_attached = (
-            upstream is not None
-            and self.upstream_node(upstream) == source
-            and not upstream.is_io_stopped
-            and not upstream.is_sql_stopped
-            and not upstream.is_denied
-            and not upstream.partial_xa
-        )
-        if is_attached and not is_returning:
+        was_following = self._is_following(upstream, source)
+        if was_following and not must_return_to_relay:
             # Both the running receiver and the setting for its next connection must be as wanted.
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:
                 if acknowledge and not self._relay.serves(upstream):
@@ -217,9 +226,20 @@ class Follower:
         if source != primary:
             await self._wait_for_upstream_replica(source, status)
         await self._point(source, status, acknowledge=acknowledge)
-        if is_attached and acknowledge:
+        if was_following and acknowledge:  # A commit may have waited while it changed its route.
             await self._acknowledge_received(source, status)
         return Attached(status.position_of(status.received_sequence), primary_history)
+
+    def _is_following(self, upstream: Upstream | None, source: NodeId) -> bool:
+        """Whether both threads run for `source`, without a fault that only attaching cures."""
+        return (
+            upstream is not None
+            and self.upstream_node(upstream) == source
+            and not upstream.is_io_stopped
+            and not upstream.is_sql_stopped
+            and not upstream.is_denied  # It needs the other version of the password.
+            and not upstream.partial_xa  # MySQL's applier has failed at half an XA transaction.
+        )
 
     async def _catch_up(self, primary: NodeId) -> None:
         """Receive the backlog before the receiver slows down to a sync for each event."""
@@ -277,7 +297,8 @@ class Follower:
     async def _wait_for_admission(self, primary: NodeId, deadline_s: float) -> None:
         """Wait until a login works, because the primary may have locked this node's account.
 
-        A former member of the sync set stays locked out until it reports no error.
+        The primary locks out a node that leaves the sync set. Its agent unlocks the account only
+        once this node's published status shows no replication error (`plan_sync_set.py`).
         """
         while True:
             try:
@@ -289,16 +310,15 @@ class Follower:
             else:
                 return
 
-    async def history_of(self, primary: NodeId) -> History:
+    async def history_of(self, peer: NodeId) -> History:
         """Query a peer's history. Raises `Unavailable` if its server does not answer."""
         try:
-            return await self._history_of(primary, self._version_for(primary))
+            return await self._history_of(peer, self._version_for(peer))
         except Rejected as error:
             if server_code(error) != ACCESS_DENIED:
                 raise
-        # Each server renews its passwords when its own agent learns of the feature level.
-        (other,) = {*PASSWORD_VERSIONS} - {self._version_for(primary)}
-        return await self._history_of(primary, other)
+        (other,) = {*PASSWORD_VERSIONS} - {self._version_for(peer)}
+        return await self._history_of(peer, other)
 
     def _version_for(self, peer: NodeId) -> int:
         """Return the version of the replication password to try first with `peer`."""
@@ -308,25 +328,28 @@ class Follower:
         account = replication_account(self._settings.node)
         return login(self._settings.cluster_secret, account, version)
 
-    async def _history_of(self, primary: NodeId, version: int) -> History:
-        peer_history = await self._query_peer(primary, version, "history", self._read_history)
-        self._accepted_versions[primary] = version
+    async def _history_of(self, peer: NodeId, version: int) -> History:
+        peer_history = await self._query_peer(peer, version, "history", self._read_history)
+        self._accepted_versions[peer] = version
         return peer_history
 
     async def _query_peer(
         self,
-        primary: NodeId,
+        peer: NodeId,
         version: int,
         purpose: str,
         query: Query[T],
-        via: Address | None = None,
+        relay: Address | None = None,
     ) -> T:
-        """Run `query` on a new connection to a peer, under this node's replication account."""
+        """Run `query` on a new connection to a peer, under this node's replication account.
+
+        The connection goes through the address `relay`, if one is given.
+        """
         timing = self._settings.timing
         tls = self._settings.network.client_tls
-        address = via or self._settings.peer(primary)
+        address = relay or self._settings.peer(peer)
         session = Session(
-            f"{purpose} of {primary}",
+            f"{purpose} of {peer}",
             Target(
                 login=self._login(version),
                 where=address,
@@ -335,7 +358,7 @@ class Follower:
                 tls=tls and msgspec.structs.replace(tls, server_name=address.host),
             ),
         )
-        host = self._settings.peer(primary).host
+        host = self._settings.peer(peer).host
         other_hosts = {each.host for each in self._settings.peers.values()} - {host}
 
         def query_if_right_host(connection: Connection) -> T:
@@ -411,9 +434,9 @@ class Follower:
             return address
         return relay
 
-    async def _log_in(self, peer: NodeId, via: Address | None) -> None:
-        """Raise unless a login to `peer` works. `bool` serves as a query that does nothing."""
-        await self._query_peer(peer, self._version_for(peer), "relay", bool, via=via)
+    async def _log_in(self, peer: NodeId, relay: Address | None) -> None:
+        """Raise unless a login to `peer` works, through `relay` if one is given."""
+        await self._query_peer(peer, self._version_for(peer), "relay", lambda _: None, relay)
 
     def _connection_clauses(self, upstream: NodeId, address: Address) -> str:
         prefix = self._settings.dialect.source.upper()
@@ -442,14 +465,14 @@ class Follower:
             raise Conflict(reason, hint="The node will be rewound or cloned.")
 
     async def _point(
-        self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
+        self, upstream: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
         """Point the server to its upstream, and start both threads.
 
         With a GTID in `until`, they stop once they have reached it.
         """
         has_logged_more = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
-        address = await self._route_to(primary)
+        address = await self._route_to(upstream)
         # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
         statements += ensuring_table(self._settings)
@@ -463,7 +486,7 @@ class Follower:
             *(f"SET GLOBAL replicate_{each} = ''" for each in _FILTERS),
             "SET GLOBAL read_only = 1",
             *self._acknowledging(address, is_on=acknowledge),
-            f"CHANGE MASTER TO {self._connection_clauses(primary, address)},"
+            f"CHANGE MASTER TO {self._connection_clauses(upstream, address)},"
             " MASTER_USE_GTID = slave_pos,"
             " IGNORE_SERVER_IDS = (), DO_DOMAIN_IDS = (), IGNORE_DOMAIN_IDS = ()",
         ]

@@ -5,7 +5,12 @@ same call renews what a successor will need: the records of scheduled events and
 
 If the update fails, or the tables do not have the expected rows, the database is inspected
 (`table_repair.py`). No heartbeat is written while it is damaged. `history` is the list of epoch
-rows as the agent knows them, and a *site* is a cluster that is linked to others (`sites/`).
+rows as the agent knows them.
+
+A *site* is a cluster that is linked to others (`sites/identity.py`). Its links upset the server's
+counter for the GTIDs of the agent's writes. `begin_own_writes` therefore turns logging off there,
+and only the heartbeat is logged, under a number that `write_numbered` gives it. A site has one data
+node, so no replica misses an unlogged repair, and no successor needs a record of the sequences.
 """
 
 from contextlib import suppress
@@ -71,7 +76,10 @@ class Heartbeat:
         """Once writes are disabled, record the sequences, so that the successor skips no value."""
 
         def query(connection: Connection) -> None:
-            if is_mariadb(connection) and not self._damage and not begin_own_writes(connection):
+            if not is_mariadb(connection) or self._damage:
+                return
+            is_site = begin_own_writes(connection)
+            if not is_site:
                 self.sequences.record(connection, is_final=True)
 
         with suppress(Conflict, Rejected, ValueError):  # The table is damaged.
@@ -101,7 +109,6 @@ class Heartbeat:
     def _update(self, connection: Connection, history: tuple[EpochRow, ...]) -> bool:
         """Write the heartbeat. Return whether the tables had the expected rows."""
         # This selects the row format, in which a diverged heartbeat can be recognised in the log.
-        # It returns whether the cluster is a site.
         is_site = begin_own_writes(connection)
         if history and read_epochs(connection) != history:
             return False
@@ -109,11 +116,12 @@ class Heartbeat:
             write_numbered(connection, BEAT)
         elif not changed_count(connection, BEAT):
             return False
-        # A record of events that has just vanished is not recreated at once, because a dump is
-        # probably loading it.
+        # If the last heartbeat saw a record of events and it is gone now, a dump is probably
+        # loading it. Creating it is then left to the next heartbeat.
         self._has_event_record = record_events(connection, may_create=not self._has_event_record)
         if is_mariadb(connection) and not is_site:
             self.sequences.record(connection)
+            # MariaDB does not wait for replicas after a schema change that fills its log file.
             rotate_log_early(connection)
         return True
 
@@ -125,7 +133,8 @@ class Heartbeat:
             self._damage = damage
             self._damaged_since_s = now_s
         elif damage and now_s - self._damaged_since_s >= RESTORED_AFTER_S:
-            restore_tables(connection, damage, history, is_logged=not begin_own_writes(connection))
+            is_site = begin_own_writes(connection)
+            restore_tables(connection, damage, history, is_logged=not is_site)
             self._damage = {}
             self._unreported_repair = damage
 

@@ -9,7 +9,9 @@ and ends waits for locks that hold up replication (`blockers.py`). It also colle
 
 A replica's *receiver* (the I/O thread) writes the relay log, and its *applier* (the SQL thread)
 runs it. `status.upstream` is its replication channel, or None. `server.changing` is the lock under
-which that channel is changed.
+which that channel is changed. The *acknowledgement relay* is a local proxy through which a receiver
+normally connects. It syncs the relay log before each acknowledgement, so only a receiver that
+connects directly needs the variable `sync_relay_log`.
 """
 
 import asyncio
@@ -57,18 +59,19 @@ class Upkeep:
         self._unacknowledged = UnacknowledgedCommits(settings, notices)
         self._required: Mapping[str, str] = {}
         self._safeguards: object = ""
-        """Their last reading, which stands while a round of repairs uses the connection."""
+        """The last result of `safeguards`, which stands while repairs use the connection."""
         self._ran_s = self._replica_ran_s = float("-inf")
-        # The default, `bool`, always returns False.
-        self.is_overruling: Callable[[], bool] = bool
-        """Whether the agent itself has relaxed the applier's mode. The engine sets this."""
+        self.is_overruling: Callable[[], bool] = lambda: False
+        """Whether the agent has told the applier to pass over rows that do not match, because their
+        primary's data was wrong (`overruling.py`). The engine sets this."""
         self.is_relayed: Callable[[Upstream], bool] = lambda _: False
         """Whether a receiver uses the acknowledgement relay. The engine sets this too."""
         self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
-        self._xa_check = (-1, 0.0)
-        """The applied sequence, and when to look for an XA transaction that blocks the next."""
+        self._last_applied = -1
+        self._xa_check_due_s = 0.0
+        """When to look for a blocking XA transaction, unless the applier passes `_last_applied`."""
         self._search: asyncio.Task[None] | None = None
         self.findings: list[Finding] = []
 
@@ -112,7 +115,7 @@ class Upkeep:
         self.accounts.reset()
         self.audit.reset()
         self._stalled = None
-        self._xa_check = (-1, 0.0)
+        self._last_applied, self._xa_check_due_s = -1, 0.0
         self._required = {}
         self.findings = []
 
@@ -156,16 +159,22 @@ class Upkeep:
         upstream = status.upstream
         if upstream is None or upstream.is_io_stopped or not is_own_account(upstream.user):
             return
-        has_other_delay = upstream.delay_s != self._settings.delay_s
-        is_due = has_other_delay or now_s - self._replica_ran_s >= REPLICA_EVERY_S
+        is_delay_wrong = upstream.delay_s != self._settings.delay_s
+        is_due = is_delay_wrong or now_s - self._replica_ran_s >= REPLICA_EVERY_S
         if is_due and not self._server.changing.locked():
             self._replica_ran_s = now_s
             with suppress(PrimacyError):
                 async with self._server.changing:
-                    await self._repair_replica(upstream, has_other_delay=has_other_delay)
+                    await self._repair_replica(upstream, is_delay_wrong=is_delay_wrong)
 
     async def safeguards(self) -> object:
-        """Read the watched variables, and on a primary the state of its acknowledgements."""
+        """Return a value that changes whenever a setting that protects commits does.
+
+        An idle agent makes few health checks. It compares this cheap reading in between, and makes
+        one as soon as it differs. The reading has `read_only`, the switches of semi-synchronous
+        replication for a replica (`ack_switch`) and a primary (`wait_switch`), the variables of
+        `drift.py`, and on a primary the state of its acknowledgements.
+        """
         dialect = self._settings.dialect
         names = ["read_only", dialect.ack_switch, dialect.wait_switch, *self._required]
         if dialect.engine == "mysql":
@@ -193,11 +202,12 @@ class Upkeep:
         The applier may also be working off its relay log for a change of primary.
         """
         now_s = self._clock.now_s()
-        if status.applied_sequence != self._xa_check[0] or not status.is_read_only:
-            self._xa_check = status.applied_sequence, now_s + XA_WAIT_S
-        if now_s < self._xa_check[1]:
+        if status.applied_sequence != self._last_applied or not status.is_read_only:
+            self._last_applied = status.applied_sequence
+            self._xa_check_due_s = now_s + XA_WAIT_S
+        if now_s < self._xa_check_due_s:
             return
-        self._xa_check = status.applied_sequence, now_s + REPLICA_EVERY_S
+        self._xa_check_due_s = now_s + REPLICA_EVERY_S
         if await self._session.run(end_wait_for_prepared, within_s=self._settings.timing.health_s):
             self._notices.add_event(
                 "xa-wait-ended",
@@ -210,7 +220,7 @@ class Upkeep:
     def _repair_drift(self, connection: Connection) -> list[str]:
         self._required = self._required or required_variables(connection, self._settings)
         required = self._required
-        if self.is_overruling():
+        if self.is_overruling():  # The agent itself has set `slave_exec_mode` to IDEMPOTENT.
             required = {name: it for name, it in required.items() if "exec_mode" not in name}
 
         def receives_directly() -> bool:
@@ -220,7 +230,7 @@ class Upkeep:
         ack_switch = self._settings.dialect.ack_switch
         return repair_drift(connection, required, ack_switch, receives_directly)
 
-    async def _repair_replica(self, upstream: Upstream, *, has_other_delay: bool) -> None:
+    async def _repair_replica(self, upstream: Upstream, *, is_delay_wrong: bool) -> None:
         """Restore the configured delay, retry a stopped applier, and turn scheduled events off.
 
         The receiver must be running, or starting the applier would discard the relay log.
@@ -231,10 +241,10 @@ class Upkeep:
             current = self._server.read_upstream(connection)
             if current is None or current.is_io_stopped:
                 return False
-            for statement in dialect.set_delay if has_other_delay else ():
+            for statement in dialect.set_delay if is_delay_wrong else ():
                 rows(connection, statement.format(self._settings.delay_s))
             # These errors, such as a deadlock or a full disk, are not caused by the data.
-            if current.sql_error_code in NOT_IN_THE_DATA and not has_other_delay:
+            if current.sql_error_code in NOT_IN_THE_DATA and not is_delay_wrong:
                 rows(connection, "START REPLICA SQL_THREAD")
             runs_events = value(connection, "SELECT @@global.event_scheduler") == "ON"
             if runs_events:
@@ -248,7 +258,7 @@ class Upkeep:
                 "event_scheduler was switched on, which could write to this replica; it is off",
                 remedy=f"Set it in [{dialect.engine}.settings]. Events then run on the primary.",
             )
-        if has_other_delay and not self._settings.delay_s:
+        if is_delay_wrong and not self._settings.delay_s:
             self._notices.add_event(
                 "setting-repaired",
                 f"replication was delayed by {upstream.delay_s} s, which would delay a failover;"

@@ -237,7 +237,7 @@ class MySqlFollower(Follower):
         return f" USER = '{account.user}' PASSWORD = '{account.password}'"
 
     async def _point(
-        self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
+        self, upstream: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
         """Point the server to its upstream, and start both threads.
 
@@ -251,7 +251,7 @@ class MySqlFollower(Follower):
         if status.upstream is None:
             # A crash during an earlier reset can have left a position in a deleted relay log.
             await self._server.execute("RESET REPLICA ALL FOR CHANNEL ''")
-        address = await self._route_to(primary)
+        address = await self._route_to(upstream)
         await self._server.execute(
             "SET GLOBAL rpl_semi_sync_source_enabled = 0",  # It would block the applier.
             f"SET GLOBAL binlog_format = {replica_format(settings)}",
@@ -259,10 +259,10 @@ class MySqlFollower(Follower):
             *self._acknowledging(address, is_on=acknowledge),
             f"CHANGE REPLICATION FILTER {_NO_FILTERS},"
             f" REPLICATE_IGNORE_TABLE = ({', '.join(settings.dialect.local_tables)})",
-            f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary, address)},"
+            f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(upstream, address)},"
             " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
         )
-        await self._server.start_receiver(f"START REPLICA{self._start_options(primary)}")
+        await self._server.start_receiver(f"START REPLICA{self._start_options(upstream)}")
 
 
 def _wait_for_backup_lock(connection: Connection) -> None:

@@ -16,6 +16,8 @@ NAMES = """
 SELECT oid::regclass::text FROM pg_class
 WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
 """
+"""All unlogged tables and sequences, even empty or disposable ones, for backups and restores."""
+
 RELATIONS = f"""
 SELECT c.oid, relname, c.oid::regclass::text AS name, CASE
   WHEN pg_is_in_recovery() THEN 'empty'
@@ -36,8 +38,15 @@ OFFSET 0
 """
 """The unlogged relations that are not disposable, without the sequences of unlogged tables.
 
-The contents are `unknown` if a table has pages, whose rows may all be dead. The OFFSET keeps an
-outer condition from being evaluated for other relations.
+The cases for `contents` are, in order:
+
+- `empty` in recovery: a standby has no unlogged data that it could lose.
+- `filled` for a sequence, whose size says nothing about its use.
+- `filled` under an exclusive lock, for which `pg_relation_size` would wait. This assumes the worst.
+- `empty` without pages, and `filled` if the table is too large to read.
+- `unknown` otherwise: the table has pages, but their rows may all be dead.
+
+The OFFSET keeps an outer condition from being evaluated for other relations.
 """
 
 
@@ -49,16 +58,23 @@ HAVING 1 / coalesce(bool_and(pg_has_role(
   CASE WHEN owner = 'pg_database_owner'::regrole THEN datdba ELSE owner END, current_user, 'MEMBER'
 )), false)::int = 0
 """
-"""Divides by zero unless the owners of a table and its schema have this session's rights anyway."""
+"""Fails unless the owners of a table and its schema have this session's rights anyway.
+
+Plain SQL cannot raise an error, so this divides by the test's result. If that is false, `1 / 0`
+aborts the transaction before the table is read. If it is true, `1 / 1 = 0` returns no row.
+"""
 
 
 def has_rows(oid: int, name: str, *, is_superuser: bool) -> list[str]:
     """Return statements for one transaction, of which only the last returns a row: a boolean.
 
     `name` is as `RELATIONS` has quoted it. Planning a query can run functions of the table's owner,
-    such as those in an index, so a superuser counts the rows that COPY reads instead. Rows
-    that the same session has read a moment ago may count as well. For other roles, the statements
-    fail if such a function would gain rights.
+    such as those in an index. For an ordinary role, the statements fail if such a function would
+    gain rights.
+
+    A superuser plans no query, and counts the rows that COPY reads instead. That counter also has
+    the session's earlier reads until the server flushes its statistics. A table that has just been
+    emptied can therefore still seem to have rows, which is the safe error.
     """
     if not is_superuser:
         return [

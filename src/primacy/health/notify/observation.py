@@ -24,7 +24,7 @@ from primacy.health.doctor.results import HOUR_S
 from primacy.health.notify.rendering import MESSAGE_BYTES_MAX, REMEDY_BYTES_MAX, clipped
 from primacy.model import Finding, NodeId
 from primacy.operations.evidence import Evidence
-from primacy.operations.membership.change import JOB_GROUP, JOB_KIND
+from primacy.operations.membership import change as membership
 from primacy.operations.notify_records import Kind, Subject
 from primacy.operations.upgrade.update_plan import UPDATE_GROUP
 from primacy.replication.records import Decision
@@ -37,8 +37,8 @@ TOPIC_WORDS = 5
 """A subject's topic is the first words of its message, without figures and node names."""
 EPOCHS_MAX = 20
 
-# Matches a double quote at the end of the message, or before `; the rows of` or `; the definition
-# of`.
+# Matches the closing quote of each statement in a comparison's message, such as:
+#   the rows of a.t differ after "ALTER TABLE t ADD c int"; the rows of a.u differ after "DO f()"
 _BETWEEN_DIFFERENCES = re.compile(r'("; (?=the (?:rows|definition) of )|"$)')
 _RISKS = (
     FindingCode.STORE_FILLING,
@@ -58,7 +58,11 @@ _ORDINARY_COPIES = (
 )
 """The reasons for a clone that is planned, or that is a part of a failover."""
 _NO_REPAIR = ("", ReasonCode.PRIMARY_VANISHED, ReasonCode.SWITCHOVER_BEGUN)
-"""If the same node is primary again after these causes, it was stopped and started as a whole."""
+"""If the same node is primary again after these causes, it was stopped and started as a whole.
+
+The empty code stands for a requested change, or for an unknown cause. Only the newest change has a
+known cause, so every older restart is left out too, even if it was a repair.
+"""
 _MAY_BE_CUT_OFF = "Confirm this with `primacy status`, since the sender may itself be cut off."
 
 
@@ -77,11 +81,12 @@ class Occurrence:
     """Something that is over by the time that it is seen."""
 
     id: str
+    """The same in every round that sees it, so that it is sent only once."""
     kind: Kind
     subject: Subject
     wall_s: float
     is_silent: bool = False
-    """It was planned, or it is reported as a fault."""
+    """It is remembered but never sent, because it was a drill or is reported as a `Fault`."""
     former_id: str = ""
     """The id under which a sender of a release up to 0.5.0 knows it, if that differs."""
 
@@ -176,13 +181,13 @@ def _is_planned(subject: Subject, evidence: Evidence, activity: Activity) -> boo
     is_down = subject.node is not None and subject.node not in status.stores
     is_worked_on = subject.node in activity.nodes_with_tasks
     for job in (each for each in evidence.jobs if each.state == "running"):
-        # Nodes are being added, replaced or removed.
-        if job.kind == JOB_KIND:
+        if job.kind == membership.JOB_KIND:  # It adds, replaces or removes the nodes that it names.
             if subject.node in job.params["nodes"]:
                 return True
         elif job.group == UPDATE_GROUP:
             is_worked_on |= subject.node == job.params["node"]
-        elif job.group == JOB_GROUP:  # A restore or an upgrade involves all nodes.
+        elif job.group == membership.JOB_GROUP:
+            # The other kinds in that group are restores and upgrades, which involve all nodes.
             is_worked_on = True
     is_first_start = status.epoch == 0 and bool(evidence.config.data_nodes)
     return (is_first_start or is_worked_on) and not is_down
@@ -218,7 +223,12 @@ def _failovers(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
 
 
 def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
-    """Yield one occurrence for each restart that the nodes' vitals count."""
+    """Yield one occurrence for each restart that the nodes' vitals count.
+
+    The vitals give only the number of a process's hangs in the last hour, so the ids are made from
+    that. A count of 2 yields `KEY/0` and `KEY/1`, of which only the second is new if it was 1
+    before. Once the hangs are frequent, the finding is a problem, and is sent as a fault instead.
+    """
     wall_s = evidence.status.read_at_s
     for vitals in evidence.vitals:
         for finding in vitals.restarts:
@@ -226,7 +236,6 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
             # Releases up to 0.5.0 know the same subject without a code.
             former_subject = replace(subject, code="")
             subject = replace(subject, code=code_of(finding), item=finding.item or subject.topic)
-            # The count falls as hangs age, so each number stands for one of them.
             for number in range(count_of(finding)):
                 yield Occurrence(
                     f"{subject.key}/{number}",

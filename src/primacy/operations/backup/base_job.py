@@ -61,6 +61,7 @@ WATCH_S = 300.0
 CATCH_UP_MAX_S = 150.0
 RETRY_SHOWN_S = 10.0
 UPLOADS_KEPT = 20
+_FIRST_FORMAT = 1
 
 _CLOCK = SystemClock()
 
@@ -138,11 +139,11 @@ async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
     """
     suspects = await read_suspects(store)
     usable = candidates(config, await node_statuses(store))
-    # Prefer nodes that are not suspected, or that are the side of a dispute whose data the clients
-    # have seen (`is_origin`). Failing that, take nodes whose data is disputed but not known to be
-    # wrong, and failing that any.
-    nodes = [each for each in usable if each not in suspects or suspects[each].is_origin]
-    nodes = nodes or [each for each in usable if not suspects[each].is_wrong] or usable
+    # In a dispute, the copies that have the data which the clients have seen count as trusted.
+    trusted = [each for each in usable if each not in suspects or suspects[each].is_origin]
+    disputed = [each for each in usable if each in suspects and not suspects[each].is_wrong]
+    # If all are known to be wrong, the attempt fails in `_check_not_damaged`, which says why.
+    nodes = trusted or disputed or usable
     avoided = job.params.get("avoided", [])[::-1]
     # The sort is stable, so it only moves the avoided nodes to the end.
     nodes.sort(key=lambda each: avoided.index(each) if each in avoided else -1)
@@ -187,6 +188,13 @@ async def _attempt_backup(config: Config, store: Store, node: NodeId | None, run
     )
 
 
+def _newest_format(gate: FeatureGate) -> int:
+    """Return the newest format of a base backup that all nodes can read."""
+    if gate.allows(Level.V5):
+        return SHARING_FORMAT
+    return BASE_FORMAT if gate.allows(Level.V4) else _FIRST_FORMAT
+
+
 class _Attempt:
     def __init__(self, config: Config, store: Store, node: NodeId, run: JobRun) -> None:
         self._config = config
@@ -203,7 +211,8 @@ class _Attempt:
         archive = await own_archive(self._config, self._store, self._on_retry)
         incarnation = (await node_statuses(self._store))[self._node].incarnation
         await self._check_not_damaged()
-        upload = spawn(partial(self._upload, archive, ident, await self._catch_up_with_archive()))
+        archived_sequence = await self._catch_up_with_archive()
+        upload = spawn(partial(self._upload, archive, ident, archived_sequence))
         try:
             base = await self._confirm_log(archive, await self._wait_for_upload(upload))
             await self._check_not_damaged()
@@ -237,9 +246,11 @@ class _Attempt:
         config = self._config
         store = self._store
         state = await wait_for_state(config, store, lambda state: state.archived is not None)
-        if state.error:  # The archiver may have to restart from a later position.
-            stale_s = state.current_at_s
-            state = await wait_for_state(config, store, lambda new: new.current_at_s != stale_s)
+        if state.error:
+            # The archiver may have to restart from a later position. Wait until it completes a
+            # round, which it shows by renewing `current_at_s`.
+            last_round_s = state.current_at_s
+            state = await wait_for_state(config, store, lambda s: s.current_at_s != last_round_s)
         end = state.archived or ORIGIN
         deadline_s = _CLOCK.now_s() + CATCH_UP_MAX_S
         while not (status := (await node_statuses(store)).get(self._node)) or status.applied < end:
@@ -254,26 +265,23 @@ class _Attempt:
         config = self._config
         directory = self._config.state_dir(self._node)
         source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
-        gate, parent = FeatureGate(directory), None
-        # The format must be one that all nodes can read. In the newest, a backup can share
-        # unchanged blocks with an earlier one, its parent.
-        version = SHARING_FORMAT if gate.allows(Level.V5) else BASE_FORMAT
-        if version == SHARING_FORMAT and not self._run.job.params.get("full"):
-            parent = self._parent(archive)
+        version = _newest_format(FeatureGate(directory))
+        may_share = version == SHARING_FORMAT and not self._run.job.params.get("full")
+        parent = self._parent(archive) if may_share else None
         with scratch_directory(directory / SCRATCH) as scratch:
             upload = Upload(
                 id=backup_id,
                 node=self._node,
                 scratch=scratch,
                 archived=archived_sequence,
-                format=version if gate.allows(Level.V4) else 1,
+                format=version,
                 parent=parent,
                 progress=self._on_progress,
             )
             return upload_base(archive, source, upload, _CLOCK)
 
     def _parent(self, archive: Archive) -> Base | None:
-        """Return the earlier backup with which this one shares data, or None for a full one."""
+        """Return the earlier backup whose unchanged blocks this one shares, or None for none."""
         settings, catalog, now_s = self._config.backup, archive.catalog(), _CLOCK.wall_s()
         if settings.keeps_two_copies and is_second_copy_due(catalog, now_s, settings.every_s):
             return None
@@ -313,15 +321,18 @@ class _Attempt:
         state = await wait_for_state(
             self._config, self._store, lambda s: s.has_archived(position), RETRY_FOR_S
         )
+        # `with_parts` looks for this backup's parts, and adds the missing ones to `lost_parts`.
         catalog = await in_thread(lambda: archive.with_parts(archive.catalog(), [base]))
-        if not catalog.head.contains(position):
+        if not catalog.head.contains(position):  # The head has the newest primary's history.
             raise Conflict(f"a failover discarded {position}", hint="The backup is taken again.")
         # `marked` has the objects that a check has found damaged, which this backup may share.
         lost = catalog.lost_parts | set(filter(base.uses, catalog.marked))
         if lost or not catalog.has_log_of(base):
             what = min(lost, default="log that was written during the backup")
             raise Conflict(f"the archive lacks {what}", hint="The backup is taken again.")
-        return replace(base, time_s=max(base.time_s, state.archived_s))  # This clock may be behind.
+        # No commit in a backup may be later than its `time_s`. That came from this node's clock,
+        # which may be behind the primary's, so raise it to the time of the last archived commit.
+        return replace(base, time_s=max(base.time_s, state.archived_s))
 
 
 async def wait_for_state(

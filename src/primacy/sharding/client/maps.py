@@ -5,6 +5,12 @@ store is down.
 
 A shard's *fence* is the lowest map version that it serves. A connection whose map is too old is
 refused by the shard, and then calls `wait_for`.
+
+The *mover* is the process that moves rows between shards. For its cutover, it *closes* a shard by
+raising the fence to the next version, and only then publishes that map. If it dies in between, no
+client can use the shard. A waiting client therefore *reopens* it, by publishing the unchanged map
+under that version. This is safe even if the mover is only slow: its own swap of the map then fails,
+and it tries again.
 """
 
 import asyncio
@@ -26,7 +32,7 @@ from primacy.sharding.map.storage import read_map, reopen, watch_map
 T = TypeVar("T")
 
 REOPEN_AFTER_S = 2.0
-"""A shard that stays closed for this long has lost its mover, and a waiting client reopens it."""
+"""How long a client waits for the mover's map before it reopens a closed shard."""
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -125,7 +131,12 @@ class MapWatcher:
         return self.current
 
     def wait_for(self, version: int, timeout_s: float) -> None:
-        """Wait a while for the map to reach the version that a shard demands."""
+        """Wait for the map version that a shard demands, or else reopen the shard.
+
+        After `REOPEN_AFTER_S`, this writes that version to the store. If the write fails, it only
+        reads the map again, within `timeout_s`, so `current` may still be too old. Raises `Corrupt`
+        if the store is more than one version behind.
+        """
         with self._changed:
             if self._changed.wait_for(lambda: self.current.version >= version, REOPEN_AFTER_S):
                 return

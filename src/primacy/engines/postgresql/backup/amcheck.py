@@ -57,13 +57,21 @@ END $$;
 """
 """Defines `pg_temp.fault`, which returns a relation's damage, '' if it has none, or NULL.
 
-NULL means that it could not be checked, as with a missing library or the lock of a prepared
-transaction. So does an error with more than two lines of context, which a user's function raised.
-`exit_on_error` is off so that errors can be caught, and messages are hidden because those of a
-user's function could pass for results.
+`method` is the relation's access method, or `values`, which is this module's own:
 
-COPY plans no query, which would run such functions as the superuser. It leaves out generated
-columns, so it cannot show that a table with those is intact."""
+- `btree`: `bt_index_check` with `heapallindexed`, so that every row must have its index entry.
+- `gin`: `gin_index_check`, which exists from PostgreSQL 18.
+- `heap`: `verify_heapam(relation, on_error_stop, check_toast, skip, startblock, endblock)`. It
+  reads all blocks, up to the first fault.
+- `values`: reads every value of a table with COPY, and without amcheck. COPY plans no query, which
+  would run a user's functions as the superuser. It leaves out generated columns, so it cannot show
+  that a table with those is intact.
+
+NULL means that it could not be checked, as with a missing library or the lock of a prepared
+transaction. It is also the result if a user's function has raised the error. `context !~` tests for
+that: amcheck's own error has at most two lines of context, and such a function adds a third.
+`exit_on_error` is off so that errors can be caught, and messages are hidden because those of a
+user's function could pass for results."""
 
 _SORTS_DIFFERENTLY = """
 EXISTS (SELECT FROM pg_collation WHERE oid = ANY (indcollation::oid[])
@@ -77,6 +85,24 @@ OR 100 = ANY (indcollation::oid[]) AND EXISTS (SELECT FROM pg_database
 The OID 100 stands for the database's default collation.
 """
 
+_IS_CHECKABLE = """
+c.oid >= 16384 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'primacy'
+AND (relkind IN ('r', 'm') AND amname = 'heap'
+  OR relkind = 'i' AND indisvalid AND relnamespace <> 'pg_toast'::regnamespace
+    AND (amname = 'btree' OR amname = 'gin' AND to_regproc('pg_temp.gin_index_check') > 0))
+"""
+"""Whether a relation is a logged table, materialized view or index that amcheck supports.
+
+It must also be a user's, and the OIDs of those begin at 16384.
+"""
+
+_IS_OUTDATED = """
+fault ~ 'lacks matching index tuple' AND EXISTS (SELECT FROM pg_depend
+  WHERE (classid, objid) = ('pg_class'::regclass, oid)
+    AND refclassid::regclass::text IN ('pg_proc', 'pg_operator', 'pg_type'))
+"""
+"""Whether an index may lack a row only because a user's function now gives other values."""
+
 _CHECK = f"""
 SET lock_timeout = '1s';
 {_FUNCTIONS}
@@ -85,16 +111,10 @@ WITH results AS MATERIALIZED (
     CASE WHEN {_SORTS_DIFFERENTLY} OR {{is_left_out}} THEN NULL
     ELSE pg_temp.fault(c.oid, amname, true) END AS fault
   FROM pg_class c JOIN pg_am ON pg_am.oid = relam LEFT JOIN pg_index ON indexrelid = c.oid
-  WHERE c.oid >= 16384 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'primacy'
-    AND (relkind IN ('r', 'm') AND amname = 'heap' OR relkind = 'i' AND indisvalid
-      AND relnamespace <> 'pg_toast'::regnamespace
-      AND (amname = 'btree' OR amname = 'gin' AND to_regproc('pg_temp.gin_index_check') > 0))),
+  WHERE {_IS_CHECKABLE}),
 faults AS (
   SELECT *, CASE WHEN relkind <> 'i' THEN 'table'
-    WHEN fault ~ 'lacks matching index tuple' AND EXISTS (SELECT FROM pg_depend
-      WHERE (classid, objid) = ('pg_class'::regclass, oid)
-        AND refclassid::regclass::text IN ('pg_proc', 'pg_operator', 'pg_type'))
-    THEN 'outdated' ELSE 'index' END AS kind
+    WHEN {_IS_OUTDATED} THEN 'outdated' ELSE 'index' END AS kind
   FROM results WHERE fault <> ''),
 lines (line) AS MATERIALIZED (
 (SELECT concat_ws('_', kind, oid, relfilenode, encode(textsend(name), 'hex'),
@@ -106,11 +126,13 @@ SELECT concat_ws('_', 'counts', count(*) FILTER (WHERE fault = '' AND relkind = 
   encode(textsend(coalesce(min(name) FILTER (WHERE fault IS NULL), '')), 'hex')) FROM results)
 SELECT concat(line) AS result FROM lines
 """
-"""Checks all of the users' tables and indexes, whose OIDs begin at 16384.
+"""Checks all of the users' tables and indexes, and returns lines of two forms:
 
-It returns a line for each fault and one with the counts. An index is `outdated` if a function of
-the user's no longer gives the values that it holds. Single-user mode prints the name `result` only
-for a column that the last step computes.
+    KIND_OID_FILENODE_NAME_MESSAGE       for each fault, where KIND is table, index or outdated
+    counts_PASSED_SKIPPED_FIRSTSKIPPED   once: the intact indexes, and the unchecked relations
+
+The last SELECT only repeats `lines`, because single-user mode prints the name `result` only for a
+column that the last step computes.
 """
 
 _HAS_EXPRESSIONS = "coalesce(indexprs, indpred) IS NOT NULL"
@@ -118,8 +140,9 @@ _HAS_EXPRESSIONS = "coalesce(indexprs, indpred) IS NOT NULL"
 _LOOK_UP = f"""
 BEGIN;
 {_FUNCTIONS}
-SELECT ARRAY(SELECT pg_temp.fault(c.oid, {{}}, false)
-  FROM pg_class c JOIN pg_am ON pg_am.oid = relam WHERE c.oid = {{}} AND relfilenode = {{}})
+SELECT ARRAY(SELECT pg_temp.fault(c.oid, {{method}}, false)
+  FROM pg_class c JOIN pg_am ON pg_am.oid = relam
+  WHERE c.oid = {{oid}} AND relfilenode = {{file_node}})
 """
 """Checks one relation of the live database, in a transaction that is never committed.
 
@@ -184,6 +207,7 @@ def _text(encoded: str) -> str:
 def _fault(database: str, row: Sequence[str]) -> Fault:
     kind, oid, file_node = row[:3]
     name, reason = map(_text, row[3:])
+    # `look_up` finds the relation by this. A fourth item, "toast", marks damaged TOAST values.
     subject = (database, oid, file_node)
     where = f"{name} of database {database}"
     reindex = f"In that database, run REINDEX INDEX CONCURRENTLY {name}."
@@ -211,7 +235,7 @@ async def look_up(settings: PostgresSettings, faults: Sequence[Fault]) -> list[P
     for fault in faults:
         database, oid, file_node, *part = fault.subject
         method = "'values'" if part == ["toast"] else "amname"
-        query = _LOOK_UP.format(method, int(oid), int(file_node))
+        query = _LOOK_UP.format(method=method, oid=int(oid), file_node=int(file_node))
         with peer_pool(settings, primary, database) as sql:
             results = await sql.value(query, within_s=None)
         if not results:

@@ -10,7 +10,8 @@ row that differs from the primary's. The caller checks that exactly one row has 
 
 A *keyed* table is one WITHOUT ROWID. In `table.map`, `alias` is the column that is the rowid,
 `stored` has the generated columns, and `key` the primary key of a keyed table, all as positions.
-The `old` values of a row are its whole image before the change, or None.
+The `old` values of a row are its whole image before the change. With minimal images they are None,
+except in a keyed table, where nothing else identifies the row.
 """
 
 from collections.abc import Callable
@@ -69,10 +70,12 @@ class TableSql:
                 assert_never(row)
 
     def regardless(self, row: Row) -> tuple[str, Binding]:
-        """Like `of`, for a change that was based on wrong data.
+        """Like `of`, but the SQL applies a change regardless of whether it fits this node's rows.
 
-        Old values are not compared. A change that conflicts with a row is left out, because that
-        row exists nowhere else, while the author's data is kept.
+        This is for the records of a primary whose data has turned out to be wrong. They have been
+        acknowledged, so they are applied as far as they fit, and old values are not compared. A
+        change that conflicts with a row here is skipped: replacing the row would lose it, whereas
+        the change survives in that primary's data, which is kept when the node is cloned.
         """
         if isinstance(row, Delete):
             return self.delete, self.key(row.rowid, row.old)
@@ -85,7 +88,8 @@ class TableSql:
         """Return the parameters that identify a row: its rowid, or its key from the old values."""
         if not self.table.is_keyed:
             return (rowid,)
-        return tuple(map((old or ()).__getitem__, self.table.map.key))
+        assert old is not None  # The log always has the old values of a keyed table.
+        return tuple([old[at] for at in self.table.map.key])
 
     def _make_inserted(self) -> Callable[[Insert], Binding]:
         """Return a function that gives the parameters of `insert` for a logged row."""

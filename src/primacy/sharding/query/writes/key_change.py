@@ -10,6 +10,16 @@ The constructor derives the statements for these steps, which run in one transac
 3. Delete the rows that are *leaving*, and run the UPDATE itself for any others.
 4. Insert the leaving rows, each on the shard of its new key.
 
+Take a table `t (id, tenant, note)` on PostgreSQL, with the primary key `id` and the shard key
+`tenant`. `UPDATE t SET tenant = 7 WHERE note = 'x'` matches row 1 of tenant 3, and row 2 of tenant
+5, which is on the shard of 7 already. The statements are, in outline:
+
+    SELECT 1 FROM t WHERE note = 'x' FOR UPDATE
+    SELECT id, 7, note, tenant, id FROM t WHERE note = 'x'    -- the new values, then the old key
+    DELETE FROM t WHERE (note = 'x') AND (tenant, id) IN ((3, 1))
+    UPDATE t SET tenant = 7 WHERE note = 'x'                  -- only row 2 is left
+    INSERT INTO t (id, tenant, note) VALUES (1, 7, 'x')
+
 The WHERE clause is evaluated several times, and a row that appeared after step 2 would be deleted
 without being inserted. The steps' row counts are therefore compared, and a difference raises
 `Conflict`.
@@ -17,6 +27,7 @@ without being inserted. The steps' row counts are therefore compared, and a diff
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import NamedTuple
 
 from sqlglot import exp
 
@@ -45,6 +56,12 @@ LEAVING_ROWS_MAX = 1000
 """How many leaving rows one DELETE names, if other rows stay."""
 
 
+class _Row(NamedTuple):
+    new_values: list[Value]
+    old_key: list[Value]
+    """The shard key, and then the rest of the primary key. Empty if no row can stay."""
+
+
 class KeyChange:
     """The plan of one such UPDATE. Creating it refuses a statement that cannot be run in this way.
 
@@ -61,14 +78,14 @@ class KeyChange:
                 f"rows of {relation.name} cannot move to another shard, because {problem}",
                 "Insert the new rows and delete the old ones in one transaction.",
             )
-        # ORDER BY only keeps new keys from meeting old ones, and the old rows are deleted first.
-        # This refuses a statement with any other clause than those named.
+        # Refuse any clause but these, in sqlglot's names: "this" is the table, and "expressions"
+        # the assignments. ORDER BY can be ignored: it only keeps new keys from meeting old ones,
+        # and the old rows are deleted first.
         account_for(tree, "this", "expressions", "where", "returning", "order", "hint")
         columns = [each for each in relation.columns if not each.is_generated]
         if unknown := assigned.keys() - {context.column_key(each.name) for each in columns}:
             raise syntax_error(f"{relation.name} has no assignable column {min(unknown)}")
         quoted = [context.quote(each.name) for each in columns]
-        values = [_new_value(context, relation, each, assigned) for each in columns]
         table = names.text[slice(*source_span(target))]
         where, returning = (
             " ".join(map(names.text_of, clauses(tree, each))) for each in ("where", "returning")
@@ -78,13 +95,16 @@ class KeyChange:
         self._text = names.text
         self._relation = relation
         self._locks = key_locks(context, [relation])
-        self._identity = _identity(names, relation, assigned)
+        self._may_rows_stay = _may_rows_stay(names, relation, assigned)
+        self._key_columns = _key_columns(context, relation) if self._may_rows_stay else []
         self._where = " ".join(names.text_of(each.this) for each in clauses(tree, "where"))
         self._has_subquery = bool(subqueries(*tree.iter_expressions()))
-        old = [context.quote(each.name) for each in self._identity]
+        selected = [
+            *(_new_value(context, relation, each, assigned) for each in columns),
+            *(context.quote(each.name) for each in self._key_columns),
+        ]
         self._width = len(columns)
-        # Each row has the `_width` new values, and then the old shard key and primary key.
-        self._select = f"SELECT {', '.join([*values, *old])} FROM {table} {where}"
+        self._select = f"SELECT {', '.join(selected)} FROM {table} {where}"
         self._table = table
         self._delete = f"DELETE {alias if context.is_mysql else ''} FROM {table} {where}"
         self._lock = f"SELECT 1 FROM {table} {where} FOR UPDATE"
@@ -107,8 +127,7 @@ class KeyChange:
         self._assigned = [
             (relation, each) for each in columns if context.column_key(each.name) in assigned
         ]
-        # The index of the new shard key in a row of `_select`.
-        self._position = next(n for n, each in enumerate(quoted) if each == key)
+        self._shard_key_at = quoted.index(key)
 
     def execute(self, run: Run, update: Callable[[Run], Result]) -> Result:
         """`update` runs the statement itself on the shards of its rows."""
@@ -121,41 +140,47 @@ class KeyChange:
             lock_keys(run, self._locks, shards, is_exclusive=True)
             locked = run.execute(self._lock)
             count = sum(1 for _ in locked.rows)
-            width = self._width + len(self._identity)
-            rows = list(fetch_values(run, self._select, width, are_locked=True))
-            if any(row[self._position].value is None for row in rows):
+            rows = self._fetch_rows(run)
+            if any(row.new_values[self._shard_key_at].value is None for row in rows):
                 raise IntegrityError("a shard key cannot be NULL", hint="Assign a value.")
             # On SQLite, the locking statement returns no result whose rows could be counted.
             if locked.description and count != len(rows):
                 raise _rows_added()
             leaving = self._leaving(run, rows)
-            self._remove(run, leaving, is_all=len(leaving) == len(rows))
-            results = [update(run)] if len(leaving) < len(rows) else []
-            if results and results[0].rowcount != len(rows) - len(leaving):
+            staying_count = len(rows) - len(leaving)
+            self._remove(run, leaving, is_all=not staying_count)
+            results = [update(run)] if staying_count else []
+            if staying_count and results[0].rowcount != staying_count:
                 raise _rows_added()
-            if leaving or not results:
-                results.append(self._insert.insert_values(run, (e[: self._width] for e in leaving)))
+            # If no row matches, an INSERT of none still gives the columns for RETURNING.
+            if leaving or not rows:
+                results.append(self._insert.insert_values(run, (row.new_values for row in leaving)))
             return replace(total(results), lastrowid=None)
 
-    def _leaving(self, run: Run, rows: list[list[Value]]) -> list[list[Value]]:
-        """The rows to delete and insert. That is all of them if they cannot be told apart.
+    def _fetch_rows(self, run: Run) -> list[_Row]:
+        width = self._width + len(self._key_columns)
+        selected = fetch_values(run, self._select, width, are_locked=True)
+        return [_Row(each[: self._width], each[self._width :]) for each in selected]
 
-        If any row leaves, all do when the statement has a subquery or the table has no primary key.
+    def _leaving(self, run: Run, rows: list[_Row]) -> list[_Row]:
+        """The rows to delete and insert, which are normally those whose shard changes.
+
+        In two cases, all leave if any does. A subquery would be run again after the DELETE, and
+        could then give other results. And without a primary key, the DELETE could not tell a
+        leaving row from one that stays.
         """
-        if not self._identity or not rows:
+        if not self._may_rows_stay or not rows:
             return rows
-        old = self._insert.shards_of_keys(run, [row[self._width] for row in rows])
-        new = self._insert.shards_of_keys(run, [row[self._position] for row in rows])
+        old = self._insert.shards_of_keys(run, [row.old_key[0] for row in rows])
+        new = self._insert.shards_of_keys(run, [row.new_values[self._shard_key_at] for row in rows])
         leaving = [row for row, one, other in zip(rows, old, new, strict=True) if one != other]
-        return (
-            rows if leaving and (self._has_subquery or not self._relation.primary_key) else leaving
-        )
+        must_leave_together = self._has_subquery or not self._relation.primary_key
+        return rows if leaving and must_leave_together else leaving
 
-    def _remove(self, run: Run, rows: list[list[Value]], *, is_all: bool) -> None:
+    def _remove(self, run: Run, rows: list[_Row], *, is_all: bool) -> None:
         """Delete the leaving rows, and raise `Conflict` if a different number is found.
 
-        With `is_all`, the statement's WHERE clause selects them. Otherwise they are named by their
-        old keys, in batches.
+        With `is_all`, the statement's WHERE clause selects them.
         """
         if rows and self._relation.has_row_security:
             name = run.bind(table_sql(run.context, self._relation))
@@ -166,16 +191,21 @@ class KeyChange:
                     " policies would judge a DELETE and an INSERT instead of the UPDATE",
                     "Insert the new rows and delete the old ones in one transaction.",
                 )
-        count = run.execute(self._delete).rowcount if is_all else 0
-        columns = ", ".join(run.context.quote(each.name) for each in self._identity)
-        for start in () if is_all else range(0, len(rows), LEAVING_ROWS_MAX):
+        count = run.execute(self._delete).rowcount if is_all else self._delete_by_key(run, rows)
+        if count != len(rows):
+            raise _rows_added()
+
+    def _delete_by_key(self, run: Run, rows: list[_Row]) -> int:
+        """Delete the rows in batches, and return how many were found."""
+        count = 0
+        columns = ", ".join(run.context.quote(each.name) for each in self._key_columns)
+        for start in range(0, len(rows), LEAVING_ROWS_MAX):
             part = Run(run.context, run.shards, dict(run.values))
-            keys = (row[self._width :] for row in rows[start : start + LEAVING_ROWS_MAX])
+            keys = (row.old_key for row in rows[start : start + LEAVING_ROWS_MAX])
             listed = ", ".join(f"({', '.join(each.sql(part) for each in key)})" for key in keys)
             where = f"({self._where or 'true'}) AND ({columns}) IN ({listed})"
             count += part.execute(f"DELETE FROM {self._table} WHERE {where}").rowcount
-        if count != len(rows):
-            raise _rows_added()
+        return count
 
     def explain(self, run: Run) -> list[Step]:
         run.explain(self._lock)  # It may be refused.
@@ -192,13 +222,22 @@ def _rows_added() -> Conflict:
     )
 
 
-def _identity(names: Names, relation: Relation, assigned: dict[str, str]) -> list[Column]:
-    """The shard key and the primary key. Empty if no row can be updated in place."""
+def _may_rows_stay(names: Names, relation: Relation, assigned: dict[str, str]) -> bool:
+    """Whether the rows that keep their shard can be updated in place.
+
+    The UPDATE computes their values a second time, so it must arrive at the same key, and must not
+    draw from a sequence.
+    """
     context = names.context
+    new_key = assigned[context.column_key(context.table_of(relation).key)]
+    is_repeatable = not is_nondeterministic(context, new_key)
+    is_postgresql = context.engine == "postgresql"
+    return is_postgresql and is_repeatable and not uses_sequence(context, names.text)
+
+
+def _key_columns(context: Context, relation: Relation) -> list[Column]:
+    """The columns of `_Row.old_key`."""
     key = context.table_of(relation).key
-    is_repeatable = not is_nondeterministic(context, assigned[context.column_key(key)])
-    if context.engine != "postgresql" or not is_repeatable or uses_sequence(context, names.text):
-        return []
     by_name = {each.name: each for each in relation.columns}
     return [by_name[name] for name in dict.fromkeys([key, *relation.primary_key])]
 
