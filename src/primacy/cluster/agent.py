@@ -40,6 +40,7 @@ from primacy.cluster.actions import (
     Salvage,
     Start,
     Swap,
+    SwitchPrograms,
     wait,
 )
 from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_S, ActionBackoff
@@ -522,7 +523,9 @@ class Agent:
             if isinstance(step.action, BeginHandover):
                 self._failures.pop(OfferHandover.__name__, None)  # Those of an earlier request.
             if isinstance(step.action, EndTask):
+                # The next task would otherwise fail with these errors, without an attempt.
                 self._failures.pop(RestartAgent.__name__, None)
+                self._failures.pop(SwitchPrograms.__name__, None)
         except PrimacyError as error:
             self._record_failure(step.action, error, self._clock.now_s() - began_s)
         # `Swap` changes only the store, and a poll would delay the `Open` that may follow it.
