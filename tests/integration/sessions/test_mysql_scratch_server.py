@@ -54,6 +54,7 @@ def scratch(request):
                 "SET GLOBAL log_bin_trust_function_creators = 1",
                 f"CREATE USER 'app'@'127.%' IDENTIFIED BY {PASSWORD!r}",
                 "GRANT ALL ON hazards.* TO 'app'@'127.%'",
+                "GRANT FILE ON *.* TO 'app'@'127.%'",  # MySQL requires it for DATA DIRECTORY.
             )
             yield server
         finally:
