@@ -7,15 +7,17 @@ read a password verifier or add a user, even in a cluster that runs without TLS.
 import hmac
 import os
 from collections.abc import Callable, Collection
-from typing import TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from primacy.clock import Clock
 from primacy.coordination.api import NO_LEASE, LeaseId, Put, Store
 from primacy.model import NodeId, Revision
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 T = TypeVar("T")
 
@@ -63,7 +65,14 @@ class Records:
     def __init__(self, store: Store, secret: bytes, clock: Clock) -> None:
         self.store = store
         self._clock = clock
-        self._cipher = AESGCM(hmac.digest(secret, b"security-records", "sha256"))
+        self._key = hmac.digest(secret, b"security-records", "sha256")
+
+    @cached_property
+    def _cipher(self) -> "AESGCM":
+        # An agent that never meets such a record need not load this library.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        return AESGCM(self._key)
 
     def put(self, key: str, record: object, lease: LeaseId = NO_LEASE) -> Put:
         """Return the operation that stores a record. It can be decrypted only under this key."""
@@ -76,6 +85,8 @@ class Records:
         items = (await self.store.range(key)).items
         if not items:
             return None, Revision(0)
+        from cryptography.exceptions import InvalidTag
+
         value = items[0].value
         mod = items[0].mod
         try:

@@ -65,7 +65,7 @@ class AccessProof:
     async def refresh(self) -> None:
         url = self._parts.config.backup.url
         now_s = self._parts.clock.now_s()
-        state = await read_state(self._store)
+        state = await read_state(self._store, is_serializable=True)
         if state is None or state.url != url or state.archived is None:
             return
         is_stalled = state.is_stalled(self._parts.clock.wall_s())
