@@ -26,8 +26,9 @@ from primacy.config import ENGINES
 
 REPOSITORY = Path(__file__).parents[1]
 sys.path.append(str(REPOSITORY))
-SETTLE_S = 45
-"""By then, the first backup has been taken and proven, and the agents have loaded their API."""
+SETTLE_S = 75
+"""By then, the first backup has been taken and proven, the agents have loaded their API, and the
+processes that compare a new cluster's copies have exited."""
 
 
 class Version:
