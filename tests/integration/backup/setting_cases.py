@@ -65,7 +65,7 @@ VARIABLES = dict(
     innodb_native_foreign_keys=ON innodb_optimize_fulltext_only=ON
     replica_type_conversions=ALL_NON_LOSSY mhnsw_default_distance=cosine mhnsw_default_m=9
     mhnsw_ef_search=30 max_tmp_session_space_usage=2199023255552
-    max_tmp_total_space_usage=2199023255552
+    max_tmp_total_space_usage=2199023255552 innodb_ddl_buffer_size=2097152
 """)
 )
 NOT_VARIED = set(
@@ -102,7 +102,16 @@ def binlog_section(engine, rng, outside, chosen):
 def binlog_writes(engine, table):
     ngram = "WITH PARSER ngram" * (engine == "mysql")
     srid = "SRID 0" * (engine == "mysql")
+    # MySQL's numbers depend on its threads if the key changes, and otherwise on its buffer.
+    numbering = [
+        f"CREATE TABLE {table}_many WITH RECURSIVE s(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s"
+        " WHERE n < 199) SELECT a.n * 200 + b.n AS n, MD5(a.n) AS name FROM s a, s b",
+        f"ALTER TABLE {table}_many ADD id int AUTO_INCREMENT PRIMARY KEY",
+        f"ALTER TABLE {table}_many MODIFY id int NOT NULL",
+        f"ALTER TABLE {table}_many ADD place int AUTO_INCREMENT UNIQUE",
+    ]
     return [
+        *(numbering if engine == "mysql" else ()),
         f"CREATE TABLE {table.title()}_Case (id int PRIMARY KEY)",
         f"CREATE TABLE {table}_engine (id int PRIMARY KEY) ENGINE = MyISAM",
         f"CREATE TABLE `{table}` (id int PRIMARY KEY AUTO_INCREMENT, title varchar(100), body text,"
@@ -182,6 +191,7 @@ BINLOG = SimpleNamespace(
         "ngram_token_size",
         "div_precision_increment",
         "mhnsw_default_distance",
+        "innodb_ddl_buffer_size",
     },
     section=binlog_section,
     writes=binlog_writes,

@@ -20,11 +20,12 @@ GIVE_KEY = [
     "CREATE TABLE new LIKE t",
     "ALTER TABLE new ADD place serial INVISIBLE",
     "INSERT INTO new SELECT * FROM t",
-    "ALTER TABLE new MODIFY place bigint unsigned NOT NULL DEFAULT 0 INVISIBLE",
+    "ALTER TABLE new MODIFY place bigint unsigned NOT NULL DEFAULT (UUID_SHORT()) INVISIBLE",
     "RENAME TABLE t TO old, new TO t",
 ]
 REMOVE_KEY = ["ALTER TABLE t DROP place", "DROP TABLE old"]
 ADD_KEY = "ALTER TABLE t ADD id int AUTO_INCREMENT PRIMARY KEY"
+SEED_ROWS = "INSERT INTO t (name) VALUES ('c'), ('d')"
 FILL_KEY = "ALTER TABLE t CHANGE n n serial"
 DROP_DUPLICATES = "ALTER IGNORE TABLE t ADD UNIQUE (n)"
 ADD_TOKEN = "ALTER TABLE t ADD token char(36) DEFAULT (UUID())"
@@ -55,7 +56,7 @@ def source(column):
 
 CASES = {
     "added-numbers": Case(
-        TIED, ADD_KEY, "t has no primary key", [*GIVE_KEY, ADD_KEY, *REMOVE_KEY], ROWS
+        TIED, ADD_KEY, "t has no primary key", [*GIVE_KEY, ADD_KEY, SEED_ROWS, *REMOVE_KEY], ROWS
     ),
     "filled-numbers": Case(
         TIED, FILL_KEY, "Give it a unique key", [*GIVE_KEY, FILL_KEY, *REMOVE_KEY], ROWS
@@ -199,6 +200,22 @@ CASES = {
         "SET div_precision_increment = DEFAULT",
         ["SET div_precision_increment = DEFAULT", FRACTIONS],
         "SHOW EXTENDED COLUMNS FROM t",
+        "mysql",
+    ),
+    "numbers-with-another-buffer": Case(
+        [*BANDS, "SET innodb_ddl_buffer_size = 8388608"],
+        "ALTER TABLE t ADD n serial",
+        "SET innodb_ddl_buffer_size = DEFAULT",
+        ["SET innodb_ddl_buffer_size = DEFAULT", "ALTER TABLE t ADD n serial"],
+        ROWS,
+        "mysql",
+    ),
+    "numbers-from-several-threads": Case(
+        [*KEYLESS, "SET innodb_parallel_read_threads = 4"],
+        ADD_KEY,
+        "SET innodb_parallel_read_threads = DEFAULT",
+        ["SET innodb_parallel_read_threads = DEFAULT", ADD_KEY],
+        ROWS,
         "mysql",
     ),
     "partitions": Case(

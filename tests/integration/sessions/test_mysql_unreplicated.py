@@ -199,9 +199,11 @@ def test_rows_are_sorted_before_they_are_numbered_however_the_statement_is_sent(
         for run in (
             lambda: wire.execute("p"),
             lambda: rows(client, ADD_KEY),
+            lambda: rows(client, f"{ADD_KEY}; -- The server answers this comment too."),
             lambda: [rows(client, it) for it in ("LOCK TABLES t WRITE", ADD_KEY, "UNLOCK TABLES")],
         ):
-            rows(client, "ALTER TABLE t ORDER BY n DESC")
+            rows(client, "COMMIT")
+            as_root(single, "ALTER TABLE hazards.t ORDER BY n DESC")
             run()
             numbered = rows(client, "SELECT name, n FROM t ORDER BY id")
             assert numbered == (("a", 1), ("a", 2), ("a", 2), ("b", 1))
@@ -209,6 +211,21 @@ def test_rows_are_sorted_before_they_are_numbered_however_the_statement_is_sent(
         with pytest.raises(pymysql.MySQLError, match="1060"):
             rows(client, "ALTER TABLE t ADD n serial")
         as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
+
+
+def test_rows_are_numbered_in_the_order_that_the_script_has_given_them(single):
+    with in_empty_database(single) as client:
+        rows(client, "CREATE TABLE source (name text, n int)")
+        rows(client, "INSERT INTO source VALUES ('c', 2), ('a', 1), ('d', 3), ('b', 2)")
+        for script in (
+            ["CREATE TABLE t SELECT * FROM source ORDER BY n DESC, name"],
+            ["RENAME TABLE source TO u", "ALTER TABLE u ORDER BY `n` DESC"],
+        ):
+            table = "t" if len(script) == 1 else "u"
+            for statement in (*script, ADD_KEY.replace(" t ", f" {table} ")):
+                rows(client, statement)
+            numbered = rows(client, f"SELECT GROUP_CONCAT(name ORDER BY id) FROM {table}")
+            assert numbered == (("d,b,c,a",),)
 
 
 def test_an_account_that_may_not_lock_the_table_is_refused_and_keeps_its_session(single):
@@ -304,6 +321,24 @@ def test_a_table_in_use_gets_the_same_numbers_on_all_nodes(server):
         cluster.switchover()
         assert len(rows(client, "SELECT id FROM t")) > 400  # The session has moved.
         assert not problems(cluster)
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_a_table_of_many_pages_gets_the_same_numbers_on_all_nodes(server):
+    """MySQL would read such a table with several threads."""
+    numbers = "WITH RECURSIVE s(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n < 199)"
+    pairs = "SELECT a.n * 200 + b.n AS n, MD5(a.n * 200 + b.n) FROM s a, s b"
+    rekeying = "ALTER TABLE t DROP PRIMARY KEY, ADD id serial, ADD PRIMARY KEY (name, n)"
+    with mysql_cluster(server) as cluster:
+        for key, numbering in (("", ADD_KEY), ("PRIMARY KEY", rekeying)):
+            with in_empty_database(cluster) as client:
+                rows(client, f"CREATE TABLE t (n int {key}, name char(32) NOT NULL)")
+                rows(client, f"INSERT INTO t {numbers} {pairs}")
+                rows(client, numbering)
+            checksum = "SELECT COUNT(*), SUM(CRC32(CONCAT(id, name))) FROM t"
+            assert answer_on_all_nodes(cluster, checksum)[0][0] == 40_000
 
 
 @pytest.mark.soak

@@ -43,7 +43,7 @@ MEANING = _names("""
     password_reuse_interval replica_type_conversions restrict_fk_on_non_standard_key
     slave_ddl_exec_mode slave_type_conversions standard_compliant_cte
     system_versioning_alter_history time_zone updatable_views_with_limit
-    windowing_use_high_precision xa_detach_on_prepare mhnsw_ef_search
+    windowing_use_high_precision xa_detach_on_prepare mhnsw_ef_search innodb_ddl_buffer_size
 """)
 """These decide what a logged statement or row does."""
 

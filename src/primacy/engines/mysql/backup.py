@@ -184,6 +184,7 @@ class MySqlRestorer(MariaDbRestorer):
         "--plugin-load-add=auth_socket.so",
         f"--disabled-storage-engines={DISABLED_ENGINES}",
         "--replica-parallel-workers=1",
+        "--innodb-parallel-read-threads=1",  # ALTER TABLE numbers rows as on the primary.
         "--performance-schema=OFF",
         "--auto-generate-certs=OFF",
         *(f"--replicate-ignore-table=mysql.{each}" for each in _LOCAL_TABLES),

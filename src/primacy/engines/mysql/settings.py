@@ -79,6 +79,7 @@ def server_config(settings: MariaDbSettings) -> str:
         ("skip_replica_start", "ON", "only the agent starts replication"),
         ("replicate_same_server_id", "ON", "GTIDs already prevent loops"),
         ("replica_net_timeout", "2", "a silent primary is noticed"),
+        ("innodb_parallel_read_threads", "1", "ALTER TABLE numbers the rows alike on all nodes"),
         ("replica_parallel_workers", "8", ""),
         ("replica_preserve_commit_order", "ON", "the applied transactions have no gaps"),
         ("replica_transaction_retries", "1000000", "a reader's row lock never stops the applier"),

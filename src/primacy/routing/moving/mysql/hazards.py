@@ -60,8 +60,11 @@ class Kind(Enum):
     """A tablespace is discarded or imported, which stops the replicas."""
     OWN_ROLE = auto()
     """The log does not say whom a role is granted to, or revoked from."""
-    DROPPED_KEY = auto()
-    """No hazard in itself: it leaves the rows in the same order on all nodes."""
+    SAME_ORDER = auto()
+    """No hazard in itself: dropping a primary key, or filling a new table from a query, leaves the
+    rows in the same order on all nodes."""
+    OWN_ORDER = auto()
+    """No hazard in itself: the client sorts the rows, and a later sort must keep that order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +73,8 @@ class Hazard:
     table: TableName | None = None
     """The existing table whose state decides."""
     column: str = ""
-    """For ROW_ORDER, the existing column whose empty values get numbers."""
+    """For ROW_ORDER, the existing column whose empty values get numbers. For OWN_ORDER, the list
+    that follows ORDER BY."""
     is_certain: bool = False
     """The request itself creates the state."""
     names: frozenset[bytes] = frozenset()
@@ -111,12 +115,15 @@ _NEW_TABLE = r"CREATE TABLE (?!.* SELECT )"
 _WITH_WEEK = rf"^({_NEW_TABLE}|{_VIEW}).*\bWEEK \("
 _WITH_INDEXED_DIVISION = rf"^{_NEW_TABLE}(?>.*? [,(] (CONSTRAINT (\S+ )?)?(KEY|INDEX|UNIQUE) ).* / "
 """A new table with an index and a later division, as in `KEY ((a / b))`."""
+_NUMBERING = Use(r"^ALTER .* (AUTO_INCREMENT (?!= |0 )|SERIAL )")
 _FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")
 _VECTORS = Use(r"\bVECTOR\b")
 _PARTITIONS = Use(r"^CREATE (?!.* ENGINE ).* PARTITION BY ")
 UNLOGGED_SETTINGS = {
     b"innodb_ft_enable_stopword": _FULL_TEXT,
     b"innodb_ft_user_stopword_table": _FULL_TEXT,
+    b"innodb_parallel_read_threads": _NUMBERING,  # MySQL's threads take numbers as they come.
+    b"innodb_ddl_buffer_size": _NUMBERING,  # It skips a number whenever this buffer is full.
     b"default_week_format": Use(_COMPUTING, r"\bWEEK \(", _WITH_WEEK),
     b"div_precision_increment": Use(_COMPUTING, r" / ", _WITH_INDEXED_DIVISION),
     b"block_encryption_mode": Use(_COMPUTING, r"\bAES_(EN|DE)CRYPT \("),
@@ -313,6 +320,8 @@ class _Walk:
             yield from _of_query(rest[start:], self.database)
             yield from _of_copied_columns(rest[start:], self.database)
             yield from _of_own_columns(rest[:start], self.syntax.engine)
+            if " IF NOT EXISTS " not in words:
+                yield Hazard(Kind.SAME_ORDER, self._names(rest)[0])
 
 
 def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]:
@@ -386,7 +395,10 @@ def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterat
             existing = "" if action[1] == "ADD" else leading_name(column[:1]).name
             yield Hazard(Kind.ROW_ORDER, table, existing)
     if " DROP PRIMARY KEY " in words:
-        yield Hazard(Kind.DROPPED_KEY, table)
+        yield Hazard(Kind.SAME_ORDER, table)
+    if order := re.match(r".* ORDER BY ", spelled(rest)):
+        columns = rest[order[0].count(" ") :]
+        yield Hazard(Kind.OWN_ORDER, table, " ".join(each.text for each in columns))
 
 
 def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool:

@@ -484,22 +484,32 @@ class MySqlMovableSession(Connection):
         if not _is_error(answer):
             answer = await self._exchange(packets.command(Command.QUERY, sorting.statement))
         if not _is_error(answer):
-            answer = await self._exchange(held)
-        elif packets.decode_error(answer)[0] not in INTERRUPTED:
-            answer = _PREVENTED + sorting.refusal.encode()
-        self._client.write(packets.packet(1, answer))
+            await self._exchange(held, is_clients=True)
+        elif packets.decode_error(answer)[0] in INTERRUPTED:
+            self._client.write(packets.packet(1, answer))
+        else:
+            self._client.write(packets.packet(1, _PREVENTED + sorting.refusal.encode()))
         if is_locked:
             await self._exchange(packets.command(Command.QUERY, b"UNLOCK TABLES"))
 
-    async def _exchange(self, request: bytes) -> bytes:
-        """Run a request whose answer is one packet, and track it as if the client had sent it."""
+    async def _exchange(self, request: bytes, *, is_clients: bool = False) -> bytes:
+        """Run a request that returns no rows, and track it as if the client had sent it.
+
+        Return the last answer. There are several if a comment follows the statement's semicolon.
+        With `is_clients`, they are passed on to the client.
+        """
         self._guard.is_reviewed = True
         self._from_client(request)
-        answer = await self._channel.read()
-        self._tracker.from_server(packets.packet(1, answer))
-        if self._tracker.obstacle is not None:
-            raise self._tracker.obstacle
-        return answer
+        while True:
+            answer = await self._channel.read()
+            packet = packets.packet(self._channel.sequence - 1, answer)
+            self._tracker.from_server(packet)
+            if self._tracker.obstacle is not None:
+                raise self._tracker.obstacle
+            if is_clients:
+                self._client.write(packet)
+            if _is_error(answer) or not packets.decode_ok(answer)[0] & packets.MORE_RESULTS:
+                return answer
 
     async def _refuse_request(
         self, review: unreplicated.Review, message: str, error: bytes

@@ -51,11 +51,11 @@ _ALLOW = ' To allow it, set router.unreplicated_writes = "refuse" or "allow".'
 _UNEDITABLE = " If you cannot edit the script, run it on a scratch server and load a dump of that."
 _UNORDERED = (
     "{table} has no primary key, so each node has its rows in another order and would get another"
-    " result. Give it a unique key on NOT NULL columns first, which may be invisible, and repeat"
-    " this statement."
+    " result. Give it a unique key on NOT NULL columns first, which may be invisible."
 )
 _REASONS = {
-    Kind.ROW_ORDER: _UNORDERED,
+    Kind.ROW_ORDER: _UNORDERED + " The router sorts them only for a single statement, with the"
+    " LOCK TABLES privilege, and if no different rows sort as equal.",
     Kind.DUPLICATES: _UNORDERED,
     Kind.CHARACTER_SET: "the replicas would misread the names, defaults and comments of the new"
     " table that are not ASCII, because this session uses {name}. Connect with the character set"
@@ -189,6 +189,8 @@ class HazardChecks:
                 is_sortable = hazard.kind is Kind.ROW_ORDER and is_alone
                 if not (is_sortable and (order := await self._total_order(name))):
                     return reason
+                if own_order := self._watch.own_orders.get(hazard.table):
+                    order = b"%b, %b" % (own_order.encode("latin-1"), order)
                 sort = b"ALTER TABLE %b ORDER BY %b" % (name, order)
                 self.sorting = Sorting(name, sort, f"primacy: {reason}{_ALLOW}")
         return ""
@@ -202,6 +204,10 @@ class HazardChecks:
         for setting in (b"max_sort_length", b"sort_buffer_size"):
             if await self._differs(setting, None):
                 return b""
+        # MySQL keeps to the sorted order only with one thread. MariaDB lacks this variable.
+        threads = await self._rows(state.select([b"@@global.innodb_parallel_read_threads"]))
+        if threads not in (None, [[b"1"]]):
+            return b""
         stored = b"SHOW COLUMNS FROM %b WHERE `Extra` NOT LIKE 'VIRTUAL%%'" % table
         types = {quoted(it[0] or b""): it[1] or b"" for it in await self._rows(stored) or ()}
         # A fingerprint of the whole row. Rows that sort as equal must all have the same one.
@@ -237,8 +243,10 @@ class HazardChecks:
                 return await self._misreading_character_set(hazard)
             case Kind.LITERALS:
                 return await self._loses_literals(hazard)
-            case Kind.DIRECTORY | Kind.TABLESPACE | Kind.OWN_ROLE | Kind.DROPPED_KEY:
+            case Kind.DIRECTORY | Kind.TABLESPACE | Kind.OWN_ROLE:
                 return hazard.is_certain
+            case Kind.SAME_ORDER | Kind.OWN_ORDER:
+                return False
             case _:
                 assert_never(hazard.kind)
 

@@ -24,10 +24,11 @@ class HazardWatch:
         self._assigned: set[bytes] = set()
         """The variables that the binary log does not carry and the session may have assigned."""
         self._ordered: set[TableName | None] = set()
-        """The tables whose primary key the session has dropped, presumably to add another.
-
-        Their rows are still in the same order on all nodes.
+        """The tables that the session has filled as it created them, or whose primary key it has
+        dropped. Their rows are in the same order on all nodes, unless others have written since.
         """
+        self.own_orders: dict[TableName | None, str] = {}
+        """The columns by which the session has last sorted each table."""
         self.xa_tables: set[Name] | None = None
         """The tables that an open XA transaction has written, unless they have keys."""
         self._keyed: set[Name] = set()
@@ -49,7 +50,8 @@ class HazardWatch:
             # may be about to store.
             is_copy = hazard.kind in (Kind.CHARACTER_SET, Kind.LITERALS) and not hazard.is_certain
             is_unaskable = is_copy and request.asks & {Value.ROW_COUNT, Value.FOUND_ROWS}
-            if not (is_ordered or is_usual or is_unaskable or hazard.kind is Kind.DROPPED_KEY):
+            is_note = hazard.kind in (Kind.SAME_ORDER, Kind.OWN_ORDER)
+            if not (is_ordered or is_usual or is_unaskable or is_note):
                 yield hazard
 
     def settings_for(self, hazard: Hazard) -> list[bytes]:
@@ -60,16 +62,24 @@ class HazardWatch:
     def on_sent(self, request: Request) -> None:
         self._assigned |= request.effects.settings & UNLOGGED_SETTINGS.keys()
         for hazard in _hazards_of(request):
-            if hazard.kind is Kind.DROPPED_KEY and len(self._ordered) < ITEMS_MAX:
+            if hazard.kind is Kind.SAME_ORDER and len(self._ordered) < ITEMS_MAX:
                 self._ordered.add(hazard.table)
+            if hazard.kind is Kind.OWN_ORDER and len(self.own_orders) < ITEMS_MAX:
+                self.own_orders[hazard.table] = hazard.column
+            if hazard.kind is Kind.ROW_ORDER:  # The table has a key from now on.
+                self.own_orders.pop(hazard.table, None)
         for step in request.steps:
             self.xa_tables = self._xa_tables_after(step, self.xa_tables)
         if self.xa_tables is None:
             self._keyless.clear()
 
     def on_failure(self, request: Request) -> None:
-        """Forget the keys that a failed request has tried to drop, which may never have existed."""
-        self._ordered -= {it.table for it in _hazards_of(request) if it.kind is Kind.DROPPED_KEY}
+        """Forget the order that a failed request would have given to a table."""
+        for hazard in _hazards_of(request):
+            if hazard.kind is Kind.SAME_ORDER:
+                self._ordered.discard(hazard.table)
+            if hazard.kind is Kind.OWN_ORDER:
+                self.own_orders.pop(hazard.table, None)
 
     def on_reset(self) -> None:
         self.xa_tables = None
