@@ -106,9 +106,9 @@ def binlog_writes(engine, table):
     numbering = [
         f"CREATE TABLE {table}_many WITH RECURSIVE s(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s"
         " WHERE n < 199) SELECT a.n * 200 + b.n AS n, MD5(a.n) AS name FROM s a, s b",
-        f"ALTER TABLE {table}_many ADD id int AUTO_INCREMENT PRIMARY KEY",
+        f"ALTER TABLE {table}_many ADD id int AUTO_INCREMENT PRIMARY KEY, ALGORITHM = INPLACE",
         f"ALTER TABLE {table}_many MODIFY id int NOT NULL",
-        f"ALTER TABLE {table}_many ADD place int AUTO_INCREMENT UNIQUE",
+        f"ALTER TABLE {table}_many ADD place int AUTO_INCREMENT UNIQUE, ALGORITHM = INPLACE",
     ]
     return [
         *(numbering if engine == "mysql" else ()),

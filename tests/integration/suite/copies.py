@@ -72,6 +72,9 @@ _COLLATION = re.compile(r"^(  `.*?)(?: CHARACTER SET \w+(?: COLLATE \w+)?| COLLA
 _HARMLESS = re.compile(r" AUTO_INCREMENT=\d+| DEFAULT NULL\b| `PAGE_COMPRESSED`='ON'")
 """Reserved values do not replicate, and `CREATE ... SELECT` is logged with implicit defaults. A
 session's `innodb_compression_default` does not replicate either, and changes only the storage."""
+_CONVERTED_CALL = re.compile(r"convert\((\w+\([^()]*\)) using \w+\)")
+"""MariaDB shows this around a call such as `dayname()` once a query has computed the column. The
+stored definition is unchanged, and is shown without it after FLUSH TABLES."""
 
 
 class Stopped(Exception):
@@ -150,6 +153,7 @@ class Server:
         """Describe a table or view. Equal rows can have different checksums."""
         definition = self._answer(f"SHOW CREATE TABLE {quoted(database, name)}")[0][1]
         text = _HARMLESS.sub("", definition.decode(errors="replace"))
+        text = _CONVERTED_CALL.sub(r"\1", text) if self.engine == "mariadb" else text
         found: Description = {("definition", database, name): text.split("\n")}
         if not text.startswith("CREATE TABLE"):
             return found
