@@ -5,6 +5,7 @@ its stored columns with commas between them. A value that could itself contain a
 by its length, or replaced by its own hash if it can be long.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,6 +37,7 @@ _ORDERED_AS_TEXT = frozenset(
 _KEY_TYPES = INTEGERS | _BINARY | _ORDERED_AS_TEXT | {"decimal"}
 """The types that compare with a literal as their index orders them."""
 _WITHOUT_COMMAS = INTEGERS | {"decimal", "year", "date", "datetime", "timestamp", "time"}
+_GEOMETRY = re.compile(r"geom|(multi)?(point|linestring|polygon)")
 _SHORT = _BINARY | _ORDERED_AS_TEXT | {"enum", "set", "bit"}
 
 
@@ -61,6 +63,10 @@ class Layout:
             conditions.append(self._key_condition(within.until, "<", "<="))
         hint = " FORCE INDEX (PRIMARY)" if self.key and self.index == "PRIMARY" else ""
         return f"FROM {self.table}{hint} WHERE {' AND '.join(conditions)}"
+
+    @property
+    def has_geometry(self) -> bool:
+        return any(_GEOMETRY.match(kind) for _, kind in self.columns)
 
     @property
     def order(self) -> str:

@@ -154,9 +154,15 @@ class MySqlReader:
             hashed = sha256(ascii(hashes).encode()).hexdigest()[:32]
             return Digest(len(hashes), len(hashes) * DEFINITION_BYTES[within.table], hashed)
         with held_layout(self._session, within.table) as layout:
+            size, hashed, source = layout.row_bytes, layout.row_hash, layout.source(within)
+            if layout.has_geometry and not self._session.is_mariadb:
+                # An aggregate copies the first row's columns, which fails for the empty geometry
+                # that LOAD DATA can store. The limit keeps the two queries from being merged.
+                source = f"FROM (SELECT {size} AS n, {hashed} AS h {source} LIMIT {1 << 63}) hashed"
+                size, hashed = "n", "h"
             count, size_bytes, total = self._session.rows(
-                f"SELECT COUNT(*), SUM({layout.row_bytes}),"
-                f" SUM(CAST(CONV({layout.row_hash}, 16, 10) AS UNSIGNED)) {layout.source(within)}"
+                f"SELECT COUNT(*), SUM({size}),"
+                f" SUM(CAST(CONV({hashed}, 16, 10) AS UNSIGNED)) {source}"
             )[0]
         return Digest(count, int(size_bytes or 0), f"{int(total or 0) % (1 << 64):016x}")
 
