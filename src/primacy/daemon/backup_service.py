@@ -190,6 +190,7 @@ class _Node:
 
     async def archive_while_primary(self) -> None:
         """Wait until this node is the primary, and archive its log until that ends."""
+        return_free_memory()  # A cancelled archiver leaves its listings in reference cycles.
         election = await self._election()
         # The archive records steps of the clock, including that from the former primary's to this.
         own_offset_s = self._clock.wall_s() - self._clock.now_s()
