@@ -5,12 +5,12 @@ import getpass
 import json
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pymysql
 import pytest
 from tests.integration.postgresql.conftest import command
-from tests.integration.sessions.mysql_support import as_root, mysql_cluster, root_of, rows
+from tests.integration.sessions.mysql_support import as_root, mysql_cluster, opened, root_of, rows
 from tests.integration.sessions.support import succeed
 from tests.polling import until
 
@@ -153,7 +153,8 @@ def test_changes_that_convert_no_value_leave_a_large_table_unread(server):
 def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():
     with mysql_cluster("mariadb", witness="c") as cluster:
         origin = cluster.primary
-        on_node(cluster, origin, "CREATE USER unlogged")
+        # An unlogged CREATE USER would be taken for a failed one, and be compared before the crash.
+        on_node(cluster, origin, "INSERT INTO mysql.global_priv VALUES ('%', 'unlogged', '{}')")
         # Meanwhile the record of the catalog takes the account in, so that it shows no damage.
         assert settled(cluster, "CREATE TABLE t (id int)") == ""
         cluster.kill(origin)
@@ -317,7 +318,8 @@ def test_work_tables_leave_no_keys_and_do_not_hold_up_a_switchover(clean):
     stop, counts = threading.Event(), []
 
     def work():
-        with root_of(clean, database="app") as connection, suppress(pymysql.OperationalError):
+        # Unlike root on the socket, this session cannot go on writing to the former primary.
+        with opened(clean, clean.url) as connection:
             while not stop.wait(0.05):
                 rows(connection, f"CREATE TABLE work_{len(counts)} SELECT 1 AS n")
                 rows(connection, f"DROP TABLE work_{len(counts)}")
@@ -328,10 +330,13 @@ def test_work_tables_leave_no_keys_and_do_not_hold_up_a_switchover(clean):
     try:
         until(lambda: len(counts) > 100, "many tables have come and gone")
         assert "is due" not in succeed(clean, "switchover").splitlines()[-1]
+        count = len(counts)
+        until(lambda: len(counts) > count + 1, "the work goes on")
     finally:
         stop.set()
         worker.join()
     assert max(counts) <= 4
+    assert settled(clean, "CREATE TABLE last (id int)") == ""
 
 
 @pytest.mark.only_on("mariadb")
