@@ -28,8 +28,13 @@ def use_one_heap() -> None:
 
 
 def return_free_memory() -> None:
-    """Give the heap's free pages back to the system, once the work that reused them is over."""
+    """Collect garbage and trim the heap, once the work that reused its free pages is over."""
     gc.collect()
+    trim_heap()
+
+
+def trim_heap() -> None:
+    """Give the heap's free pages back to the system."""
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
         libc.malloc_trim(0)

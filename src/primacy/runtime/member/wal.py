@@ -35,6 +35,7 @@ from primacy.consensus.raft.log import tail_start
 from primacy.errors import Corrupt, InvariantBroken, Unavailable
 from primacy.runtime.features import check_version
 from primacy.runtime.files import DiskFull, is_full, replace_file, write_all
+from primacy.runtime.memory import trim_heap
 from primacy.runtime.priority import share_priority
 from primacy.telemetry import Event, Sink
 
@@ -269,6 +270,7 @@ class Wal:
         self._number += 1
         numbers = segment_numbers(self._directory)
         _remove_segments(self._directory, numbers[:-1])
+        trim_heap()  # The new segment's buffer would raise the process's size for good.
 
     @contextmanager
     def _needing_space(self) -> Iterator[None]:

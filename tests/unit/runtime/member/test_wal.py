@@ -2,6 +2,7 @@
 
 import errno
 import os
+import platform
 import resource
 import shutil
 import tempfile
@@ -221,6 +222,21 @@ def test_compaction_keeps_the_tail_and_one_segment(tmp_path: Path) -> None:
     assert image.hard == HardState(term=Term(4))
     assert image.snapshot == meta(90)
     assert tuple(image.entries) == entries(81, 102)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Only glibc can trim its heap.")
+def test_compaction_returns_the_free_memory_of_the_heap(tmp_path: Path) -> None:
+    def resident_mb() -> float:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() / 1e6
+
+    writer = Writer(tmp_path)
+    writer.write(entries=entries(1, 10))
+    # The few blocks that stay keep the heap from shrinking by itself.
+    blocks = [b"%d" % number * 20_000 for number in range(1000)][::20]
+    before_mb = resident_mb()
+    writer.wal.compact(meta(9), trailing=1)
+    writer.wal.close()
+    assert resident_mb() < before_mb - 30, len(blocks)
 
 
 def test_compaction_does_not_write_large_entries_again_and_again(tmp_path: Path) -> None:
