@@ -43,8 +43,9 @@ async def test_end_of_a_task_forgets_its_failures_so_that_the_next_task_gets_an_
     agent._executor.perform = AsyncMock()  # noqa: SLF001 - the store has no task to end.
     error = Unavailable("it failed", hint="Try again.")
     for action in (RestartAgent(reason=""), SwitchPrograms(bin_dir="", reason="")):
-        agent._record_failure(action, error, 0)  # noqa: SLF001
-    assert agent._view().why_failed.keys() == {"RestartAgent", "SwitchPrograms"}  # noqa: SLF001
+        agent._record_failure(action, error, 0)  # noqa: SLF001 - as above.
+    failures = agent._view().why_failed  # noqa: SLF001 - as above.
+    assert failures.keys() == {"RestartAgent", "SwitchPrograms"}
     ending = EndTask(node=B, mod=1, request_id="r", is_done=False, reason="it failed")
-    await agent._act(act(ending), view)  # noqa: SLF001
-    assert not agent._view().why_failed  # noqa: SLF001
+    await agent._act(act(ending), view)  # noqa: SLF001 - as above.
+    assert not agent._view().why_failed  # noqa: SLF001 - as above.
