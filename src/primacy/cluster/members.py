@@ -83,9 +83,12 @@ def may_acknowledge_early(view: View) -> bool:
     the result is True, the node's status says that it acknowledges, so the primary either records
     it as a member or excludes it.
 
-    The primary relies on a status that says otherwise. Once the result is False, it must therefore
-    stay so for the epoch, even after a restart of the agent. It becomes False after `EARLY_FOR_S`,
-    so that a node which has been excluded can be admitted again.
+    If the status says that the node follows without acknowledging, the primary may leave it out of
+    the sync set without excluding it. Were the result to become True after that, the node could
+    confirm a write that no member has, and an election among the members would lose that write.
+    Once False, it must therefore stay so for the epoch, even after a restart of the agent.
+
+    It becomes False after `EARLY_FOR_S`, so that an excluded node can be admitted again.
     """
     return view.store.claimed_for_s < EARLY_FOR_S and is_inherited_member(view)
 
@@ -108,7 +111,10 @@ def may_acknowledge(
 ) -> NodeId | None:
     """Return a node outside `named` that might connect and acknowledge writes, if any.
 
-    A node may not know about `epoch` because its agent is down or cannot reach the store.
+    `named` are the nodes that the caller accepts, usually the members of the record that it is
+    about to store. Any other data node is suspect unless it is cut off, or reports that it follows
+    `epoch` without acknowledging. It may not know about `epoch`, because its agent is down or
+    cannot reach the store.
     """
     for node in policy.data_nodes:
         is_outside = node != view.node and node not in named
@@ -154,6 +160,8 @@ def unexpected_count(sending: Sending, store: StoreView, *, is_strict: bool) -> 
     """Count the acknowledging connections beyond those of the sync set's members.
 
     With `is_strict`, only members that report that they acknowledge are expected.
+    That also catches a member that acknowledges without saying so, but miscounts one that has only
+    just begun to. Act on a strict count only once it has lasted long enough for a new status.
     """
     record = store.durability
     if record is None or store.primary is None or record.epoch != store.primary.epoch:

@@ -18,12 +18,14 @@ A thread that finds the disk full sleeps for a minute, even if space is freed so
 
 To *seal* is to stop receiving and to report the final position for an election. A replica's own
 writes are *errant*. A `creation` is a `CREATE TABLE ... SELECT`, whose table a rollback does not
-remove.
+remove. A *dump* is an SQL backup that is loaded on the primary, and not the thread that sends the
+binary log. It can replace system tables such as `gtid_slave_pos`, which stops the applier.
 
-The *backlog* is the relay log's unapplied transactions. Its `last` is empty if none of them is
-complete. A *false entry* is one that a crash or a rollback has left in the server's own binary log,
-and a restart corrects it. A `_text` is a GTID position: `logged_text` is the end of the binary log,
-and `replicated_text` what the applier has recorded as applied.
+The *backlog* is the relay log's unapplied transactions. Its `last` has the GTID of the last
+complete one in each domain, and is empty if none is complete. A *false entry* is one that a crash
+or a rollback has left in the server's own binary log, and a restart corrects it. A `_text` is a
+GTID position: `logged_text` is the end of the binary log, and `replicated_text` what the applier
+has recorded as applied.
 """
 
 import asyncio
@@ -170,7 +172,7 @@ class Receiver:
                 await self._restart()
             else:
                 await self._server.execute("STOP SLAVE")
-        await self._true_status()
+        await self._true_status()  # It is called only for the restart that corrects false entries.
 
     async def _true_status(self) -> Status:
         """Return the status, after a restart if the log has false entries."""
@@ -221,9 +223,11 @@ class Receiver:
         if not (are_threads_down(status.upstream) or self._has_lost_upstream(status.upstream)):
             return False
         backlog = await self._due_backlog(status)
+        # A salvage has begun if its applier's files exist, and it must then be finished.
         if backlog.last or self._salvage.has_begun:
             return True
         creation = creation_in(backlog.incomplete)
+        # A creation has begun if it has left an empty table, or dropped the one that it replaces.
         return creation is not None and await self._unfinished.has_begun(creation)
 
     def _has_lost_upstream(self, upstream: Upstream | None) -> bool:

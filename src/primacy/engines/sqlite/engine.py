@@ -23,9 +23,12 @@ has the longer intervals at which an idle cluster is observed.
 `_seals` is the node's durable state (`engines/seals.py`), whose fields are its `notes`. It records
 each epoch before the server acts in it. `shown` is the server's status.
 
-The data is *unfit* if the log cannot be applied to it. A server *rests* when it is neither primary
-nor following. Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be
-called at any time.
+The data is *unfit* if the log cannot be applied to it. The running server reports that as
+`shown.must_clone`, and `notes.unfit` keeps the reason across restarts. `mismatch` is set too if the
+cause is a record that does not match the rows, which is the only cause that `overrule` clears.
+
+A server *rests* when it is neither primary nor following. Call one command at a time; `observe`,
+`beat`, `write_marker` and `kill` may be called at any time.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
@@ -247,6 +250,9 @@ class SqliteEngine(ReleasedNames):
 
     async def overrule(self, epoch: Epoch) -> None:
         """Stop the server, so that its next start applies the records up to `epoch` regardless.
+
+        For those records, it compares no schema hashes, old row values or results of statements. It
+        skips a row that conflicts, and a statement that violates a constraint.
 
         Raises `Conflict` if that has been tried already.
         """

@@ -11,6 +11,15 @@ transactions. This subclass adapts it to the gateway:
 Here a *router* is the query planner's entry point, not the proxy. A transaction's `participants`
 are the shards that it has used, and its `modes` are the options of its BEGIN. A *move* transfers
 rows between shards, and the map's `job` names the one in progress.
+
+A router is borrowed for one statement:
+
+1. Between loans, `planner.loan` is `Loan.NONE` and `planner.router` is a blank placeholder.
+2. `_plan` calls `planner.borrow()` and copies the result to `self.router`, which is the attribute
+   that the inherited code plans with.
+3. `release` gives it back, at the latest in `end_statement`. A router whose catalog only this
+   transaction may use is instead kept until the transaction ends, and then dropped. One cause is
+   `planner.has_own_search_path`, which means that the transaction has changed its search path.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -49,7 +58,12 @@ _REPEATABLE = ("REPEATABLE READ", "SERIALIZABLE")
 
 
 class GatewayExecutor(ConsistentExecutor):
-    """Use it from the session's thread, except for `cancel`."""
+    """Use it from the session's thread, except for `cancel`.
+
+    From `Executor` it inherits `sessions`, `transaction`, `begins_at_write`, `_maps`, `_context`,
+    `_effects` and `_is_planning`, and it replaces that class's `router` and `state`. From
+    `ConsistentExecutor` it inherits `snapshots`, `open_query` and `_checked`.
+    """
 
     state: Settings
 
@@ -63,6 +77,7 @@ class GatewayExecutor(ConsistentExecutor):
     ) -> None:
         super().__init__(options, maps)
         self.begins_at_write = False
+        """As in autocommit mode, a write does not open a transaction that outlasts it."""
         self.is_cancelled = False
         self.is_in_transaction_block = False
         self.is_reconfigured = False
@@ -130,7 +145,11 @@ class GatewayExecutor(ConsistentExecutor):
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing has to be read, ended or checked before the next statement."""
+        """Whether nothing has to be read, ended or checked before the next statement.
+
+        `state.lock_holder` is the shard session that holds the client's advisory locks, if any. A
+        reconnection loses them, so `run` has to check them before each statement.
+        """
         return (
             self.planner.is_scope_known
             and self._maps.current is self.sessions.map
@@ -145,7 +164,7 @@ class GatewayExecutor(ConsistentExecutor):
         return self.transaction.is_open and self.level in _REPEATABLE
 
     def _plan(self, sql: str, parameters: Parameters) -> Statement:
-        """Borrows a router, until `release`."""
+        """Plan with a borrowed router, which stays borrowed until `release`."""
         if (router := self.planner.borrow()) is not self.router:
             self.router = router
             self._effects, self._context = router.effects, router.context
@@ -153,7 +172,11 @@ class GatewayExecutor(ConsistentExecutor):
         return super()._plan(sql, parameters)
 
     def _apply_search_path(self) -> None:
-        """Send the first shard an empty query, and with it the transaction's pending settings."""
+        """Send the first shard an empty query, and with it the transaction's pending settings.
+
+        The router reads the catalog from that shard, and must do so with the transaction's search
+        path. Its own requests bypass the transaction, so they would not deliver the settings.
+        """
         if self.planner.has_own_search_path and self.transaction.is_open:
             self._query_unchecked(self.sessions.map.first_shard, "SELECT")
 
@@ -166,6 +189,7 @@ class GatewayExecutor(ConsistentExecutor):
 
     def end_statement(self) -> None:
         """Give back any borrowed router, and clear what was kept for the statement."""
+        # Even without a loan, `release` must clear `has_own_search_path` after the transaction.
         if self.planner.loan is not Loan.NONE or self.planner.has_own_search_path:
             self.release()
         self.reports.end_statement()
@@ -181,7 +205,8 @@ class GatewayExecutor(ConsistentExecutor):
         """Return the shard to ask when any would do.
 
         It is one of the transaction's shards if there are any, since a wait elsewhere could
-        deadlock.
+        deadlock. If the transaction has its own search path, the first shard is given that path.
+        This makes it a participant, so it is chosen, and resolves names as the client expects.
         """
         self._apply_search_path()
         first = self.sessions.map.first_shard
@@ -241,7 +266,11 @@ class GatewayExecutor(ConsistentExecutor):
         return rest.partition(",")[0] if keyword else self._default_level
 
     def _note_level(self, shard: str) -> None:
-        """Do nothing. The driver's tickets are not needed, as SERIALIZABLE stays on one shard."""
+        """Do nothing. The driver's tickets are not needed, as SERIALIZABLE stays on one shard.
+
+        A *ticket* is a row that a transaction updates on each of its shards, so that they all put
+        transactions in the same order (`sharding/transactions/tickets.py`).
+        """
 
     def _before_first_request(self, shard: str) -> None:
         """At REPEATABLE READ, take snapshots on all shards. SERIALIZABLE uses only one shard."""
@@ -285,10 +314,18 @@ class GatewayExecutor(ConsistentExecutor):
         return super().ddl_sessions()
 
     def begin_read_only_snapshot(self) -> None:
-        """Turn a transaction that has not used a shard into one that holds up no move."""
+        """Turn a transaction that has not used a shard into a snapshot of all shards.
+
+        An ordinary transaction keeps a move from raising the *fence*, the lowest map version that a
+        shard serves. A snapshot's queries skip the fence, so it holds up no move that starts later.
+        One that begins during a move can keep that move waiting: it locks the fence if its queries
+        need the move's temporary lists of keys (`Snapshots.open`).
+        """
         transaction = self.transaction
         if self._startup.get(b"application_name") == b"pg_dump":
             self._wait_for_move()
+        # `begin_snapshot` refuses an open transaction. The client's BEGIN options and its `steps`,
+        # which are its savepoints and settings, have to survive the rollback.
         modes, steps = transaction.modes, transaction.steps
         transaction.rollback()
         try:
@@ -297,10 +334,15 @@ class GatewayExecutor(ConsistentExecutor):
             transaction.begin()
             transaction.modes = modes
             transaction.steps[:] = steps
-        self._checked = None  # TRUNCATE affects older snapshots as it does on one server.
+        # `_checked` records the queries known to have read no truncated or rewritten table. None
+        # turns that check off, so such a table looks empty to the snapshot, as on one server.
+        self._checked = None
 
     def _wait_for_move(self) -> None:
-        """A move ends a snapshot that keeps it waiting, and pg_dump cannot try again."""
+        """Wait until no move is in progress, so that the snapshot need not lock the fence.
+
+        A move ends a snapshot that keeps it waiting, and pg_dump cannot try again.
+        """
         deadline_s = monotonic_s() + self.sessions.timeout_s
         if job := self._maps.current.job:
             self.reports.send_notice(warning("01000", f"waiting for job {job}, which moves rows"))

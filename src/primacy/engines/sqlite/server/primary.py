@@ -89,7 +89,7 @@ class PrimaryRole:
         self._opened_or_ended = asyncio.Event()
         """Set once the epoch record is durable, or the epoch has ended."""
         self.row = 0
-        """The index of the epoch record, or 0 until it is durable."""
+        """The log index of the epoch record (the *epoch row*), or 0 until it is durable."""
         self._last_acknowledged = 0
         self._pending_heartbeat: asyncio.Future[int] | None = None
         self._disabling: asyncio.Future[int] | None = None
@@ -340,6 +340,10 @@ class PrimaryRole:
 
     def has_advanced(self) -> bool:
         """Whether waiting for the writer is worthwhile, judged by the time since the last call.
+
+        The server process polls it every `WATCH_EVERY_S`. While it is True, clients that wait for
+        the writer and have asked for progress reports get them, which extends their deadlines.
+        False aborts nothing: the reports stop, so those requests can time out.
 
         A statement and an open transaction have limits of their own, and the agent judges the disk.
         Only a wait for replicas or for a prepared transaction could last forever.
