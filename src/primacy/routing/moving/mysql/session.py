@@ -484,7 +484,7 @@ class MySqlMovableSession(Connection):
         if not _is_error(answer):
             answer = await self._exchange(packets.command(Command.QUERY, sorting.statement))
         if not _is_error(answer):
-            await self._exchange(held, is_clients=True)
+            await self._exchange(held, should_relay=True)
         elif packets.decode_error(answer)[0] in INTERRUPTED:
             self._client.write(packets.packet(1, answer))
         else:
@@ -492,11 +492,11 @@ class MySqlMovableSession(Connection):
         if is_locked:
             await self._exchange(packets.command(Command.QUERY, b"UNLOCK TABLES"))
 
-    async def _exchange(self, request: bytes, *, is_clients: bool = False) -> bytes:
+    async def _exchange(self, request: bytes, *, should_relay: bool = False) -> bytes:
         """Run a request that returns no rows, and track it as if the client had sent it.
 
         Return the last answer. There are several if a comment follows the statement's semicolon.
-        With `is_clients`, they are passed on to the client.
+        With `should_relay`, they are passed on to the client.
         """
         self._guard.is_reviewed = True
         self._from_client(request)
@@ -506,7 +506,7 @@ class MySqlMovableSession(Connection):
             self._tracker.from_server(packet)
             if self._tracker.obstacle is not None:
                 raise self._tracker.obstacle
-            if is_clients:
+            if should_relay:
                 self._client.write(packet)
             if _is_error(answer) or not packets.decode_ok(answer)[0] & packets.MORE_RESULTS:
                 return answer
