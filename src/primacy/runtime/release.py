@@ -11,7 +11,7 @@ from pathlib import Path
 
 from primacy.runtime.files import new_file
 
-RELEASE = "0.7.0"
+RELEASE = "0.8.0"
 """The release of this process. It equals the version in `pyproject.toml`."""
 
 NOTE_SUFFIX = ".release"
