@@ -3,6 +3,10 @@
 `local/group.py` calls these functions to name and configure each site, to get its initial data, and
 to link the new sites once they run. A site that joins existing data starts from a copy of another
 one, its *donor*.
+
+In the group's record, `members` are the sites that have been created, and `joined` those of them
+that have also been started and linked. A site has a `seed_path` only if it was created from
+existing data, by `--from` or as a copy. Without one, it started empty.
 """
 
 import shutil
@@ -42,15 +46,20 @@ def member_options(name: str, options: ClusterOptions) -> ClusterOptions:
 
 
 def member_source(group: Group, name: str) -> Path | None:
-    """Copy an existing site for a new one, unless all sites are starting empty."""
+    """Copy a donor's data for the new site `name`, and return the path of the copy.
+
+    Returns None if there is no donor, or if all sites are starting empty. Also removes `name` from
+    `group.record.joined`, so that a site whose directory was deleted is linked again.
+    """
     record = group.record
-    record.joined = [each for each in record.joined if each != name]  # Its directory was deleted.
+    record.joined = [each for each in record.joined if each != name]
+    # Until the first sites have been linked, any site that has been created can be the donor.
     donors = [each for each in record.joined or record.members if is_local(group.directory / each)]
     if not donors:
         return None
     donor = group.members.get(donors[0]) or Cluster(existing(group.directory / donors[0]))
     if not record.joined and donor.config.seed_path is None:
-        return None
+        return None  # The group is still being created, and the donor has no initial data.
     shutil.rmtree(group.directory / COPY_NAME, ignore_errors=True)
     target = group.directory / COPY_NAME / name
     target.parent.mkdir(mode=0o700)
@@ -59,8 +68,11 @@ def member_source(group: Group, name: str) -> Path | None:
         async with site_control(donor.config) as control, control.joining(donors[0]):
             await control.copy(target, lambda step: group.progress(step.label))
 
+    # If the copy fails, a donor that was started only for it is stopped again. After a success it
+    # stays up, since `Group.start` needs all sites running in order to link them.
+    was_running = any(map(donor.processes.all_of, donor.processes.nodes))
     with ExitStack() as on_failure:
-        if not any(map(donor.processes.all_of, donor.processes.nodes)):
+        if not was_running:
             on_failure.callback(donor.close)
         donor.start()
         run_blocking(copy())
@@ -92,7 +104,10 @@ async def _link(group: Group, new: list[str]) -> None:
         }
         previous = None  # The site that joined last, from which the next learns the numbers in use.
         for number, name in enumerate(new, 1):
-            async with sites[name].joining(name, number if are_empty else None, previous):
+            # A site's number is unique: it is the origin of its changes on SQLite, and its
+            # auto-increment offset on MariaDB and MySQL. With None, the engine chooses it.
+            wanted_number = number if are_empty else None
+            async with sites[name].joining(name, number=wanted_number, peer=previous):
                 group.progress(f"linking {name}")
             previous = sites[name].credentials
         for name, peer in permutations(sites, 2):
@@ -100,6 +115,8 @@ async def _link(group: Group, new: list[str]) -> None:
                 await sites[name].add(peer, sites[peer].credentials)
         for name in new:
             await sites[name].set_topology(topology, member_name(0) if topology == "star" else "")
+        # In a new group, every link must work. A group that grows may have links that are paused or
+        # stopped, so it passes no states, which waits only until no link is still connecting.
         for site in sites.values():
             states = () if group.record.joined else ("running", "standby")
             await site.wait_for_effect(group.timeout_s, states=states)

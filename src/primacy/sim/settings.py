@@ -9,6 +9,31 @@ hide rare combinations.
   fault together with the policy that it needs.
 - The ranges `X_SEEDS` add features such as restores, upgrades and damaged disks.
 
+The rules apply in the order of these steps. A seed matches at most one row of each step, and at
+most one of the residues. "Raft" and "MariaDB" restrict a row to that algorithm or engine.
+
+| Step | Seeds                                      | Effect                                     |
+| ---- | ------------------------------------------ | ------------------------------------------ |
+| 1    | `DAMAGE_SEEDS`, Raft                       | Has its own setup, and skips steps 2 to 4. |
+| 1    | `STALL_SEEDS`, Raft                        | Likewise.                                  |
+| 1    | `PARTIAL_SEEDS`                            | Likewise.                                  |
+| 1    | `FORK_SEEDS`, MariaDB                      | Likewise.                                  |
+| 2    | seed % 6 == 4                              | Replaces the faults by one of `FOCUSED`.   |
+| 2    | seed % 18 == 13                            | Replaces them by `STORE_FAULTS`.           |
+| 2    | seed % 18 == 12                            | Replaces them by one of `MOMENTS`.         |
+| 2    | seed % 18 == 6                             | Replaces them by one of `SERVER_MOMENTS`.  |
+| 2    | seed % 36 == 0                             | Replaces them by one of `LATE_MOMENTS`.    |
+| 2    | seed % 72 == 54                            | Replaces them by `REQUESTS`.               |
+| 2    | seed % 36 == 23, Raft, not `REGION_SEEDS`  | Replaces them by `MEMBERSHIP_FAULTS`.      |
+| 3    | `REGION_SEEDS`                             | Spreads five nodes over locations.         |
+| 3    | `UPGRADE_SEEDS`, `ROLLING_SEEDS`, MariaDB  | Adds upgrades to the faults.               |
+| 3    | Otherwise `RESTORE_SEEDS`, seed % 72 == 39 | Adds restores to the faults.               |
+| 4    | `SHUTDOWN_SEEDS`, including `DRAIN_SEEDS`  | Makes switchovers frequent.                |
+
+SQLite's features (`_with_engine_features`) are drawn after the policy of `MOMENTS` is applied, and
+before that of the rows below it. Where two rules set the same field, the later one wins.
+`parameters.py` describes the fields of a `Setup`.
+
 Tests record seeds that once found a bug, so a new feature must not change what those seeds draw.
 
 *Shrinking* reduces a failing run to a smaller one. Its `Choices` name the nodes to keep and, in
@@ -46,7 +71,9 @@ CLOCK_RATES = "clock_rates"
 SWARM_FACTORS = (0.0, 1.0, 1.0, 3.0)
 """On average, a quarter of the faults are absent from a run and a quarter are frequent."""
 
-# The frequent faults, each of which gets some seeds to itself.
+# The frequent faults, each of which gets some seeds to itself. An "ambush" is not one kind of
+# fault: it injects a random one at a random step of the protocol. The seeds take these in turn, so
+# adding or removing one would change what they draw.
 FOCUSED = tuple(
     "restart-agents" if name == "crash-agent" else name  # Mixed runs already crash single agents.
     for name, weight in FAULTS.items()
@@ -205,12 +232,15 @@ def _damage_setup(seed: int, engine: EngineName) -> Setup:
         disk=DiskRates(fsync_s=setup.disk.fsync_s),
         faults=(*faults, ("switchover", 0.2)),
         fault_every_s=0.7,
-        wall_rate=30.0,
+        wall_rate=30.0,  # Fast wall clocks let the failover back-off expire within the run.
     )
 
 
 def _partial_failure_setup(seed: int, engine: EngineName) -> Setup:
     """Derive the setup of a seed with partial failures, stalls or forks, and the default lease.
+
+    It takes the three data nodes, the lossless network and the short fault interval from
+    `_damage_setup`. The faults are replaced, so no disk is damaged.
 
     In odd seeds, the planner treats positions as bytes, as it does for PostgreSQL.
     """
@@ -241,8 +271,9 @@ def _with_upgrades(setup: Setup) -> Setup:
     They are rolling only if there is a spare replica and every node can be primary.
     """
     policy = setup.policy
-    has_spare_replica = len(policy.ack_nodes) > policy.acks + 1 and not policy.never_promote
-    kind = "rolling-upgrade" if setup.seed in ROLLING_SEEDS and has_spare_replica else "convert"
+    # A replica is spare if it is neither the primary nor one of the `acks` that a commit needs.
+    can_roll = len(policy.ack_nodes) > policy.acks + 1 and not policy.never_promote
+    kind = "rolling-upgrade" if setup.seed in ROLLING_SEEDS and can_roll else "convert"
     weight = sum(weight for _, weight in setup.faults) / 2
     return replace(setup, upgrades=True, faults=(*setup.faults, (kind, weight)))
 
@@ -251,8 +282,11 @@ def _with_restores(setup: Setup) -> Setup:
     """Make a third of the faults restores, and sometimes delay a node that is not needed."""
     rng = random.Random(f"{setup.seed}/restores")
     policy = setup.policy
-    has_spare_replica = len(setup.data_nodes) > policy.acks + 1 > 1 and not policy.never_promote
-    if has_spare_replica and rng.random() < 0.3:
+    # A delayed node does not acknowledge, so the others must supply the primary and `acks`
+    # replicas. Unlike a rolling upgrade, a delay is drawn only under synchronous replication.
+    has_spare_replica = len(setup.data_nodes) > policy.acks + 1
+    can_delay = has_spare_replica and policy.acks > 0 and not policy.never_promote
+    if can_delay and rng.random() < 0.3:
         delayed = frozenset([rng.choice(setup.data_nodes)])
         preferred = policy.preferred - delayed
         policy = replace(
@@ -306,6 +340,9 @@ def _cascade(seed: int, data_nodes: tuple[NodeId, ...]) -> Mapping[NodeId, NodeI
     if len(data_nodes) < CASCADE_NODES_MIN or rng.random() >= CASCADE_SHARE:
         return {}
     order = rng.sample(data_nodes, len(data_nodes))
+    # A cascaded node follows one that precedes it in `order`, which rules out cycles, but never the
+    # first. Of [a, b, c], c follows b. Of [a, b, c, d, e], d follows b or c, and e follows b, c
+    # or d.
     cascaded = order[2:3] if len(data_nodes) == CASCADE_NODES_MIN else order[3:]
     return {node: rng.choice(order[1 : order.index(node)]) for node in cascaded}
 
@@ -324,6 +361,7 @@ def _with_stale_state(setup: Setup) -> Setup:
     """Specialize a seed to one of `LATE_MOMENTS`, with slow changes of upstream."""
     follow_s = random.Random(f"{setup.seed}/follow").uniform(*FOLLOW_S)
     setup = _with_single_fault(setup, LATE_MOMENTS, every=LATE_EVERY)
+    # A bound switchover request has a lease and expires with it, as a request of the CLI does.
     return replace(
         setup, follow_s=follow_s, are_requests_bound=True, store_patience_s=LATE_TIMEOUT_S
     )
@@ -337,6 +375,7 @@ def _with_single_fault(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVE
         policy=replace(setup.policy, **policy),  # type: ignore[arg-type]  # Keys are its fields.
         faults=((name, 1.0),),
         fault_every_s=setup.policy.lease_ttl_s * 3.0,
+        # At the end, a removed data disk comes back only if the cluster cannot do without it.
         are_disks_returned=False,
     )
 
@@ -395,6 +434,7 @@ def _mixed_setup(seed: int) -> Setup:
             tuple((name, weight * rng.choice(SWARM_FACTORS)) for name, weight in FAULTS.items()),
         ),
         fault_every_s=ttl_s * rng.choice(FAULT_EVERY_TTLS),
+        # Wall clocks that run 30 times too fast let the failover back-off expire within the run.
         wall_rate=rng.choice([1.0, 30.0, 30.0]),
         write_every_s=rng.choice([0.1, 0.15, 0.3]),
         store_patience_s=rng.choice([0.7, 1.5, 3.0]),

@@ -15,6 +15,9 @@ Three values are called `acks`: `policy.acks` is what the configuration asks for
 the store promises, and `view.engine.sending.acks` what the server now waits for. To *degrade* is to
 lower the record's count because members do not respond.
 
+A record with `acks = 0` has a flag that says why: `is_lossy` if the policy asks for asynchronous
+replication, and `is_degraded` if the policy asks for acknowledgements that no member can give.
+
 An *excluded* node is blocked from connecting to the primary. A member is *starved* if the log has
 stopped reaching it, and a *donor* if another node is copying its data. A `Transition` is a change
 whose marker has been written.
@@ -157,7 +160,7 @@ def plan_transition(
     marker = Position(record.epoch, transition.marker_sequence)
     holders = [each.node for each in transition.record.members if _holds(view, each, marker)]
     if len(holders) >= transition.record.acks:
-        return resend(transition)
+        return resend(transition)  # This is the first time that the record is sent.
     return wait(
         f"changing the sync set: {len(holders)} of {transition.record.acks} replica(s) have reached"
         f" {marker}"
@@ -165,7 +168,10 @@ def plan_transition(
 
 
 def resend(transition: Transition) -> Plan:
-    """Plan to store the transition's record. Sending it again is safe if the outcome is unknown."""
+    """Plan to store the transition's record, for the first time or again.
+
+    Sending it again is safe if the outcome is unknown.
+    """
     return act(
         Swap(
             record=transition.record,
@@ -193,30 +199,33 @@ def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
     fit = [node for node in ack_nodes(view, policy) if _may_join(view, policy, record, node)]
     new = [node for node in fit if not record.names(node, incarnation_of(view, node))]
     if new:
-        kept = tuple(each for each in record.members if each.node not in new)
-        joined = tuple(sorted((*kept, *(member_of(view, node) for node in new)), key=str))
+        others = tuple(each for each in record.members if each.node not in new)
+        joined = tuple(sorted((*others, *(member_of(view, node) for node in new)), key=str))
         return Goal(_with_members(record, joined), f"{', '.join(new)} caught up")
     leaving = _members_to_remove(view, policy, record)
-    kept = tuple(each for each in record.members if each not in leaving)
-    acknowledging = [each for each in kept if acknowledges(view, record, each)]
-    # A starved member reports that it acknowledges, but the log has stopped reaching it.
+    # Each step narrows the one before: the members that stay, those of them that report that they
+    # acknowledge, and those of them that the log still reaches. A starved member reports it too.
+    staying = tuple(each for each in record.members if each not in leaving)
+    acknowledging = [each for each in staying if acknowledges(view, record, each)]
     unstarved_count = sum(
         not is_starved(view, policy, it.node, for_s=policy.stuck_after_s) for it in acknowledging
     )
     if leaving and unstarved_count >= record.acks:
         reasons = ", and ".join(_why_leaving(view, policy, each) for each in leaving)
-        return Goal(_with_members(record, kept), reasons)
-    is_degrading = policy.on_timeout == "degrade"
+        return Goal(_with_members(record, staying), reasons)
+    may_degrade = policy.on_timeout == "degrade"
     if policy.acks < record.acks:
         lowered = _changed(record, acks=policy.acks, members=record.members)
         return Goal(lowered, f"the policy asks for acks = {policy.acks}")
-    # With `degrade`, the count rises with each member that returns. Otherwise it rises in one step.
-    possible = min(policy.acks, unstarved_count if is_degrading else len(acknowledging))
-    if record.acks < possible and (is_degrading or possible == policy.acks):
-        raised = _changed(record, acks=possible, members=record.members)
+    # With `degrade`, the count rises with each member that returns. A starved member does not
+    # count, or commits would wait for it until the timeout lowered the count again. With `block`,
+    # commits are meant to wait, so it counts, and the count rises to the policy's in one step.
+    next_acks = min(policy.acks, unstarved_count if may_degrade else len(acknowledging))
+    if record.acks < next_acks and (may_degrade or next_acks == policy.acks):
+        raised = _changed(record, acks=next_acks, members=record.members)
         names = ", ".join(each.node for each in acknowledging)
         return Goal(raised, f"the policy asks for acks = {policy.acks}, and {names} acknowledge(s)")
-    return _degraded_goal(view, policy, record, acknowledging) if is_degrading else None
+    return _degraded_goal(view, policy, record, acknowledging) if may_degrade else None
 
 
 def _degraded_goal(
@@ -230,6 +239,9 @@ def _degraded_goal(
     if len(remaining) < record.acks and any(_is_to_stop(view, it.node) for it in record.members):
         reason = "a member is to be stopped, and the policy says degrade"
     elif record.acks and blocked_s >= policy.timeout_s:
+        # Commits have already waited for the whole timeout, so any member that lacks part of the
+        # log and stands still is dropped. `is_starved` would also require a minimum duration and
+        # evidence from the network link.
         remaining = [each for each in remaining if not view.starved_for_s(each.node)]
         reason = f"commits have waited for {view.blocked_for_s:.1f} s and the policy says degrade"
     else:
@@ -266,6 +278,8 @@ def _members_to_remove(view: View, policy: Policy, record: DurabilityRecord) -> 
         is_wanted = _awaits_copy(view, each.node) or is_donor(view, policy, each.node)
         if each in leaving or not is_wanted:
             continue
+        # The order of the tasks breaks a tie between two members of which only one can be spared.
+        # A member whose task is earlier will stop first, so this one cannot rely on it.
         others = [
             other
             for other in record.members
@@ -307,10 +321,12 @@ def _must_leave(view: View, policy: Policy, member: Member) -> bool:
         return True
     # This is how long the member has not been a healthy, direct replica of the primary.
     unfit_s = view.store.unfit_for_s.get(member.node, 0.0)
-    # Joining disconnects a member. If that removed it again, it would never stay.
-    # `durability_for_s` is the age of the record, so the member became unfit after a recent change.
-    is_recent = unfit_s <= view.store.durability_for_s < policy.member_join_s
-    may_be_joining = is_recent and status.state == "running"
+    # A database server reconnects in order to acknowledge. If that removed a new member again, it
+    # would never stay. `durability_for_s` is the age of the record. With `member_join_s` = 5 and a
+    # record that is 2 s old, a member that has been unfit for 1 s may be joining. One that has been
+    # unfit for 3 s failed before the change. Once the record is 5 s old, neither is excused.
+    is_unfit_since_recent_change = unfit_s <= view.store.durability_for_s < policy.member_join_s
+    may_be_joining = is_unfit_since_recent_change and status.state == "running"
     is_overdue = unfit_s >= policy.member_out_after_s and not may_be_joining
     return is_overdue or is_silent(view, policy, member.node)
 

@@ -31,6 +31,7 @@ _FORMS = {
         f"default_transaction_{each}" for each in ("isolation", "read_only", "deferrable")
     ),
     "TRANSACTION ISOLATION": ("transaction_isolation",),
+    # No setting has this name. `SessionState.check_setting` refuses it for the word "snapshot".
     "TRANSACTION SNAPSHOT": ("transaction snapshot",),
     "TIME ZONE": ("timezone",),
     "XML OPTION": ("xmloption",),
@@ -43,7 +44,7 @@ SELECT n, current_setting(n, true), current_setting('role'), current_schemas(tru
   CASE WHEN strpos(n, '.') = 0 AND current_setting('role') <> 'none'
     THEN (SELECT context <> 'user' FROM pg_settings WHERE lower(name) = n) END
 FROM unnest(ARRAY[{}]::text[]) n""")
-"""See `read_query`. The braces take the settings' names."""
+"""`read_query` describes the columns. The braces take the settings' names."""
 _DEFINE = qualified("""
 SELECT set_config(n, '', true) FROM unnest(ARRAY[{}]::text[]) n
 WHERE current_setting(n, true) IS NULL""")
@@ -66,26 +67,45 @@ class Value:
 
 
 def command_of(sql: str) -> Command:
-    """Read a SET or RESET statement. The server judges its syntax."""
+    """Read a SET or RESET statement. The server judges its syntax.
+
+    | Statement                   | `names`        | Flag       |
+    | --------------------------- | -------------- | ---------- |
+    | SET SESSION TIME ZONE 'UTC' | `timezone`     |            |
+    | SET SESSION AUTHORIZATION x | `IDENTITY`     |            |
+    | SET LOCAL SCHEMA 'a'        | `search_path`  | `is_local` |
+    | SET local.tenant = 1        | `local.tenant` |            |
+    | RESET ALL                   | `ALL`          | `is_reset` |
+    """
     verb, *rest = top_level(with_plain_names(sql), "postgresql")
     words = [each.keyword or each.text for each in rest]
-    is_local = words[:1] == ["LOCAL"] and words[1:2] != ["."]
-    # Skip the word LOCAL or SESSION, unless it begins a dotted name.
-    if is_local or (words[:1] == ["SESSION"] and " ".join(words[:2]) not in _FORMS):
-        skipped = words[1:2] != ["."]
-        rest, words = rest[skipped:], words[skipped:]
+    # Skip the scope LOCAL or SESSION, unless the word begins a dotted name or a special form.
+    may_be_scope = words[1:2] != ["."] and " ".join(words[:2]) not in _FORMS
+    is_local = may_be_scope and words[:1] == ["LOCAL"]
+    if is_local or (may_be_scope and words[:1] == ["SESSION"]):
+        rest, words = rest[1:], words[1:]
     # Find the end of a dotted name, whose parts alternate with the dots.
     end = 1
     while words[end : end + 1] == ["."]:
         end += 2
     plain = ".".join(fold_ascii(identifier(each, "postgresql")) for each in rest[:end:2])
+    # A special form has two words, like TIME ZONE, or one, like SCHEMA. The second candidate is the
+    # whole name, so that `schema.names` is not taken for SCHEMA.
     forms = (" ".join(words[:2]), " ".join(words[:end]))
     names = next((_FORMS[each] for each in forms if each in _FORMS), (plain,))
     return Command(IDENTITY if plain == IDENTITY[0] else names, verb.keyword == "RESET", is_local)
 
 
 def read_query(names: tuple[str, ...]) -> str:
-    """For each name: its value, the role, the schemas in use, and whether it needs a privilege."""
+    """Return a query with one row for each name, and these columns:
+
+    1. The name.
+    2. Its value, or NULL if the session does not know the setting.
+    3. The role that SET ROLE has chosen, or "none".
+    4. The schemas in which names are now looked up. A new search path or role can change them, and
+       the gateway's planner has to notice that.
+    5. Whether setting it needs a privilege. This is NULL for a custom setting, or without a role.
+    """
     return _READ.format(", ".join(map(postgresql_literal, names)))
 
 
@@ -110,6 +130,7 @@ class SettingValues:
         """The settings with a dot in their name, such as `app.user`, that have ever been set.
 
         After any reset, such a setting is empty instead of NULL, which all sessions must show.
+        `SessionState._define` in `state.py` adds the names; `assign` does not.
         """
         self._has_changed_user = False
 

@@ -1,10 +1,15 @@
 """Chooses the faults of a simulated run, injects them and later repairs them.
 
-Most faults hit the current primary or the store's leader. Every random choice goes through
-`FaultContext`, which records it so that the run can be replayed and shrunk.
+Most faults hit the current primary or the store's leader. The `Chooser` records each fault, so that
+the run can be replayed and shrunk. To *shrink* a run is to remove faults for as long as it still
+fails.
 
-To *shrink* a run is to remove faults for as long as it still fails. A `Striking` is one scheduled
-fault, with its time, its kind, its node and its own random streams.
+A `Striking` is one scheduled fault, with two random streams of its own:
+
+- `lot` draws its time, its kind and its node. Only these three results are recorded.
+- `rng` supplies its further choices, as `FaultContext.rng`. Each of these draws is recorded.
+
+The jobs of restores and upgrades also draw from streams of the world, which are not recorded.
 """
 
 import random
@@ -103,7 +108,7 @@ STORE_FAULTS: dict[str, float] = {
 
 
 class FaultInjector:
-    """Injects faults at random times until `heal` stops it and repairs everything."""
+    """Injects faults at random times until `heal` is called."""
 
     def __init__(
         self,
@@ -120,29 +125,29 @@ class FaultInjector:
         self._weights = [weight for _, weight in weights if weight]
         self._every_s = every_s
         self._is_over = not self._names
-        cuts, outages, self._damage = (
-            Partitions(context),
-            Outages(context),
-            DiskFaults(context, are_disks_returned=are_disks_returned),
-        )
+        cuts = Partitions(context)
+        outages = Outages(context)
+        # These disks are slow, full, failing or removed, or have a corrupt store log. The faults of
+        # `damaged_disks` instead leave wrong data, which the cluster has to find and replace.
+        self._disks = DiskFaults(context, are_disks_returned=are_disks_returned)
         self._requests = OperatorRequests(context)
         self._membership = MembershipFaults(context)
         self.restores = RestoreFaults(context)
         self.upgrades = UpgradeFaults(context)
         self.damaged_disks = DamageFaults(context)
         self.partial = PartialFaults(context)
-        delays = DelayedRequests(context, outages)
+        flights = DelayedRequests(context, outages)  # These delay requests that are in flight.
         sequences = FaultSequences(
-            context, outages=outages, cuts=cuts, damage=self._damage, flights=delays
+            context, outages=outages, cuts=cuts, damage=self._disks, flights=flights
         )
         # By name, the function that injects each fault at a given node.
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             **outages.kinds,
             **cuts.kinds,
-            **self._damage.kinds,
-            **delays.kinds,
-            **ElectionFaults(context, self._damage).kinds,
-            **DataLossFaults(context, cuts=cuts, damage=self._damage, flights=delays).kinds,
+            **self._disks.kinds,
+            **flights.kinds,
+            **ElectionFaults(context, self._disks).kinds,
+            **DataLossFaults(context, cuts=cuts, damage=self._disks, flights=flights).kinds,
             **sequences.kinds,
             **self._requests.kinds,
             **self._membership.kinds,
@@ -176,7 +181,16 @@ class FaultInjector:
         return rng.choices(self._names, self._weights)[0]
 
     def heal(self) -> None:
-        """Stop injecting faults, and repair all hosts, links and disks."""
+        """Stop injecting faults, and repair the hosts, the links and the faults of `DiskFaults`.
+
+        It also withdraws operator requests and restores the voters. The rest is left alone:
+
+        - The jobs of `restores` and `upgrades` run to their end.
+        - The faults of `partial` end on their own timers, except for a crash loop.
+        - The cluster itself must repair a crash loop and the damage of `damaged_disks`.
+
+        `run.py` waits for those jobs and repairs before the cluster counts as recovered.
+        """
         context = self._context
         self._is_over = True
         context.world.note("world", "heal")
@@ -184,7 +198,7 @@ class FaultInjector:
         context.network.heal()
         for name in context.names:
             context.resume(name, context.nodes[name].processes)
-        self._damage.heal()
+        self._disks.heal()
         self._requests.heal()
         self._membership.heal()
         for name in context.names:
@@ -203,7 +217,11 @@ class FaultInjector:
         self.start()
 
     def _draw_node(self, rng: random.Random) -> NodeId:
-        """Choose the primary 40% of the time, the store's leader 20%, and otherwise any node."""
+        """Choose the primary 40% of the time, the store's leader 20%, and otherwise any node.
+
+        Without a primary, the leader gets both shares, or 60%. Without a leader, its share goes to
+        any node.
+        """
         draw = rng.random()
         primary = self._context.primary()
         if draw < 0.4 and primary is not None:

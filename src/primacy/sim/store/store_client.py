@@ -98,7 +98,6 @@ class SimStore:
         self._clock = SimClock(world, process)
         self._target = node if node in members else self._member_names[0]
         self._session: SessionId | None = None
-        self._opening: asyncio.Future[SessionId] | None = None
         self._sequence = 0
         self._open_sequences: set[int] = set()
         """The sequence numbers of the writes that are still in progress."""
@@ -337,7 +336,10 @@ class SimStore:
         is_refused = False
 
         def ask() -> None:
-            # Do not execute a duplicate of a refused request: a real connection delivers it once.
+            # The simulated network can duplicate a message, so this may run twice, whereas a real
+            # connection delivers a request once. After a refusal the client believes that nothing
+            # was written, so the copy must not be executed. Only a member that leads by now could
+            # append it to the log, so the copy is still delivered to a member that does not.
             if not (is_refused and host.is_leading):
                 host.request(body, reply)
 
