@@ -85,7 +85,13 @@ SELECT string_agg(problem, '; ') FROM (
 
 
 class Server:
-    """The server process of one node, with its files and the agent's connections to it."""
+    """The server process of one node, with its files and the agent's connections to it.
+
+    Other modules of this package set these fields: `standby.py` clears `may_await_tail`,
+    `handover.py` sets `has_handed_over`, `upgrade/upgrader.py` sets `donor_version`,
+    `failover_slots.py` sets `unwanted_slots`, and `repairs.py` and `primary.py` keep
+    `has_heartbeat_table`. `kill` resets the fields that describe one run of the server.
+    """
 
     stream: Stream | None = None
     """This standby's positions as its upstream knows them. Used only while it `lacks_sql`."""
@@ -227,8 +233,8 @@ class Server:
     async def _start_without_overrides(self, role: Role | None) -> bool:
         """Try to start without ALTER SYSTEM's settings, and return whether that worked.
 
-        A user could undo them only in a running server. If the start fails anyway, they are put
-        back.
+        A user could undo them only in a running server. If the start fails anyway or is
+        interrupted, they are put back.
         """
         path = self.layout.pgdata / OVERRIDES_NAME
         if not (names := overrides(self.layout.pgdata)):
@@ -237,9 +243,11 @@ class Server:
         set_aside = path.rename(path.with_suffix(".failed"))
         try:
             await self._start(role)
-        except Rejected:
+        except BaseException as error:
             set_aside.rename(path)
-            return False
+            if isinstance(error, Rejected):
+                return False
+            raise
         self.notices.add(
             f"its server could not start ({reason}), and runs without ALTER SYSTEM's values for"
             f" {listed(names)}",
@@ -271,12 +279,12 @@ class Server:
             await check_commit_log(self.wal, self.programs, control)
         configured = {**DEFAULTS, **overrides(pgdata), **self.settings.parameters}
         # A standby cannot start with lower limits than those in the control file, so raise them.
-        minimums = {
-            name: int(control[label])
-            for name, (label, default) in STANDBY_MINIMUMS.items()
-            if not (value := str(configured.get(name, default))).isdecimal()
-            or int(control[label]) > int(value)
-        }
+        # A value that is no plain number cannot be compared, and is replaced too.
+        minimums = {}
+        for name, (label, default) in STANDBY_MINIMUMS.items():
+            value = str(configured.get(name, default))
+            if not value.isdecimal() or int(value) < int(control[label]):
+                minimums[name] = int(control[label])
         retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
         bound_addresses = known(self.settings.listen_host).addresses
         self.role = msgspec.structs.replace(
@@ -285,7 +293,8 @@ class Server:
         if self.wal_end:
             await self._remove_later_timelines()
         notes = self.seals.notes
-        # The node began an epoch, but its promotion is not known to have finished.
+        # `led_epoch` is noted before a promotion, and `led_from` after it has advanced the
+        # sequences. In between, the data is a primary's, but its sequences may still be behind.
         is_half_promoted = notes.led_epoch and not notes.led_from
         exact_lsn = 0 if is_half_promoted else sequences.exact_until(pgdata)
         self.primary_pages = (exact_lsn, self.wal_end if exact_lsn else 0)
