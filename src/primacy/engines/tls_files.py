@@ -69,6 +69,7 @@ class ServerTlsFiles:
                     if reload is not None:
                         await reload()
                     await asyncio.to_thread(self.ca.with_name("loaded").write_text, digest)
+                reported = ""
             except (OSError, PrimacyError) as error:
                 if str(error) != reported:
                     reported = str(error)
