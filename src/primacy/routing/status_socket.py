@@ -82,6 +82,7 @@ async def read_router_status(path: Path) -> RouterStatus | None:
         total = msgspec.structs.replace(
             total,
             is_rw_open=total.is_rw_open and other.is_rw_open,
+            is_listening=total.is_listening and other.is_listening,
             confirmed_age_s=None if None in ages_s else max(each or 0.0 for each in ages_s),
             unreachable=total.unreachable or other.unreachable,
             busy=max(total.busy, other.busy),
