@@ -6,7 +6,7 @@ import pytest
 
 from primacy.routing.moving.mysql import sql_text
 from primacy.routing.moving.mysql.code import reader_for
-from primacy.routing.moving.mysql.hazards import Kind
+from primacy.routing.moving.mysql.hazards import Kind, hazards_in
 from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
 
 READER = reader_for("mariadb", 101100)
@@ -94,6 +94,16 @@ def test_a_copy_names_its_sources_and_the_columns_that_it_may_take(query, source
     copies = [each for each in hazards if each.kind is Kind.LITERALS]
     assert " ".join(str(each.table) for each in copies) == sources
     assert copies[0].names & set(b"* a b c d e f".split()) == set(selected.encode().split())
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [("RENAME COLUMN a TO b", "t"), ("RENAME TO u", "u"), ("ADD b int, RENAME u, ADD c int", "u")],
+)
+def test_a_temporary_table_is_followed_through_a_rename(change, name):
+    text = f"CREATE TEMPORARY TABLE t (a int); ALTER TABLE t {change}; CREATE TABLE c LIKE {name}"
+    hazards = hazards_in(text.encode(), READER)
+    assert [each.is_certain for each in hazards if each.kind is Kind.TEMPORARY] == [True]
 
 
 def test_mysql_is_spared_the_hazards_of_mariadb():

@@ -113,12 +113,15 @@ _VIEW = (
 _NEW_TABLE = r"CREATE TABLE (?!.* SELECT )"
 """CREATE TABLE ... SELECT is left out, because it is logged with the stored definition."""
 _WITH_WEEK = rf"^({_NEW_TABLE}|{_VIEW}).*\bWEEK \("
+"""A new table or a view that calls WEEK()."""
 _WITH_INDEXED_DIVISION = rf"^{_NEW_TABLE}(?>.*? [,(] (CONSTRAINT (\S+ )?)?(KEY|INDEX|UNIQUE) ).* / "
 """A new table with an index and a later division, as in `KEY ((a / b))`."""
 _NUMBERING = Use(r"^ALTER .* (AUTO_INCREMENT (?!= |0 )|SERIAL )")
+"""`ALTER TABLE t ADD id INT AUTO_INCREMENT`, but not `ALTER TABLE t AUTO_INCREMENT = 5`."""
 _FULL_TEXT = Use(_ANY_CHANGE, r"\bFULLTEXT\b")
 _VECTORS = Use(r"\bVECTOR\b")
 _PARTITIONS = Use(r"^CREATE (?!.* ENGINE ).* PARTITION BY ")
+"""A partitioned table that names no engine."""
 UNLOGGED_SETTINGS = {
     b"innodb_ft_enable_stopword": _FULL_TEXT,
     b"innodb_ft_user_stopword_table": _FULL_TEXT,
@@ -145,16 +148,22 @@ _STORED = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER (\S+ ){2,6})?(AGGREGATE )?"
     r"(PROCEDURE|FUNCTION|TRIGGER|EVENT|PACKAGE) "
 )
+"""The beginning of a definition of stored code."""
 _ABOUT_TABLE = re.compile(
     r"(CREATE|ALTER|OPTIMIZE|RENAME) (OR REPLACE |ONLINE |IGNORE |LOCAL |NO_WRITE_TO_BINLOG )*"
     r"TABLES? |CREATE (OR REPLACE )?(\w+ )?INDEX .*? ON |TRUNCATE (TABLE |(?!\())"
 )
+"""The words before the table's name, such as `ALTER IGNORE TABLE` or `CREATE INDEX i ON`."""
 _TEMPORARY = re.compile(r"CREATE (OR REPLACE )?TEMPORARY \w+ ")
+_RENAME = re.compile(r" RENAME (?!COLUMN |INDEX |KEY )(TO |AS )?")
+"""The clause of ALTER TABLE that renames the table itself, up to the new name."""
 _OWN_ROLE = re.compile(r"(GRANT|REVOKE) (?!ALL |.* ON ).* (TO|FROM|,) CURRENT_(USER|ROLE) ")
+"""`GRANT r TO CURRENT_USER`, but not the grant of a privilege, which has ALL or ON."""
 _COLUMN_CHANGE = re.compile(
     r"\b(ADD|MODIFY|CHANGE) (?!(INDEX|KEY|UNIQUE|PRIMARY|FOREIGN|FULLTEXT|CONSTRAINT|CHECK) )"
     r"(COLUMN )?(IF (NOT )?EXISTS )?"
 )
+"""`ADD COLUMN`, `MODIFY` or `CHANGE` up to the column's name, but not `ADD INDEX` and the like."""
 _NUMBERED = re.compile(r" (AUTO_INCREMENT (?!= |0 )|SERIAL DEFAULT VALUE )")
 """A column that numbers its rows, but not the table option `AUTO_INCREMENT = 5`."""
 _TABLESPACE = re.compile(r"ALTER (?=.* TABLESPACE $).* (DISCARD|IMPORT) (PARTITION|TABLESPACE) ")
@@ -164,6 +173,7 @@ _SPATIAL = re.compile(r"(^|[(,] |ADD |CREATE |REPLACE )SPATIAL ")
 _OF_SESSION = re.compile(r" (CONNECTION_ID \(|(NOW|CURTIME|\w+_TIME(STAMP)?) \( 0 )")
 """`CONNECTION_ID()`, or the time with a precision, as in `NOW(6)`. Any number is spelled 0."""
 _QUERY = re.compile(r"\b(SELECT|TABLE|WITH \S+ AS|VALUES \() ")
+"""The beginning of the query in CREATE TABLE ... SELECT."""
 _BEFORE_SOURCE = ("FROM", "JOIN", "STRAIGHT_JOIN", "TABLE", ",", "(")
 _HEXADECIMAL = re.compile(r"(?i)(?:0x|x')((?:[0-9a-f]{2})+)'?")
 _BEFORE_PARENTHESIS = frozenset(
@@ -235,6 +245,7 @@ class _Walk:
         if words[:1] == ["USE"]:
             self.database = leading_name(code[1:]).name
         elif words[:2] == ["SET", "STATEMENT"] and 3 < start < len(code):
+            # In `SET STATEMENT a = 1 FOR ALTER ...`, take what lies between STATEMENT and FOR.
             self.for_statement = self._assigned(
                 b"SET " + piece[code[1].end : code[start - 1].start]
             )
@@ -289,13 +300,14 @@ class _Walk:
             return
         # A change to a table that this request has made temporary is no hazard.
         if table in self.temporary and not is_creation:
-            self.temporary -= {table} if " RENAME " in words else set()
+            self._follow_rename(table, rest)
             return
         if is_creation:
             yield from self._of_creation(rest, words)
             self.created |= set() if " IF NOT EXISTS " in words else {table}
         else:
             yield self._of_settings(table, words)
+        # A table that this request has created and filled has the same order on all nodes.
         if head.startswith("ALTER") and table not in self.created:
             yield from _of_row_order(table, rest, words)
         if " DATA DIRECTORY " in words:
@@ -304,6 +316,13 @@ class _Walk:
             yield Hazard(Kind.TABLESPACE, is_certain=True)
         if _hides_rows(rest, words, is_creation=is_creation) and not _KEY.search(words):
             yield Hazard(Kind.NEEDS_KEY, table, is_certain=is_creation)
+
+    def _follow_rename(self, table: TableName, rest: Sequence[Token]) -> None:
+        """Note the new name of a temporary table, if the statement gives it one."""
+        rest_words = spelled(rest)
+        if rename := _RENAME.search(rest_words):
+            self.temporary.remove(table)
+            self.temporary.update(self._names(rest[rest_words.count(" ", 0, rename.end()) :])[:1])
 
     def _of_temporary(self, table: TableName) -> Hazard:
         return Hazard(Kind.TEMPORARY, table, is_certain=table in self.temporary)
@@ -338,8 +357,10 @@ def _of_copied_columns(code: Sequence[Token], database: str) -> Iterator[Hazard]
             clauses.pop()
         elif token.keyword in ("SELECT", "FROM", "TABLE", "WHERE", "GROUP", "ORDER"):
             clauses[-1] = token.keyword
+        # A word in a select list may name a column. The star of `COUNT(*)` names none.
         elif clauses[-1] == "SELECT" and (token.text != "*" or code[at - 1].text != "("):
             selected.add(folded(leading_name([token]).name.encode("latin-1")))
+        # A word after FROM, JOIN or a comma begins a table's name. `TABLE t` selects all columns.
         elif clauses[-1] in ("FROM", "TABLE") and code[at - 1].text.upper() in _BEFORE_SOURCE:
             sources[leading_name(code[at : at + 3]).within(database)] = None
             selected |= {b"*"} if clauses[-1] == "TABLE" else set()
@@ -357,13 +378,13 @@ def _of_own_columns(code: Sequence[Token], engine: str) -> Iterator[Hazard]:
     if not all(each.text.isascii() for each in code):
         yield Hazard(Kind.CHARACTER_SET)
     # After these keywords, a literal has the same value on all nodes.
-    is_kept = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
+    safe_keywords = ("COMMENT", "DEFAULT") if engine == "mysql" else ("COMMENT",)
     for before, token in pairwise(code):
         text = before.text + token.text if before.keyword == "X" else token.text
         digits = _HEXADECIMAL.fullmatch(text) if engine == "mariadb" else None
         value = bytes.fromhex(digits[1]) if digits else text.encode("latin-1")
         # Invalid bytes are decoded as U+FFFD, and emoji lie above it.
-        if before.keyword not in is_kept and max(value.decode(errors="replace")) >= "\ufffd":
+        if before.keyword not in safe_keywords and max(value.decode(errors="replace")) >= "\ufffd":
             yield Hazard(Kind.LITERALS, is_certain=True)
 
 
@@ -402,7 +423,11 @@ def _of_row_order(table: TableName, rest: Sequence[Token], words: str) -> Iterat
 
 
 def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool:
-    """Whether it adds a spatial index, or a virtual column whose value is not repeatable."""
+    """Whether a replica may fail to find the table's rows, unless it has a key.
+
+    That is so if the statement adds a spatial index, or a virtual column whose value is not
+    repeatable, such as `r DOUBLE AS (RAND())`.
+    """
     if _SPATIAL.search(words):
         return True
     # The list of columns opens within seven tokens: `IF NOT EXISTS db . t (`.
@@ -410,6 +435,7 @@ def _hides_rows(rest: Sequence[Token], words: str, *, is_creation: bool) -> bool
     if is_creation and (opening is None or rest[opening - 1].keyword == "AS"):
         return False
     for clause in split_at_commas(rest[opening + 1 :] if is_creation and opening else rest):
+        # Take the expression after `AS (`, and leave out the query of CREATE TABLE ... SELECT.
         definition, _, expression = spelled(clause).partition(" AS ( ")
         expression = expression.partition(" SELECT ")[0]
         is_query = "SELECT " in definition or expression.startswith("SELECT ")
