@@ -3,22 +3,30 @@
 Reading a session's state changes it and releases its locks, so that is done only before a planned
 stop. After a crash, a session continues if its journal is complete.
 
-This class implements the hooks of `../hooks.py` with these parts:
+`../session.py` runs the session, and calls the hooks of `../hooks.py`. The class here implements
+them in four groups:
 
-- The *facts* (`facts.py`) are what the router has learnt from the session's requests.
+1. Before a planned stop, `_save` asks the server for the state, in a *reading* (`reading.py`).
+2. After a crash, `_recall` uses the *journal* instead, which has the SET and USE statements with
+   constant values since the last reading.
+3. On a new server, `_restore` recreates the state.
+4. Between two requests, `_assist` does an *errand*: work that must precede the next request, such
+   as preparing its statement again.
+
+Each raises `Unmovable` for an *obstacle*, which is a reason why the session cannot continue on
+another server. They judge from these sources:
+
+- `_commands.facts` is what the router has learnt from the session's requests. Its `possible` is
+  what those statements may have done, and its `chosen` the system variables that they assigned.
 - The *inventory* is a server's stored code, and the *reach* is what the session may have done,
   directly or through that code (`stored_code.py`).
-- A *reading* (`reading.py`) asks the server for the state, and `restoring.py` recreates it.
-- A session is *recalled* if its state comes from `journal.py` instead of a reading.
-- An *errand* is work that the router does before it lets a held request pass.
-- `_commands.previous` (`previous.py`) follows the values that the last statement has left, such as
-  ROW_COUNT(). A *follow-up* is a request that asks for one of them.
-- The *journal* has the SET and USE statements with constant values since the last reading.
-- `facts.possible` is what the session's own statements may have done, and `facts.chosen` the
-  system variables that it has assigned.
-- A *hazard* is a statement that may have another result on a replica. `_guard` holds a request
-  for a *review* if it may be one, or may be an *unlogged* write, which skips the binary log.
-- An *obstacle* is an `Unmovable`: a reason why the session cannot continue on another server.
+- `_commands.previous` follows the values that the last statement has left, such as ROW_COUNT(). A
+  *follow-up* is a request that asks for one of them. A value is *lost* if it stayed behind in a
+  move, and asking for it then ends the session.
+
+The base classes log in (`connection.py`) and refuse what would not replicate (`reviews.py`). They
+supply `_tracker`, which follows the packets, and `_channel`, on which the router sends its own
+statements to the session's server.
 """
 
 import asyncio
@@ -35,40 +43,29 @@ from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
 from primacy.routing.moving.mysql import catalog, commands, packets, questions, restoring, state
 from primacy.routing.moving.mysql.channel import Result, ServerError, query
-from primacy.routing.moving.mysql.connection import Connection, ConnectionMode
+from primacy.routing.moving.mysql.connection import ConnectionMode
 from primacy.routing.moving.mysql.effects import Name, Trait, Value
 from primacy.routing.moving.mysql.packets import Command
 from primacy.routing.moving.mysql.previous import Expected, left_behind
 from primacy.routing.moving.mysql.reading import Reading, check_reach
 from primacy.routing.moving.mysql.refusals import unreplicated
-from primacy.routing.moving.mysql.refusals.hazard_checks import INTERRUPTED, HazardChecks, Sorting
-from primacy.routing.moving.mysql.refusals.hazard_watch import HazardWatch
-from primacy.routing.moving.mysql.sql_text import Request
+from primacy.routing.moving.mysql.reviews import RECENT_S, ReviewingConnection
 from primacy.routing.moving.mysql.statements import context_of
-from primacy.routing.moving.mysql.stored_code import Inventory, Reach
+from primacy.routing.moving.mysql.stored_code import Reach
 from primacy.routing.moving.reasons import Ended, Unmovable
 from primacy.routing.pipe import ClientSide
 from primacy.routing.remote.client import RemoteCluster
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.route import Destination, Intent
 from primacy.routing.session import Arrival, SessionContext
-from primacy.runtime.features import Level
 
 FOLLOW_UP_S = 0.05
 """How long a drain waits for a question about the previous statement that was not announced."""
-RECENT_S = 1.0
-"""The age up to which sessions share what one of them has learnt about a server."""
 FOUND_ROWS_MAX, COUNTED_ROWS_MAX = 1000, 10_000_000
 """The highest FOUND_ROWS() that is restored, without and with SQL_CALC_FOUND_ROWS."""
 LOCK_NAMES_MAX = 100
 
-_PREVENTED = b"\xff\x8a\x06#HY000"
-"""Error 1674, with which MySQL refuses a statement that is unsafe for replication."""
 _UNCERTAIN = frozenset((Trait.DYNAMIC, Trait.LOCKS, Trait.CREATES_TEMPORARY))
-
-
-def _is_error(answer: bytes) -> bool:
-    return answer[:1] == bytes([packets.ERROR])
 
 
 class MySqlMode(ConnectionMode):
@@ -90,7 +87,7 @@ class MySqlMode(ConnectionMode):
         return MySqlMovableSession(side, arrival, context, self)
 
 
-class MySqlMovableSession(Connection):
+class MySqlMovableSession(ReviewingConnection):
     def __init__(
         self, side: ClientSide, arrival: Arrival, context: SessionContext, mode: MySqlMode
     ) -> None:
@@ -98,10 +95,6 @@ class MySqlMovableSession(Connection):
         self._state: state.State | None = None
         """The state with which the journal begins. None stands for that of a new session."""
         self._is_recalled = False
-        watch = HazardWatch() if context.policy.refuses_hazards else None
-        self._guard = self._commands.guard = unreplicated.ReplicationGuard(watch)
-        self._recorded_s: dict[str, float] = {}
-        """When each of the latest unlogged writes was recorded, by its description."""
         self._activity = (0, 0.0)
         """The last noticed value of `_saved.position`, which grows with each request, and when."""
 
@@ -127,6 +120,8 @@ class MySqlMovableSession(Connection):
         """Return how much longer to wait for a follow-up. Zero or less means not at all."""
         self.note_idle()
         previous, idle_s = self._commands.previous, self._now_s() - self._activity[1]
+        # An insert may have drawn from a sequence, whose value the client is then likely to ask
+        # for. The inventory says if there are sequences, and is read only if that matters.
         expected = previous.expected(has_sequences=False)
         may_have_drawn = previous.expected(has_sequences=True) is not expected
         if may_have_drawn and idle_s < self._context.policy.drain_s and not self._client.buffer:
@@ -137,11 +132,6 @@ class MySqlMovableSession(Connection):
                 )
         waits = {Expected.POSSIBLY: FOLLOW_UP_S, Expected.ANNOUNCED: self._context.policy.drain_s}
         return waits.get(expected, 0.0) - idle_s
-
-    async def _recent_inventory(self, age_s: float = RECENT_S) -> Inventory:
-        if self._destination is None:
-            raise ConnectionRefusedError("it has no server")
-        return await self._inventory(self._destination, age_s=age_s)
 
     async def _may_leave_early(self) -> bool:
         """Allow an early move only if a reading cannot find an obstacle, which ends a session."""
@@ -169,17 +159,21 @@ class MySqlMovableSession(Connection):
         check_reach(reach)
 
     def _is_certain(self, reach: Reach) -> bool:
-        """Whether nothing is left that only the session's own server connection can tell."""
+        """Whether the session can move whatever a reading would find."""
         facts, possible = self._commands.facts, reach.possible
+        # Only the server knows if these settings have a value with which a session may move.
         assigned = facts.chosen | possible.settings
-        is_special = assigned & catalog.NEUTRAL_VALUES.keys() or facts.may_find_inserted
-        has_code = any(each.effects.traits & _UNCERTAIN for each in reach.code)
-        is_unseen = (
-            has_code or facts.has_unseen_tables or possible.traits & {Trait.DYNAMIC, Trait.LOCKS}
-        )
-        return not (
-            is_special or is_unseen or possible.prepared or b"sql_log_bin" in possible.settings
-        )
+        if assigned & catalog.NEUTRAL_VALUES.keys() or facts.may_find_inserted:
+            return False
+        if b"sql_log_bin" in possible.settings:
+            return False
+        # Stored code may have left locks or temporary tables, or have run computed SQL.
+        if any(each.effects.traits & _UNCERTAIN for each in reach.code):
+            return False
+        # So may the session's own statements, except that `facts` lists its temporary tables.
+        if facts.has_unseen_tables or possible.traits & {Trait.DYNAMIC, Trait.LOCKS}:
+            return False
+        return not possible.prepared
 
     async def _foresee(self) -> bool:
         """Predict a switchover's outcome: True if the session would move, and False if unknown.
@@ -246,8 +240,10 @@ class MySqlMovableSession(Connection):
         facts, previous, reach = self._commands.facts, self._commands.previous, reading.reach
         unseen = reach.possible.settings if reading.has_unseen_assignments else set()
         is_unlogged = read.settings.get(b"sql_log_bin") in (b"0", b"OFF")
-        # The comparison is true if logging is off although the router has not seen it turned off.
-        facts.has_unlogged_writes |= b"sql_log_bin" in unseen or is_unlogged > facts.is_unlogged
+        if b"sql_log_bin" in unseen or (is_unlogged and not facts.is_unlogged):
+            facts.has_unlogged_writes = True  # Logging may have been turned off unnoticed.
+        # Stored code changes a setting at an unknown time, so the settings under which the
+        # statements were prepared become unknown. `check_movable` then refuses any from PREPARE.
         by_code = unseen & {name for each in reach.code for name in each.effects.settings}
         if by_code - catalog.READ_AT_EXECUTION - {b"sql_mode"}:  # A routine restores the SQL mode.
             facts.statements.forget_contexts()
@@ -261,6 +257,7 @@ class MySqlMovableSession(Connection):
             read.found_rows = None
         if read.row_count > 0:
             lost.add(Value.ROW_COUNT)
+            # A count of 1 can still be recreated, by the errand `RestoreRowCount`.
             previous.has_changed_one_row = read.row_count == 1
         if b"profiling" in reading.chosen:
             lost.add(Value.PROFILES)
@@ -340,7 +337,8 @@ class MySqlMovableSession(Connection):
         except ServerError as error:
             raise Unmovable(Ended.STATE_REFUSED, f"that server says: {error}") from None
         # The restoring has raised the new server's statement counters. Account for that, so that
-        # the next reading does not take it for unseen work of the session.
+        # the next reading does not take it for unseen work of the session. The keys stand for
+        # Com_prepare_sql and Com_set_option, which count PREPARE and SET.
         counts = {b"prepare_sql": len(facts.statements.by_name), b"set_option": server.set_count}
         facts.explained = Counter(counts)
         if saved is not None and b"insert_id" in saved.settings:  # It applies only once.
@@ -369,12 +367,14 @@ class MySqlMovableSession(Connection):
         final = (
             [query(b"SET TRANSACTION " + read.next_transaction)] if read.next_transaction else []
         )
+        # If `last` has remained the last statement and gave no warning, FOUND_ROWS() is 1 and no
+        # warning is left. In any other case, a query sets the count and clears the warnings.
         is_clean = last and not (last.warning_count or results or has_prepared or final)
         if not is_clean or read.found_rows not in (1, None):
             final.append(
                 query(restoring.found_rows_query(read.found_rows or 0, facts.origin.engine))
             )
-        if read.row_count == 0:
+        if read.row_count == 0:  # A ping sets ROW_COUNT() to 0, and changes nothing else.
             final.append(bytes([Command.PING]))
         for result in filter(None, (last, *await server.run_all(final))):
             self._commands.status = result.status
@@ -403,7 +403,7 @@ class MySqlMovableSession(Connection):
                 await self._prepare_again(errand)
             case commands.ConfirmSequences():
                 await self._confirm_sequences(errand)
-            case commands.RestoreRowCount():
+            case commands.RestoreRowCount():  # SELECT ... INTO sets ROW_COUNT() to 1.
                 await self._channel.query(b"SELECT NULL INTO @primacy_row_count" + state.ALL_ROWS)
                 previous.lost.discard(Value.ROW_COUNT)
                 previous.lost.add(Value.FOUND_ROWS)
@@ -416,129 +416,6 @@ class MySqlMovableSession(Connection):
                 await self._review(errand)
             case _:
                 assert_never(errand)
-
-    async def _review(self, review: unreplicated.Review) -> None:
-        """Refuse a request that may not replicate, or mark it as reviewed so that it passes.
-
-        A permitted unlogged write is recorded here. A volatile default is recorded by the agent,
-        which finds it in the binary log.
-        """
-        guard, refuses = self._guard, self._context.policy.refuses_unreplicated
-        if guard.is_logged is None:
-            with suppress(ServerError):
-                guard.is_logged = await state.values(self._channel, [b"@@sql_log_bin + 0"]) == [
-                    b"1"
-                ]
-        refusal = ""
-        if self._context.policy.refuses_replacement and unreplicated.replaces_table(review.request):
-            refusal = unreplicated.REPLACEMENT
-        elif guard.may_skip_log(review.request):
-            if refuses:
-                refusal = unreplicated.UNLOGGED_WRITE
-            elif not await self._record_unlogged(review):
-                refusal = unreplicated.NOT_RECORDED
-        inventory = partial(self._recent_inventory, age_s=0.0)
-        checks = HazardChecks(
-            self._channel, self._commands, guard.watch or HazardWatch(), inventory
-        )
-        try:
-            refusal = refusal or await self._hazard_in(review.request, checks)
-            if not refusal and checks.sorting is not None:
-                return await self._run_sorted(checks.sorting)
-        except ServerError as error:
-            return await self._refuse_request(review, str(error), error.payload)
-        guard.is_reviewed = not refusal
-        if refusal:
-            await self._refuse_request(review, refusal, _PREVENTED + refusal.encode())
-        return None
-
-    async def _hazard_in(self, request: Request, checks: HazardChecks) -> str:
-        """Return why a hazard or a volatile default refuses the request, or an empty string.
-
-        A volatile default passes for an empty table only from feature level 9, because an earlier
-        agent would report it.
-        """
-        watch = self._guard.watch
-        if (
-            watch is not None
-            and watch.needs_review(request)
-            and (refusal := await checks.refusal(request))
-        ):
-            return refusal
-        if self._context.policy.refuses_unreplicated and unreplicated.has_volatile_default(request):
-            may_be_empty = self._context.view().feature_level >= Level.V9
-            if not (may_be_empty and await checks.fills_no_rows(request)):
-                return unreplicated.VOLATILE_DEFAULT
-        return ""
-
-    async def _run_sorted(self, sorting: Sorting) -> None:
-        """Sort the table's rows and run the held request, under one lock that keeps writers out.
-
-        A session that holds table locks has this one too, or else the sort fails.
-        """
-        held = await self._drop_request()
-        needs_lock = (b"lock_tables", b"") not in self._commands.facts.held
-        lock = packets.command(Command.QUERY, b"LOCK TABLES %b WRITE" % sorting.table)
-        answer = await self._exchange(lock) if needs_lock else b""
-        is_locked = needs_lock and not _is_error(answer)
-        if not _is_error(answer):
-            answer = await self._exchange(packets.command(Command.QUERY, sorting.statement))
-        if not _is_error(answer):
-            await self._exchange(held, should_relay=True)
-        elif packets.decode_error(answer)[0] in INTERRUPTED:
-            self._client.write(packets.packet(1, answer))
-        else:
-            self._client.write(packets.packet(1, _PREVENTED + sorting.refusal.encode()))
-        if is_locked:
-            await self._exchange(packets.command(Command.QUERY, b"UNLOCK TABLES"))
-
-    async def _exchange(self, request: bytes, *, should_relay: bool = False) -> bytes:
-        """Run a request that returns no rows, and track it as if the client had sent it.
-
-        Return the last answer. There are several if a comment follows the statement's semicolon.
-        With `should_relay`, they are passed on to the client.
-        """
-        self._guard.is_reviewed = True
-        self._from_client(request)
-        while True:
-            answer = await self._channel.read()
-            packet = packets.packet(self._channel.sequence - 1, answer)
-            self._tracker.from_server(packet)
-            if self._tracker.obstacle is not None:
-                raise self._tracker.obstacle
-            if should_relay:
-                self._client.write(packet)
-            if _is_error(answer) or not packets.decode_ok(answer)[0] & packets.MORE_RESULTS:
-                return answer
-
-    async def _refuse_request(
-        self, review: unreplicated.Review, message: str, error: bytes
-    ) -> None:
-        statement = review.statement
-        if statement is not None and review.payload[0] == Command.EXECUTE:
-            statement.with_types(review.payload)  # The client will not send them again.
-            statement.lacks_types = True
-        if statement in self._commands.facts.statements.with_long_data:
-            raise Unmovable(Ended.STATEMENT, message)  # The server would keep those parameters.
-        await self._drop_request(message)
-        self._client.write(packets.packet(1, error))
-
-    async def _record_unlogged(self, review: unreplicated.Review) -> bool:
-        """Record a write beforehand, so that no crash hides it. Return whether it may be made."""
-        facts, found, now_s = self._commands.facts, self._destination, self._now_s()
-        if found is None or found.epoch is None or self._context.view().feature_level < Level.V6:
-            return True
-        syntax = facts.reader(self._commands.status).syntax
-        detail = unreplicated.describe_write(review, syntax, facts.database)
-        self._recorded_s = {
-            k: at_s for k, at_s in self._recorded_s.items() if now_s - at_s < RECENT_S
-        }
-        if detail not in self._recorded_s:
-            question = questions.RecordUnlogged(detail)
-            if await self._try_asking(found.node, question, questions.Running) is None:
-                return False
-            self._recorded_s[detail] = self._now_s()
-        return True
 
     async def _become(self, payload: bytes) -> None:
         """Run the client's COM_CHANGE_USER, which discards the session's state.
@@ -554,20 +431,11 @@ class MySqlMovableSession(Connection):
         self._commands.facts.has_unlogged_writes = has_unlogged_writes
         self._saved.position += 1
 
-    async def _drop_request(
-        self, why: str = "it uses a statement that is no longer valid"
-    ) -> bytes:
-        """Remove and return the held request. One of several packets ends the session instead."""
-        head = self._tracker.take_head()
-        head += await self._client.read(max(0, packets.HEADER_BYTES - len(head)))
-        if (length := packets.number(head, 0, 3)) == packets.PAYLOAD_BYTES_MAX:
-            raise Unmovable(Ended.STATEMENT, why)
-        return head + await self._client.read(packets.HEADER_BYTES + length - len(head))
-
     async def _prepare_again(self, errand: commands.PrepareAgain) -> None:
         """Prepare the statements that the held request needs on this server.
 
-        The client gets any error, as it does when a server prepares a statement again.
+        If the request runs a statement and expects an answer (`is_answered`), the errand has only
+        that one. The client then gets any error, as when a server prepares a statement again.
         """
         statements = self._commands.facts.statements
         for statement in errand.statements:
