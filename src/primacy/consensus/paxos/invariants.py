@@ -7,7 +7,9 @@ A value is chosen for a slot once a majority has durably voted for it in one bal
 check is that no higher ballot then proposes another value for that slot.
 
 The types are shared with Raft, and have its names. A `Term` is a ballot, and an `Entry` is a vote,
-whose `index` is the slot and whose `term` is the ballot.
+whose `index` is the slot and whose `term` is the ballot. The effect `Accepted` says that a leader
+has given slots to a client's commands, and `Appended` that a member has cast votes, which need not
+be durable yet. A vote without data fills a gap in the log, and comes from no client.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -52,6 +54,7 @@ class PaxosHistory:
         self._count(member.node, acceptor.votes(acceptor.base + 1, acceptor.last))
 
     def disk_replaced(self, node: NodeId) -> None:
+        """Excuse what the member has lost. A value that its votes have chosen stays chosen."""
         self._promised.pop(node, None)
         self._last_vote.pop(node, None)
 
@@ -66,6 +69,8 @@ class PaxosHistory:
         if isinstance(event, machine.Persisted):
             write = self._writes.pop(node)
             if write.hard is not None:
+                if write.hard.term < self._promised.get(node, 0):
+                    raise InvariantBroken("promises-are-kept", f"{node} lowered its promise")
                 self._promised[node] = write.hard.term
             self._count(node, write.entries)
         elif isinstance(event, machine.ReadIndex):
@@ -119,7 +124,9 @@ class PaxosHistory:
             self._last_vote[node] = max(self._last_vote.get(node, 0), vote.index)
             voters = self._voters.setdefault((vote.index, vote.term), set())
             voters.add(node)
-            is_earliest = vote.term <= self._chosen.get(vote.index, vote).term
+            chosen = self._chosen.get(vote.index)
+            is_earliest = chosen is None or vote.term <= chosen.term
+            # A vote of ballot 0 only stands for an empty slot.
             if vote.term and len(voters) >= self._majority and is_earliest:
                 self._chosen[vote.index] = vote
                 self._check_agreement(vote.index)
