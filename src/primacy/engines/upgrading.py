@@ -1,12 +1,24 @@
 """The optional parts of the engine interface with which a server changes its version.
 
 The methods follow the rules of `primacy.engines.api`. docs/contributors/protocols/upgrade.md gives
-their order.
+the full rules.
 
 `Upgrader` is enough where the nodes can be upgraded one at a time. PostgreSQL's major versions also
 need a `Converter`. A *held* replica keeps the old version's data, so that the cluster can go back
 to it. `bin_dir` is the directory of the new programs, and `attempt` the id of one run of an
 upgrade.
+
+An upgrade with a `Converter` makes its calls in this order:
+
+1. `Upgrader.assess` and `prepare` run while the servers are still in use.
+2. `stop_primary` and then `stop_replica` stop all servers at the same end of the log.
+3. The primary runs `convert`. The cluster then switches to the converted data.
+4. The primary runs `install`, and each replica that is not held runs `link`.
+5. `analyze` runs on the new primary, and `discard` on every node once the attempt has ended.
+
+If the new version fails to start, `revert` takes the nodes back to their old data. A rollback calls
+`check_previous` on the held replica and `save_log` on the primary before `revert`. If that replica
+then fails, the rollback is given up with `carry_on`.
 """
 
 from collections.abc import Sequence
@@ -46,7 +58,10 @@ class Upgrader(Protocol):
         ...
 
     async def register(self, bin_dir: str) -> None:
-        """Record these programs for their major version, unless the node's data already has it."""
+        """Record these programs as the ones to use for their major version.
+
+        Nothing is recorded if the node's data is already of that major version.
+        """
         ...
 
     async def switch(self, bin_dir: str) -> None:
@@ -71,7 +86,9 @@ class Converter(Protocol):
     async def stop_primary(self, replicas: Sequence[NodeId]) -> tuple[int, int]:
         """Disable writes and shut down, after which the engine reports `has_handed_over`.
 
-        Returns a sequence that covers all writes and that `replicas` have, and the end of the log.
+        Returns two sequence numbers, `(last_write, end)`. `last_write` covers all writes, and
+        those `replicas` that stream directly from this node have the log up to it. `end` is the end
+        of the log after the shutdown.
         """
         ...
 
@@ -88,18 +105,29 @@ class Converter(Protocol):
         ...
 
     async def link(self, attempt: str, donor: NodeId, epoch: Epoch) -> None:
-        """Like `install`, with the own files of a stopped replica and the donor's new catalogs."""
+        """Upgrade a stopped replica without a full copy, and seal the node for `epoch`.
+
+        The new data consists of hard links to the replica's own table files, and of the new
+        catalogs, which it fetches from `donor`.
+        """
         ...
 
     async def revert(self, attempt: str, epoch: Epoch, *, is_first: bool) -> None:
-        """Like `install`, with the old data. Raises `Conflict` if the new version has changed it.
+        """Go back to the old version's data, and seal the node for `epoch`.
 
-        `is_first` is for the node from which the cluster starts.
+        Raises `Conflict` if the new version may have changed the files that both versions share.
+
+        `is_first` is true on the node from which the cluster starts again. Only that node may keep
+        data that an earlier `revert` of this attempt has put back. The others need the data as it
+        was when the upgrade stopped them.
         """
         ...
 
     async def carry_on(self, attempt: str, epoch: Epoch) -> None:
-        """Like `install`, with the data that the node has now, in whichever version that is."""
+        """Keep the node's present data, in whichever version, and seal the node for `epoch`.
+
+        It is called on the primary that a rollback has stopped, if the held replica then fails.
+        """
         ...
 
     async def check_previous(self, attempt: str) -> None:

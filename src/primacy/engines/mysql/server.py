@@ -48,7 +48,11 @@ _FIRST_WORKER_ERROR = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MySqlStatus(Status):
-    """One reading of a running server, with its sequences computed from GTID sets."""
+    """One reading of a running server, with its sequences computed from GTID sets.
+
+    Two names come from `Status`. `author` is this node, and `newest_row` is the log's latest epoch
+    row, which names the primary of that epoch.
+    """
 
     logged: GtidSet
     unshared: GtidSet
@@ -66,7 +70,11 @@ class MySqlStatus(Status):
 
     @property
     def errant(self) -> tuple[Gtid, ...]:
-        """One entry that changes with every errant transaction. `errant_set` has their GTIDs."""
+        """A stand-in with the number of errant transactions as its sequence, or () if none exist.
+
+        It is not a real GTID; those are in `errant_set`. The code that is shared with MariaDB tests
+        whether it is empty, and `harmless_writes.py` compares two readings to notice a new write.
+        """
         count = self.errant_set.count
         return (Gtid(DOMAIN, self.author.number, count),) if count else ()
 
@@ -102,6 +110,7 @@ def read_upstream(connection: Connection) -> Upstream | None:
         for name, each in found[0].items()
     }
     if row["Last_SQL_Errno"] == EARLIER_WORKER_FAILED:
+        # Show the error that came first. The query returns one row, or none, which changes nothing.
         row.update(*rows(connection, _FIRST_WORKER_ERROR))
     upstream = upstream_of({**row, "Gtid_IO_Pos": row["Retrieved_Gtid_Set"]})
     partial_xa = partial_xa_of(
@@ -116,7 +125,11 @@ def read_upstream(connection: Connection) -> Upstream | None:
 def read_status(
     connection: Connection, settings: MariaDbSettings, *, waits: bool = True
 ) -> MySqlStatus:
-    """Read the positions before the epoch rows, so that a position is never overstated."""
+    """Read the positions before the epoch rows, so that a position is never overstated.
+
+    With `waits`, it waits for a locked table and raises if that times out. Without it, a locked
+    table is left out of the status.
+    """
     upstream = read_upstream(connection)
     logged = read_logged(connection)
     tables = read_tables(connection, waits=waits)
@@ -127,9 +140,10 @@ def read_status(
         logged=logged,
         unshared=GtidNotes.load(settings.layout).unshared(logged),
         logged_text=str(logged),
+        # These two hold MariaDB's `gtid_slave_pos` and `gtid_binlog_state`, which MySQL lacks.
         replicated_text="",
-        author=Author.of(settings.node, int(str(variables["server_id"]))),
         written=(),
+        author=Author.of(settings.node, int(str(variables["server_id"]))),
         is_read_only=bool(variables["is_read_only"]),
         epochs=tables.epochs,
         lacks_tables=tables.is_damaged,
@@ -145,6 +159,7 @@ def read_status(
         waiting_commits=int(counters.get("source_wait_sessions", 0)),
         acknowledged_commits=int(counters.get("source_yes_tx", 0)),
         acknowledges=counters.get("replica_status") == "ON",
+        # The setting may differ from that state, and takes effect when the receiver next connects.
         acknowledges_next=bool(variables["acknowledges_next"]),
         version=str(variables["version"]),
     )
@@ -178,7 +193,11 @@ class MySqlLifecycle(Lifecycle):
         """Nothing is needed, because MySQL upgrades its tables while it starts."""
 
     async def _may_shut_down(self, status: Status) -> bool:
-        """Stop all commits, and if none is left waiting, tell the guard to allow the shutdown."""
+        """Stop all commits, and if none is left waiting, tell the guard to allow the shutdown.
+
+        A clean shutdown would report a waiting commit as successful, although no replica may have
+        it. If one is waiting, or the check fails, the result is False and `stop` kills the server.
+        """
         del status
         with suppress(PrimacyError):
             if await self._server.run(end_commits):

@@ -5,7 +5,11 @@ derived from the cluster secret, and set as SCRAM *verifiers*, the hashed form t
 stores. This module mostly builds SQL, which `single_user.py`, `repairs.py` and `primary.py` run.
 
 No statement needs an extension, and those on the path of a failover read no table or view, because
-a user can lock any of them.
+a user can lock any of them. The heartbeat does update a table, but waits only 50 ms for a lock, and
+is then committed without the table.
+
+`MARKER` is a SELECT that writes a logical message to the WAL. Where other engines write a marker
+row, PostgreSQL commits this message, which needs no table. The heartbeat uses it too.
 """
 
 import base64
@@ -36,7 +40,12 @@ CLIENTS = (
     f"datid IS NOT NULL AND (application_name = '{APPLICATION}'"
     f" AND (client_port = -1 OR usesysid = to_regrole('{AGENT_ROLE}'))) IS NOT TRUE"
 )
-"""A condition for the sessions and workers in a database, other than those of agents."""
+"""A condition for the sessions and workers in a database, other than those of agents.
+
+An agent's session has the agents' application name, and either the Unix socket or the agents' role.
+`IS NOT TRUE` negates only that test, which is in the outer parentheses. Unlike `NOT`, it keeps a
+session for which the test is NULL, as it can be for a worker, whose `client_port` is NULL.
+"""
 
 CREATE_DATABASE = "CREATE DATABASE postgres TEMPLATE template0"
 _HEARTBEAT_OWNERS = (
@@ -89,8 +98,10 @@ def heartbeat(level: str, *, has_table: bool) -> str:
     """Return a commit that waits for standbys at `level`, and yields its LSN.
 
     The commit writes a logical message (`MARKER`). With `has_table` it also updates the heartbeat
-    table.
+    table. The caller passes False if that table is missing or unusable, if its update has just
+    failed, or if the agent is connected to another database than `postgres`, which has the table.
     """
+    # This adds a second column, so `MARKER` must end with its select list, without FROM or WHERE.
     marker = f"{MARKER}, set_config('synchronous_commit', '{level}', true)"
     if not has_table:
         return marker
@@ -137,6 +148,7 @@ def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0)
     """
     version = version or password_versions(settings.state_dir)[0]
     if not iterations:
+        # Version 1 was replaced at level 5, so its verifiers never have the iterations of level 6.
         is_fast = version > 1 and FeatureGate(settings.state_dir).allows(Level.V6)
         iterations = FAST_ITERATIONS if is_fast else SCRAM_ITERATIONS
     names = (AGENT_ROLE, *map(node_role, settings.peers))
@@ -144,7 +156,12 @@ def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0)
 
 
 def generations(settings: PostgresSettings) -> list[dict[str, str]]:
-    """Return the verifiers that any release may have set, newest first."""
+    """Return the verifiers that any release may have set, newest first.
+
+    A *generation* has one verifier for each role. There are three: version 2 of the passwords with
+    `FAST_ITERATIONS`, and versions 2 and 1 with `SCRAM_ITERATIONS`. `repairs.py` uses them to
+    recognise a role whose verifier is outdated.
+    """
     slow = (verifiers(settings, version, SCRAM_ITERATIONS) for version in PASSWORD_VERSIONS)
     return [verifiers(settings, PASSWORD_VERSIONS[0], FAST_ITERATIONS), *slow]
 

@@ -110,14 +110,17 @@ class Wal:
             raise _damaged(error) from error
 
     def _before_unfinished_promotion(self, newest: str, names: list[str]) -> str:
-        """Return the segment before `newest` if that one has no WAL of its own, or else `newest`.
+        """Return the last segment by name, leaving out `newest` if it has no WAL of its own.
 
         A promotion copies the last segment to the new timeline before it writes the history file.
+        If it is interrupted in between, `newest` is blank, or only repeats the beginning of the
+        segment with the same number on an earlier timeline.
         """
         others = sorted(name for name in names if SEGMENT_NAME.fullmatch(name) and name != newest)
         content = (self.directory / newest).read_bytes().rstrip(b"\0")
         originals = (self.directory / name for name in others if name[8:] == newest[8:])
         is_copy = not content or any(path.read_bytes().startswith(content) for path in originals)
+        # Names sort by timeline first, so `others[-1]` ends the newest timeline that remains.
         return others[-1] if others and is_copy else newest
 
     def position(self, end: int) -> Position:
@@ -132,6 +135,8 @@ class Wal:
         for _, fork in history.starts[1:]:
             if fork >= replayed:
                 size = self.segment_bytes
+                # The fork is in a file of the timeline that begins there. If a later timeline
+                # begins within the same segment, its file has a copy of that part, and serves too.
                 own = segment_name(history.timeline_at(fork + 1), fork, size)
                 names = (own, history.segment(fork, size))
                 if not any((self.directory / name).exists() for name in names):
@@ -149,7 +154,11 @@ class Wal:
         return tail if tail.is_in_the_way() else None
 
     def add_history(self, history: History, text: str) -> None:
-        """Store the file of a later timeline, which recovery finds once no lower ID is missing."""
+        """Store the file of a later timeline, which recovery finds once no lower ID is missing.
+
+        The files of the IDs in between are written too, from the highest down. Recovery thus finds
+        none of them until all exist, and cannot take one in between for the newest timeline.
+        """
         for timeline in range(history.timeline, self.history().timeline, -1):
             content = text if timeline == history.timeline else history.file_text(timeline)
             if not (path := self.directory / history_name(timeline)).exists():
@@ -165,6 +174,8 @@ class Wal:
             with suppress(FileNotFoundError):
                 timeline = max(timeline, int(self._pgdata.with_name(FIRST_TIMELINE).read_text()))
         self.fill_histories(timeline)
+        # The new timeline's file must not exist yet, or the promotion would skip its ID. The epoch
+        # therefore goes into the parent's file, which PostgreSQL copies into the new one.
         text = history.file_text(history.timeline) + epoch_comment(timeline, epoch)
         parent = self.directory / history_name(history.timeline)
         replace_file(parent, [text.encode()], owner=self._settings.owner)
@@ -212,11 +223,13 @@ class Wal:
         with path.open("rb") as file:
             (page_bytes,) = _SEGMENT_HEADER.unpack(file.read(_SEGMENT_HEADER.size))
             file.seek(start % size)
-            # Read to the end of the page. The record begins with its length.
+            # `-start % page_bytes` is the distance to the end of the page.
             rest = file.read(-start % page_bytes) if page_bytes else b""
-        length = int.from_bytes(rest[:4], sys.byteorder)
-        length += -length % _RECORD_ALIGNMENT
-        return int(start + length) if 0 < length < len(rest) and not any(rest[length:]) else 0
+        length = int.from_bytes(rest[:4], sys.byteorder)  # A record begins with its length.
+        length += -length % _RECORD_ALIGNMENT  # Round up to include the padding: 114 becomes 120.
+        ends_within_page = 0 < length < len(rest)
+        is_last_record = not any(rest[length:])  # Only zeros follow it.
+        return int(start + length) if ends_within_page and is_last_record else 0
 
     def segments(self, timeline: int, start: int, size: int) -> list[Path]:
         """Return the consecutive segment files from the one that holds `start`."""

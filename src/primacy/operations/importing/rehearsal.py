@@ -4,8 +4,8 @@ No list of checks can foresee what a server will refuse. The rehearsal therefore
 own code in the cluster: it creates the roles and the database, and runs the cutover's statements.
 The source is only read. The database has its real name, because an extension can insist on that.
 
-The *loader* is the import's temporary role. The *ledger*, a comment on that role, lists what has
-been created, so that `clear` can remove it even after a crash.
+The *loader* is the import's temporary role, and is called `NAME`. The *ledger*, a comment on that
+role, lists what has been created, so that `clear` can remove it even after a crash.
 
 The *source* is the database to import, and the `Record` has the import's options. `admin` is the
 superuser's connection to the cluster, and `copy` the loader's. `about` makes one finding for a list
@@ -53,7 +53,15 @@ WHERE refclassid = 'pg_proc'::regclass AND lanname NOT IN ('c', 'internal') AND 
     WHEN 'pg_attrdef'::regclass THEN objid IN (SELECT d.oid FROM pg_attrdef d JOIN pg_attribute
       ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> '')
     ELSE classid IN ('pg_constraint'::regclass, 'pg_class'::regclass) END"""
-"""The functions that constraints, indexes, generated columns and materialized views call."""
+"""The users' functions that an import runs, and that depend on their caller's `search_path`.
+
+The deciding filter is `NOT EXISTS`: the function sets no `search_path` of its own. The tests of
+`lanname` and `prosrc` leave out compiled functions, and SQL bodies such as `BEGIN ATOMIC`, whose
+names were resolved when they were created.
+
+The `CASE` looks at the object that calls the function. It keeps materialized views (`pg_rewrite`),
+generated columns (`pg_attrdef`), constraints (`pg_constraint`) and indexes (`pg_class`).
+"""
 
 
 def rehearse(
@@ -110,6 +118,8 @@ def _load(
     yield from map(_finding_of, failures[:FAILURES_SHOWN])
     further = [each.statement for each in failures[FAILURES_SHOWN:]]
     yield from about(further, "further statements fail", "They may follow from those above.")
+    # A failed statement can leave objects missing. Skipped grants and failing functions could then
+    # be mere consequences, so both are reported only if nothing has failed.
     if not failures:
         yield from about(
             [each.reason.removesuffix(" does not exist") for each in skipped_grants],
@@ -117,6 +127,8 @@ def _load(
             "If an extension's newer version replaces one, check its grants after the cutover.",
             is_blocking=False,
         )
+    # The import's last two steps are rehearsed in any case: closing the copy to other writers, and
+    # giving it the source's owner and settings. As in the import, rows go in before the latter.
     loading.close_copy(target, report)
     if not failures:
         yield from _try_functions(source, target, report)
@@ -150,6 +162,7 @@ def _try_functions(source: Connection, target: Target, report: Report) -> Iterat
     with target.loader() as copy:
         for table in (each for each in relations(source, "r") if each.size_bytes):
             report(f"trying the constraints and indexes of {table}")
+            # The temporary table only shares its name with the loader's role.
             sample = table._replace(schema="pg_temp", name=NAME)
             creation = composed("CREATE TABLE {} (LIKE {} INCLUDING ALL)", sample.sql, table.sql)
             rows = composed(f"FROM ONLY {{}} LIMIT {SAMPLE_ROWS}", table.sql)
@@ -172,9 +185,12 @@ def _cut_over(
     record: Record, source: Connection, target: Target, report: Report
 ) -> Iterator[Finding]:
     """Run the cutover's statements on tables without rows, and roll them back."""
-    # These are the tables, the sequences and the materialized views.
+    # These are the tables, the sequences and the materialized views. A `condition` ends the query
+    # for a table's rows, so with "LIMIT 0", `make_equal` sees no rows on either side to copy.
     found = [each._replace(condition="LIMIT 0") for each in relations(source, "rSm")]
     with target.loader() as copy, source.transaction(), copy.transaction(force_rollback=True):
+        # A table `can_be_followed` if logical replication can carry its changes. That depends on
+        # its owner's rights, such as BYPASSRLS, so it can hold on the source and not in the copy.
         followable = {str(each) for each in relations(copy, "r") if each.can_be_followed}
         if not record.is_offline:
             yield from about(

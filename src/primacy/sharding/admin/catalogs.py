@@ -87,7 +87,12 @@ def plan_repair(control: Control) -> CatalogRepair:
 def repair_catalogs(
     approved: CatalogRepair, report: Callable[[str], None], control: Control
 ) -> CatalogRepair:
-    """Run the statements of `approved`, in one transaction for each shard. Returns what is left."""
+    """Run the statements of `approved`, one shard after another, and return what is left.
+
+    A shard's approved statements commit together, except on MariaDB and MySQL, where each commits
+    by itself. If they cause new differences in rights, `_repair` removes those in further rounds,
+    whose statements the user has not seen. An error does not undo what has been committed.
+    """
     control.require_no_ddl()
     with schema_locked(control), dumped(control.url, control.map.shards.values()) as dumps:
         differing = differences(dumps)
@@ -109,7 +114,12 @@ def repair_catalogs(
 
 
 def _repair(original: Dump, copy: Dump, differing: list[Difference]) -> None:
-    """Change the catalog of `copy` to match `original`, until their rights are equal too."""
+    """Change the catalog of `copy` to match `original`, until their rights are equal too.
+
+    The first round runs the approved statements, and later ones change only rights. Each round
+    commits before the catalog is read again. Raises `Rejected` if a statement is refused, or if
+    repairable rights still differ after `COPY_ROUNDS`.
+    """
     for _ in range(COPY_ROUNDS):
         if not (steps := in_order(differing)):
             return
@@ -133,6 +143,7 @@ def _plan(dumps: Mapping[str, Dump], differing: list[Difference]) -> CatalogRepa
             for name, own in steps.items()
             if own
         },
+        # Like `lines`, this omits what only follows from a missing object, such as its owner.
         [_mismatch(each) for each in differing if not each.is_repairable and str(each) in lines],
         _notes(dumps),
     )

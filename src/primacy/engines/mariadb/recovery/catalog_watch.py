@@ -108,6 +108,19 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class CatalogWatch:
+    """Keeps the node's `Record`, which is in one of four states.
+
+    | State      | Recognised by      | What follows                                            |
+    | ---------- | ------------------ | ------------------------------------------------------- |
+    | Absent     | `_current is None` | `renew` makes a record if the node leads.               |
+    | Damaged    | `finding`          | The record stays until the data is replaced.            |
+    | Unexamined | `is_unexamined()`  | `examine` makes it current or damaged.                  |
+    | Current    | None of the above  | `renew` replaces it, and `note_clean_stop` removes it.  |
+
+    Only an absent or a current record may be renewed. A new catalog would overwrite the finding of
+    a damaged one, or the catalog with which an unexamined one has yet to be compared.
+    """
+
     def __init__(
         self,
         settings: MariaDbSettings,
@@ -139,6 +152,7 @@ class CatalogWatch:
 
     @property
     def finding(self) -> str:
+        """The description of the damage, or an empty string if none has been found."""
         return self._current.finding if self._current else ""
 
     async def note_clean_stop(self) -> None:
@@ -161,12 +175,13 @@ class CatalogWatch:
                 lambda connection: _first_doubt(connection, record.catalog, tail),
                 within_s=self._settings.timing.start_s,
             )
-            finding = doubt and _FINDING.format(doubt)
-            if finding and len(self._settings.peers) > 1:
-                await self._save(msgspec.structs.replace(record, finding=finding))
-                self._report_damage(finding)
-                return
-            if finding:
+            if doubt:
+                finding = _FINDING.format(doubt)
+                if len(self._settings.peers) > 1:
+                    await self._save(msgspec.structs.replace(record, finding=finding))
+                    self._report_damage(finding)
+                    return
+                # A single node has no other copy to be replaced from, so it warns and carries on.
                 self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
             # This start of the server now counts as examined.
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
@@ -230,7 +245,10 @@ def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
 
 
 def _sync_sequences(connection: Connection) -> None:
-    """Make any `ALTER SEQUENCE` durable, since the log before a record is never examined."""
+    """Make any `ALTER SEQUENCE` durable, since the log before a record is never examined.
+
+    The sequences here are SQL objects. Elsewhere in this module, a sequence is a GTID's number.
+    """
     rows(connection, "FLUSH LOCAL ENGINE LOGS")
 
 
@@ -239,7 +257,11 @@ def _may_be_changing(connection: Connection) -> bool:
     for row in rows(connection, _RUNNING):
         head = str(row["head"])
         kind = kind_of(tokens(head, "mariadb"))
-        if kind is not Kind.ATOMIC and (kind is not None or len(head) >= HEAD_CHARS):
+        if kind is None:
+            # No word names a change, as in COMMIT. If the text was cut, such a word may follow.
+            if len(head) >= HEAD_CHARS:
+                return True
+        elif kind is not Kind.ATOMIC:
             return True
     return False
 
@@ -269,7 +291,8 @@ def _read_catalog(connection: Connection) -> Catalog:
 def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
     """Describe the first doubt about the recovered data, or return an empty string.
 
-    A table with a newer ID than any in `before` may have been truncated, if it is empty.
+    `TRUNCATE` gives a table a new InnoDB ID. An empty table with a higher ID than any in `before`
+    may therefore have been truncated, and `doubts` checks whether the log explains it.
     """
     rows(connection, "SET SESSION lock_wait_timeout = DEFAULT")
     # InnoDB names a table "database/table", in the encoding of file names.

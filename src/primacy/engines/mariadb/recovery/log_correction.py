@@ -17,6 +17,19 @@ if recovery has completed it, and is otherwise applied again.
 A torn transaction or event at the end is cut off too. What a primary's recovery logs is true, but
 lacks the flag for DDL, which the agent sets between the two starts. All functions block.
 
+`lifecycle.py` makes these calls in this order:
+
+1. Before a launch, `find_correction` looks at a replica's log, or `find_false_position` at a former
+   primary's truncated log. A linked site uses `find_site_correction` in `sites/recovery.py`.
+2. `correct_log` carries out the correction, if there is one.
+3. `flag_recovered_changes` sets the flag for DDL.
+4. `cut_torn_transaction` removes a torn end, and the server is launched.
+5. Once it answers, the search of step 1 is repeated. If the recovery has left a false entry, or has
+   run without the server's port, the server is stopped and steps 1 to 4 run again.
+
+Afterwards, `checks.py` calls `dropped_by_recovery` to report a partial `DROP`. A replica calls
+`log_as_applied` if its salvage meets a change that is already in the data.
+
 A GTID consists of a domain, a server ID and a *sequence* number, and the cluster's own transactions
 are in `DOMAIN`. A `Place` is a file and an offset in it. A transaction's `pieces` are the byte
 ranges that it occupies. The *relay log* has what a replica has received. *Torn* here means written
@@ -76,10 +89,13 @@ class Correction:
 
 
 def find_correction(data: Path) -> Correction | None:
-    """Look for the first two kinds of false entry in the last file that has a transaction."""
+    """Look for the first two kinds of false entry in the last file that has a transaction.
+
+    A running server can reset its log meanwhile. A file that has vanished is then passed over.
+    """
     for path in reversed(binary_logs(data)):
         if next(transactions([path]), None) is not None:
-            with suppress(FileNotFoundError):  # A running server's log can be restarted.
+            with suppress(FileNotFoundError):  # Unlike `transactions`, `_after_rollback` raises it.
                 return _after_recovery(path) or _after_rollback(path)
     return None
 
@@ -104,19 +120,30 @@ def cut_torn_transaction(data: Path) -> None:
 
     If recovery must also read an earlier file, it takes the first commit there for the end of the
     torn transaction, and sets its position back to that commit while it keeps the later rows.
+
+    For example, the earlier file has transactions 10 and 11, and the last file has half of 12. The
+    server would start at position 10 with the rows of 11. As a replica it would apply 11 again, and
+    as a primary it would give that GTID to another transaction.
     """
     if not has_crashed(data):
         return
     path = binary_logs(data)[-1]
-    last = next(iter(deque(transactions([path]), maxlen=1)), None)
+    last = _last_transaction(path)
     with os.fdopen(os.open(path, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
         if last is None or last.is_complete:
-            end = _torn_end(file, last.pieces[-1].end if last else len(events.MAGIC))
-        else:  # A later transaction would be damage.
-            end = None if _has_transaction_from(file, last.pieces[-1].end) else last.place.offset
-        if end is not None:
-            file.truncate(end)
+            # No transaction is unfinished, but a torn event or zeros may follow the intact events.
+            cut_at = _torn_end(file, last.pieces[-1].end if last else len(events.MAGIC))
+        elif _has_transaction_from(file, last.pieces[-1].end):
+            cut_at = None  # The log goes on, so this is damage and not a torn end. Nothing is cut.
+        else:
+            cut_at = last.place.offset
+        if cut_at is not None:
+            file.truncate(cut_at)
             os.fsync(file.fileno())
+
+
+def _last_transaction(path: Path) -> Transaction | None:
+    return next(iter(deque(transactions([path]), maxlen=1)), None)
 
 
 def _torn_end(file: IO[bytes], offset: int) -> int | None:
@@ -141,6 +168,8 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
         if not is_intact and kind != events.FORMAT_DESCRIPTION:  # Its flag changes in place.
             break
         offset += size
+    # The intact events end at `offset`. The next `TORN_EVENT_BYTES_MAX` bytes may hold anything, as
+    # no whole transaction fits into them. They are a remnant only if nothing but zeros follows.
     file.seek(offset + TORN_EVENT_BYTES_MAX)
     has_more = any(chunk.strip(b"\0") for chunk in iter(partial(file.read, 1 << 20), b""))
     return None if has_more or offset >= os.fstat(file.fileno()).st_size else offset
@@ -169,7 +198,9 @@ def dropped_by_recovery(data: Path) -> str:
 def flag_recovered_changes(data: Path) -> None:
     """Mark what recovery has logged as DDL. The server must be stopped.
 
-    Otherwise a replica commits the next transaction first, and then fails to log the change.
+    A replica's parallel applier runs nothing beside a transaction that has this flag. Without it,
+    the applier can commit the next transaction first, such as the new primary's epoch row, and then
+    fails to log the schema change.
     """
     for each in ending_from_recovery(data):
         if not each.flags & events.DDL:
@@ -232,9 +263,9 @@ def _after_rollback(path: Path) -> Correction | None:
         file.seek(max(file.seek(0, os.SEEK_END) - TAIL_BYTES, 0))
         if b"ROLLBACK" not in file.read():  # This spares nearly all callers the reading of events.
             return None
-    for last in deque(transactions([path]), maxlen=1):
-        if last.is_rolled_back and creation_in(last):
-            return Correction(last.place)
+    last = _last_transaction(path)
+    if last is not None and last.is_rolled_back and creation_in(last):
+        return Correction(last.place)
     return None
 
 
@@ -280,6 +311,7 @@ def _moved_to(offset: int, transaction: Transaction) -> bytes:
         event = HEADER.pack(time_s, kind, server_id, size, offset + start + size, flags)
         body = source[start + HEADER.size : start + size - checksum_bytes]
         if kind == events.MARIADB_GTID:
+            # The stored sequence differs only if `find_site_correction` has renumbered the entry.
             body = transaction.gtid.sequence.to_bytes(8, "little") + body[8:]
         event += body
         moved += events.with_checksum(event, transaction.description)

@@ -22,7 +22,11 @@ from primacy.runtime.files import free_bytes
 from primacy.sqlwire import receipts
 
 FILE_GROWTH_FACTOR = 3
-"""Rows take up to about twice as much space in pages as in the log."""
+"""CREATE TABLE ... AS may grow the file by this multiple of a transaction's size limit.
+
+That limit counts bytes in the log. Rows take up to about twice as much space in pages, so three
+leaves a margin. The exact limit applies afterwards, when the rows are logged.
+"""
 
 
 def define(
@@ -45,6 +49,7 @@ def define(
     before = recording.schema
     capture = recording.capture
     # During a DROP TABLE, capture the rows that foreign keys change in the other tables.
+    # Other statements run without capture, since the log gets their SQL or their finished table.
     if plan.dropped:
         capture.start({name: each for name, each in before.tables.items() if name != plan.dropped})
     else:
@@ -55,9 +60,11 @@ def define(
         else:
             run()
     finally:
+        # Resume capturing even after an error. `load_schema` below switches to the new tables.
         capture.start(before.tables)
     if capture.problem is not None:
         raise capture.problem
+    # This counts changed rows of tables with a VIRTUAL column, whose values are not captured.
     if capture.opaque_count:
         raise Rejected(
             "DROP TABLE would change rows of a table with a VIRTUAL generated column through a "
@@ -71,14 +78,19 @@ def define(
         recording.load_schema(after=step.sql)
     after = recording.schema
     _check_own_names(before, after, rules.caller)
+    # Only `texts` covers primacy's own tables, and only `hash` covers `user_version` and
+    # `application_id`, so both are compared.
     if plan.form is Form.CREATE_FROM_QUERY:
         _log_created_rows(recording, connection, before)
     elif plan.form is Form.RUN_AGAIN or after.texts != before.texts or after.hash != before.hash:
         capture.add(step)
+    # A counter is a table's AUTOINCREMENT value in `sqlite_sequence`.
     if changed_tables and after.has_counters:
-        recording.note_counters()  # A trigger may have moved a counter without inserting a row.
+        # Log the changed counters. A trigger may have moved one without inserting a row.
+        recording.note_counters()
     else:
-        recording.see_counters()  # This reads the counters again without logging them.
+        # Only read them again. A replica changes its counters alike when it applies the step.
+        recording.see_counters()
     return {recording.names[number] for number in changed_tables}  # type: ignore[index]  # Numbers.
 
 
@@ -119,6 +131,7 @@ def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
 
 
 def _reserved_names(schema: Schema) -> set[str]:
+    """Return the reserved names in use, except the table of receipts, which clients may create."""
     return {name for name in schema.own_names if is_reserved(name)} - {receipts.TABLE}
 
 
