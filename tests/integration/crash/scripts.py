@@ -4,6 +4,7 @@ A seed chooses among a script's moments and victims. Each script is named after 
 """
 
 import re
+import subprocess
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -140,20 +141,26 @@ class Script(Faults):
                 bed.server = NEWER[bed.server][0]
 
     def promote_and_return(self) -> None:
-        """Promote the disaster-recovery site while the main one runs, and move back."""
+        """Promote the disaster-recovery site while the main one runs, and move back.
+
+        A command that outlives the power cut may still be moving the primary. A second switchover
+        would be refused meanwhile, so the script waits for the command's end.
+        """
         bed = self._bed
         promote = ("promote", "--site", "far", "--yes")
         self.causes.elections += 4
         with self._working():
-            self._begin(*promote)
+            promotion = self._begin(*promote)
             self._blink(self._rng.choice([[self._await("n4 Claim")], bed.nodes]))
             self._reload()
+            bed.exit_code(promotion)
             bed.wait_until_healed()
             if bed.logs.primary != "n4":
                 bed.run("switchover", "--to", "n4")
             self._pause()
-            self._begin("switchover", "--to", "n1")
+            switchover = self._begin("switchover", "--to", "n1")
             self._blink(self._rng.choice([[self._await("n1 Claim")], bed.nodes]))
+            bed.exit_code(switchover)
             bed.wait_until_healed()
             earlier = tomlkit.parse(bed.config_path.read_text())
             earlier["cluster"]["dr_site"] = "far"
@@ -179,9 +186,9 @@ class Script(Faults):
         with self._work.busy():
             time.sleep(self._rng.uniform(0.2, 2))
 
-    def _begin(self, *arguments: object) -> None:
+    def _begin(self, *arguments: object) -> subprocess.Popen:
         self._bed.say(f"  primacy {' '.join(map(str, arguments))}")
-        self._commands.enter_context(self._bed.command(*arguments))
+        return self._commands.enter_context(self._bed.command(*arguments))
 
     def _await(self, pattern: str) -> str:
         """Wait for a decision that matches "NODE ACTION REASON", and return its node."""
