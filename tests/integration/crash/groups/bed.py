@@ -30,6 +30,8 @@ class GroupBed(Bed):
     """A host is named after its cluster and its node, as in `s1.a`."""
 
     kind = ""
+    promises_retries = False
+    """The writer that cancels and retries its inserts needs connections to a single cluster."""
 
     def __init__(self, root: Path, server: str, setup: Setup, report: Report, lease_s: float):
         engine = server.partition("-")[0]
