@@ -5,13 +5,15 @@ import errno
 import json
 import os
 import signal
+from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
 from tests.freezing import freeze
-from tests.integration.mariadb.conftest import TIMING, A, B, C, Trio
+from tests.integration.mariadb.conftest import ANSWERED_WITHIN_S, TIMING, A, B, C, Trio
 from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.mariadb.relays import relay_of
+from tests.ports import free_addresses
 
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb.relay_control import RelayControl
@@ -160,3 +162,77 @@ async def test_a_failed_sync_by_the_agent_stops_the_server(trio, monkeypatch):
         seen = await trio[B].until(lambda seen: seen.state is ServerState.STOPPED)
         assert "cannot be synced: Input/output error" in seen.detail
         assert trio[B].engine.guardian is None
+
+
+class HandshakeCutter:
+    """A proxy that closes a receiver's connection once, after an answer in its handshake."""
+
+    def __init__(self, upstream, node):
+        self._upstream, self._node = upstream, node
+        self.cut_at = None
+        """The number of the request, counted from the one that sets the heartbeat's period."""
+        self.requests = []
+        """The requests after which it has cut."""
+
+    async def serve(self, reader, writer):
+        with suppress(ConnectionError), closing(writer):
+            their_reader, their_writer = await asyncio.open_connection(*self._upstream)
+            answering = asyncio.create_task(self._pass(their_reader, writer))
+            count = 0
+            with closing(their_writer):
+                while request := await reader.read(1 << 16):
+                    if count or b"heartbeat_period" in request:
+                        count += 1
+                    if count == self.cut_at:
+                        await self._cut(request, writer, their_writer)
+                        break
+                    their_writer.write(request)
+            await answering
+
+    async def _cut(self, request, writer, their_writer):
+        """Stop the server meanwhile, so that it finds the answer and the end at the same time."""
+        self.cut_at = None
+        await freeze(self._node.pid)
+        their_writer.write(request)
+        await asyncio.sleep(0.2)
+        writer.close()
+        await asyncio.sleep(0.2)
+        self.requests.append(request[4:])
+        self._node.signal_server(signal.SIGCONT)
+
+    async def _pass(self, reader, writer):
+        with suppress(ConnectionError), closing(writer):
+            while answer := await reader.read(1 << 16):
+                writer.write(answer)
+
+
+async def test_a_connection_that_is_lost_in_the_handshake_only_needs_attaching(trio):
+    """MariaDB's receiver reconnects silently, and goes on without the session's variables."""
+    node, (address,) = trio[B], free_addresses(1)
+    upstream = trio[A].settings.peers[A]
+    cutter = HandshakeCutter((upstream.host, upstream.port), node)
+    node.settings = replace(node.settings, peers={**node.settings.peers, A: address})
+    node.restart_agent()
+
+    async def replicate_row(key):
+        """Do what the planner would, as long as no restart and no new copy is needed."""
+        await trio[A].app(f"INSERT INTO shop.t VALUES ({key}, 1)")
+        while len(cutter.requests) < key or await node.number("SELECT COUNT(*) FROM shop.t") < key:
+            seen = await node.engine.observe()
+            assert seen.state is ServerState.RUNNING, (seen.detail, cutter.requests)
+            assert seen.replication.error is None, cutter.requests
+            if seen.replication.upstream is None:
+                await node.engine.follow(A, Epoch(1), acknowledge=False)
+            await asyncio.sleep(0.05)
+
+    async with await asyncio.start_server(cutter.serve, address.host, address.port), trio:
+        await trio.up()
+        await node.engine.follow(A, Epoch(1), acknowledge=False)
+        pid = node.pid
+        # The last request of a handshake is COM_BINLOG_DUMP, or MySQL's variant with GTIDs.
+        while not any(each[:1] in (b"\x12", b"\x1e") for each in cutter.requests):
+            await node.sql("STOP REPLICA IO_THREAD")
+            cutter.cut_at = len(cutter.requests) + 1
+            await asyncio.wait_for(replicate_row(cutter.cut_at), ANSWERED_WITHIN_S)
+        assert len(cutter.requests) > 3
+        assert node.pid == pid

@@ -22,3 +22,9 @@ async def test_a_replica_returns_to_its_relay_while_clients_commit(trio):
 @pytest.mark.release
 async def test_a_failed_sync_by_the_agent_stops_the_server(trio, monkeypatch):
     await cases.test_a_failed_sync_by_the_agent_stops_the_server(trio, monkeypatch)
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_a_connection_that_is_lost_in_the_handshake_only_needs_attaching(trio):
+    await cases.test_a_connection_that_is_lost_in_the_handshake_only_needs_attaching(trio)

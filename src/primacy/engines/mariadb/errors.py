@@ -51,7 +51,9 @@ retries.
 LOG_REFUSED = frozenset({1236, 13114})
 """The upstream cannot send its log from the requested position."""
 
-RELAY_LOG_FAILED = frozenset({1595, 13122})
+EVENT_NOT_QUEUED = 1595
+"""MariaDB's receiver has not stored an event, because of its checksum or a failed write."""
+RELAY_LOG_FAILED = frozenset({EVENT_NOT_QUEUED, 13122})
 """The receiver could not write or sync its relay log."""
 
 ROWS_DIFFER = frozenset({1062, 1032})

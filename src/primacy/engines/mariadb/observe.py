@@ -28,6 +28,7 @@ from primacy.engines.mariadb.errant import Author, errant
 from primacy.engines.mariadb.errors import (
     ACCESS_DENIED,
     DIVERGED,
+    EVENT_NOT_QUEUED,
     LOCKED,
     LOG_REFUSED,
     NO_SUCH_DATABASE,
@@ -132,9 +133,20 @@ class Upstream:
         MariaDB has no code of its own for an upstream that fails a query just after the login.
         """
         code = self.io_error_code
-        is_in_handshake = _HANDSHAKE_FAILED in self.io_error
+        is_in_handshake = _HANDSHAKE_FAILED in self.io_error or self.has_lost_session
         # Codes from 2000 to 2999 are the client library's, such as a lost connection.
         return code in UPSTREAM_UNREACHABLE or 2000 <= code < 3000 or is_in_handshake
+
+    @property
+    def has_lost_session(self) -> bool:
+        """Whether MariaDB's receiver has refused the first event after it was attached.
+
+        If the connection closes during the handshake, the receiver reconnects silently, and loses
+        the variable that asks for checksums. It then refuses the upstream's first event, with the
+        same error as for a failed write. That event names the upstream's file, so no name means
+        that nothing has been written to the relay log.
+        """
+        return self.io_error_code == EVENT_NOT_QUEUED and self.read_to.startswith(":")
 
     @property
     def is_denied(self) -> bool:

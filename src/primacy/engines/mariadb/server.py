@@ -180,7 +180,12 @@ class LocalServer:
         position decides when it joins the sync set.
         """
         status = self._read_status(connection, waits=waits)
-        if status.upstream and status.upstream.io_error_code in RELAY_LOG_FAILED:
+        upstream = status.upstream
+        if (
+            upstream
+            and upstream.io_error_code in RELAY_LOG_FAILED
+            and not upstream.has_lost_session
+        ):
             self.relay_logs.note_server_failure(status.received_sequence)
         if status.received_sequence > status.applied_sequence:
             self.relay_logs.sync()
