@@ -35,6 +35,7 @@ from primacy.engines.mariadb.errors import (
     NO_SUCH_TABLE,
     NOT_IN_THE_DATA,
     POSITION_TABLE_CHANGED,
+    RELAY_LOG_FAILED,
     ROWS_DIFFER,
     UPSTREAM_UNREACHABLE,
     code_of,
@@ -147,6 +148,10 @@ class Upstream:
         that nothing has been written to the relay log.
         """
         return self.io_error_code == EVENT_NOT_QUEUED and self.read_to.startswith(":")
+
+    @property
+    def has_failed_to_write(self) -> bool:
+        return self.io_error_code in RELAY_LOG_FAILED and not self.has_lost_session
 
     @property
     def is_denied(self) -> bool:

@@ -13,7 +13,6 @@ from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import RelayLogSyncer
 from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, integer, rows
 from primacy.engines.mariadb.epoch_history import EpochHistory
-from primacy.engines.mariadb.errors import RELAY_LOG_FAILED
 from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.observe import (
     Status,
@@ -180,12 +179,7 @@ class LocalServer:
         position decides when it joins the sync set.
         """
         status = self._read_status(connection, waits=waits)
-        upstream = status.upstream
-        if (
-            upstream
-            and upstream.io_error_code in RELAY_LOG_FAILED
-            and not upstream.has_lost_session
-        ):
+        if status.upstream and status.upstream.has_failed_to_write:
             self.relay_logs.note_server_failure(status.received_sequence)
         if status.received_sequence > status.applied_sequence:
             self.relay_logs.sync()

@@ -1,6 +1,9 @@
 """The upstream and position that a MariaDB replica reports to the planner."""
 
+from dataclasses import replace
+
 import pytest
+from tests.unit.engines.mariadb import server_status
 
 from primacy.engines.mariadb.errant import Author
 from primacy.engines.mariadb.follower import Attached, History
@@ -83,6 +86,12 @@ def test_receiver_that_was_excluded_just_after_its_login_is_only_detached() -> N
     )
     assert seen_with("No", io_error_code=1593, text=text) is None
     assert seen_with("No", io_error_code=1593) == A
+
+
+@pytest.mark.parametrize(("read_to", "is_disk"), [(":4", False), ("binlog.000001:4", True)])
+def test_refused_first_event_is_not_taken_for_a_failed_write(read_to, is_disk):
+    failed = replace(server_status.upstream("No"), io_error_code=1595, read_to=read_to)
+    assert (failed.has_failed_to_write, failed.is_unreachable) == (is_disk, not is_disk)
 
 
 ROWS = tuple(EpochRow(Epoch(epoch), A, sequence) for epoch, sequence in ((1, 1), (5, 20), (7, 28)))
