@@ -129,7 +129,11 @@ class Script(Faults):
         self.causes.elections += 2
         self.causes.reinitialised.update(() if is_rolling else bed.nodes)
         with self._working():
-            self._begin("upgrade", "--yes", "--bin-dir", newer(bed.server))
+            programs = ("--bin-dir", newer(bed.server))
+            # A prepared transaction blocks the upgrade until every node has committed it.
+            bed.wait(lambda: "prepared" not in self._work.under_way, "no transaction is prepared")
+            bed.wait(lambda: self._succeeds("upgrade", "--check", *programs), "the check passes")
+            self._begin("upgrade", "--yes", *programs)
             busy = self._await(self._rng.choice(moments))
             self._blink(self._rng.choice([[busy], bed.nodes]))
             (state,) = self._await_jobs("upgrade")
@@ -189,6 +193,10 @@ class Script(Faults):
     def _begin(self, *arguments: object) -> subprocess.Popen:
         self._bed.say(f"  primacy {' '.join(map(str, arguments))}")
         return self._commands.enter_context(self._bed.command(*arguments))
+
+    def _succeeds(self, *arguments: object) -> bool:
+        with self._bed.command(*arguments) as process:
+            return self._bed.exit_code(process) == 0
 
     def _await(self, pattern: str) -> str:
         """Wait for a decision that matches "NODE ACTION REASON", and return its node."""
