@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest.mock import patch
@@ -19,7 +20,13 @@ from tests.integration.partial.syncs import SyncFault, Syncs
 
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
-from primacy.engines.mariadb.binlog.files import relay_logs
+from primacy.engines.mariadb.binlog.events import FLAGS_OFFSET, MAGIC
+from primacy.engines.mariadb.binlog.files import (
+    binary_logs,
+    has_crashed,
+    mark_interrupted_shutdown,
+    relay_logs,
+)
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.relay_control import RelayControl
@@ -245,3 +252,21 @@ async def test_a_sealed_replica_does_not_wait_for_a_prepared_transaction_for_eve
             await nodes[node].until(warns("waited for a prepared XA transaction"))
             seen = await nodes[node].until(lambda seen: seen.replication.error)
             assert not seen.is_copy_useless
+
+
+async def test_a_shutdown_that_ends_after_closing_the_log_counts_as_a_crash(nodes):
+    """InnoDB then has the last logged commit only as prepared, as it has one that is waiting."""
+    node, data = nodes[A], nodes[A].settings.layout.data
+    async with nodes:
+        await nodes.up()
+        commit, _ = await blocked_commit(nodes, 1)
+        await node.engine.kill()
+        await asyncio.gather(commit, return_exceptions=True)
+        with binary_logs(data)[-1].open("r+b") as file:
+            os.pwrite(file.fileno(), b"\0", len(MAGIC) + FLAGS_OFFSET)
+
+        await node.engine.start(as_primary=True)
+        assert await node.number("SELECT COUNT(*) FROM shop.t") == 1
+        await node.engine.stop()
+        mark_interrupted_shutdown(data)
+        assert not has_crashed(data, last_files=1)

@@ -29,6 +29,7 @@ from primacy.engines.guard.child import StartRefused, read_spec
 from primacy.engines.guard.supervisor import SPEC_NAME
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
+from primacy.engines.mariadb.binlog.files import mark_interrupted_shutdown
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
@@ -256,6 +257,7 @@ class Lifecycle:
         self._server.forget_connections()
         site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
         wants_cut = self._notes.notes.led_epoch > 0 and not as_primary and site is None
+        await to_its_end(mark_interrupted_shutdown, settings.layout.data)
         may_cut = await self.before_launch(wants_cut)
         notes = self._notes.notes
         starts = notes.starts + 1

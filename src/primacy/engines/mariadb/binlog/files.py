@@ -101,6 +101,18 @@ def mark_as_crashed(path: Path) -> None:
         os.fsync(file.fileno())
 
 
+def mark_interrupted_shutdown(data: Path) -> None:
+    """Make a shutdown that did not finish count as a crash. The server must be stopped. Blocks.
+
+    A shutdown closes the binary log before InnoDB syncs the last commits. After a power cut in
+    between, the server would skip its recovery, and refuse to start because those commits are still
+    prepared. InnoDB removes its temporary tablespace last, so that file shows such a shutdown.
+    """
+    files = binary_logs(data)
+    if files and (data / "ibtmp1").exists() and not has_crashed(data, last_files=1):
+        mark_as_crashed(files[-1])
+
+
 def _numbered_files(data: Path, stem: str) -> list[Path]:
     files = (each for each in data.glob(f"{stem}.[0-9]*") if each.suffix[1:].isdecimal())
     return sorted(files, key=log_number)

@@ -1,6 +1,7 @@
 """What the agent corrects and checks after MariaDB has crashed, in this order.
 
-Before each launch, while the server is stopped (`Lifecycle._launch`):
+A shutdown that did not finish is first marked as a crash (`binlog/files.py`). Then, before each
+launch, while the server is stopped (`Lifecycle._launch`):
 
 1. `checks` writes the `crash_record`. For a former primary, `truncation` decides whether the server
    may cut its log.
