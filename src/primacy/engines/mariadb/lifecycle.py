@@ -259,12 +259,7 @@ class Lifecycle:
         wants_cut = self._notes.notes.led_epoch > 0 and not as_primary and site is None
         await to_its_end(mark_interrupted_shutdown, settings.layout.data)
         may_cut = await self.before_launch(wants_cut)
-        notes = self._notes.notes
-        starts = notes.starts + 1
-        is_cut = notes.is_cut or wants_cut
-        self._notes.save(
-            msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
-        )
+        starts = self._count_start(wants_cut=wants_cut)
         await to_its_end(self._directory.prepare, settings)
         await to_its_end(lambda: self._directory.begin_start_file_with(position_sql(settings)))
         await to_its_end(forget_salvage, settings)
@@ -307,6 +302,16 @@ class Lifecycle:
             await self._process.start(argv)
             await self._ready()
         await to_its_end(note_start, settings.layout)
+
+    def _count_start(self, *, wants_cut: bool) -> int:
+        """Note durably that the server is about to start, and return the number of that start."""
+        notes = self._notes.notes
+        starts = notes.starts + 1
+        is_cut = notes.is_cut or wants_cut
+        self._notes.save(
+            msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
+        )
+        return starts
 
     def _is_new_copy(self) -> bool:
         site = read_identity(self._settings.layout.data)
