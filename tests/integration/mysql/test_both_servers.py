@@ -30,6 +30,8 @@ from primacy.engines.mariadb.binlog.files import (
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.relay_control import RelayControl
+from primacy.engines.mariadb.seed import check_directory
+from primacy.errors import Rejected
 from primacy.model import Epoch
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
@@ -270,3 +272,20 @@ async def test_a_shutdown_that_ends_after_closing_the_log_counts_as_a_crash(node
         await node.engine.stop()
         mark_interrupted_shutdown(data)
         assert not has_crashed(data, last_files=1)
+
+
+async def test_the_directory_of_a_crashed_server_is_not_imported(nodes):
+    """Its last commits may be only prepared, and an import drops the log that decides them."""
+    node, data = nodes[A], nodes[A].settings.layout.data
+    engine = node.settings.dialect.engine
+    async with nodes:
+        await nodes.start(A)
+        await node.engine.kill()
+        with pytest.raises(Rejected, match="was not shut down cleanly"):
+            check_directory(engine, data)
+        await node.engine.start(as_primary=True)
+        await node.engine.stop()
+        check_directory(engine, data)
+        (data / "ibtmp1").touch()  # XtraBackup leaves both files in a prepared backup.
+        (data / "xtrabackup_checkpoints").touch()
+        check_directory(engine, data)

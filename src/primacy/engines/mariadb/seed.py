@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from primacy.engines.mariadb.binlog.files import TEMPORARY_TABLESPACE
 from primacy.engines.mariadb.data_checks import (
     RESERVED_NAME,
     has_reserved_name,
@@ -24,7 +25,11 @@ _HISTORY = ("*." + "[0-9]" * 6, "*.idx", "*.index", "*.state", "*.info", "*.pid"
 
 
 def check_directory(engine: str, source: Path) -> None:
-    """Raises `Rejected` unless `source` is a data directory that no server is using."""
+    """Raises `Rejected` unless `source` is a data directory that no server is using.
+
+    A crashed server's directory is refused too. Its last commits may be only prepared, and would be
+    rolled back without the binary log, which an import drops.
+    """
     hint = "Give the data directory of a server that was shut down cleanly, or a prepared backup."
     if not (source / _SYSTEM_TABLES[engine]).is_file():
         raise Rejected(f"{source} is not a data directory of the {engine} engine", hint=hint)
@@ -34,6 +39,12 @@ def check_directory(engine: str, source: Path) -> None:
                 fcntl.lockf(stack.enter_context(path.open("rb")), fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise Rejected(f"a server is running in {source}", hint=hint) from error
+    is_backup = any(source.glob("*backup_checkpoints"))
+    if (source / TEMPORARY_TABLESPACE).exists() and not is_backup:
+        raise Rejected(
+            f"the server in {source} was not shut down cleanly",
+            hint="Start it with its own settings so that it recovers, and then shut it down.",
+        )
 
 
 def check_contents(source: Path, variables: Mapping[str, str], *, is_restored: bool) -> list[str]:

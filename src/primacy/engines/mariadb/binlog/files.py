@@ -10,6 +10,9 @@ from typing import NoReturn
 from primacy.engines.mariadb.binlog.events import FILE_IN_USE, FLAGS_OFFSET, HEADER, MAGIC
 from primacy.errors import Unavailable
 
+TEMPORARY_TABLESPACE = "ibtmp1"
+"""InnoDB creates this file at its start, and removes it as the last step of a shutdown."""
+
 
 def binary_logs(data: Path) -> list[Path]:
     """Return the binary log files, oldest first."""
@@ -106,10 +109,10 @@ def mark_interrupted_shutdown(data: Path) -> None:
 
     A shutdown closes the binary log before InnoDB syncs the last commits. After a power cut in
     between, the server would skip its recovery, and refuse to start because those commits are still
-    prepared. InnoDB removes its temporary tablespace last, so that file shows such a shutdown.
+    prepared. A remaining `TEMPORARY_TABLESPACE` shows such a shutdown.
     """
     files = binary_logs(data)
-    if files and (data / "ibtmp1").exists() and not has_crashed(data, last_files=1):
+    if files and (data / TEMPORARY_TABLESPACE).exists() and not has_crashed(data, last_files=1):
         mark_as_crashed(files[-1])
 
 
