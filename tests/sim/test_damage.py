@@ -1,11 +1,18 @@
 """Damaged, shortened and rolled-back disks under the simulator."""
 
 import pytest
+from tests.sim.calm import calm_cluster, wait
 from tests.sim.found_at import FOUND_AT
 from tests.sim.mutants import DAMAGE, DURATION_S, MUTANTS
 
+from primacy.coordination.api import Delete, Range
+from primacy.replication.records import decoded, node_key
+from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
 from primacy.sim.run import run_seed
 from primacy.sim.settings import DAMAGE_SEEDS
+
+BAD_PAGE = "a page fails its checksum"
+"""What the model's own check finds."""
 
 
 @pytest.mark.parametrize(
@@ -38,3 +45,28 @@ def test_mutant_is_detected(mutant, invariant):
     broken = run_seed(FOUND_AT[mutant], DURATION_S, assembly=MUTANTS[mutant]).broken
     assert broken is not None
     assert broken.name == invariant
+
+
+@pytest.mark.parametrize(("found_again", "marks_left"), [(BAD_PAGE, []), ("other", ["other"])])
+def test_a_dismissed_mark_comes_back_only_for_a_finding_that_it_did_not_state(
+    found_again, marks_left
+):
+    with calm_cluster("mariadb") as run:
+        for each in run.nodes.values():  # No node can be repaired from another.
+            each.engine.files.has_bad_page = True
+            each.engine.damage.finding = BAD_PAGE
+        wait(run, 5)
+        node = run.nodes[run._primary()]  # noqa: SLF001 - the scenario drives the run.
+        key = node_key(SUSPECTS_PREFIX, node.name)
+
+        def marks():
+            items = node.member.member.kv.range(Range(key)).items
+            return [decoded(SuspectRecord, each.value).detail for each in items]
+
+        assert marks() == [BAD_PAGE]
+        node.engine.damage.finding = found_again
+        wait(run, 5)
+        node.engine.files.has_bad_page = bool(marks_left)  # The operator repairs what was shown.
+        run._write(Delete(key))  # noqa: SLF001 - this is the operator's dismissal.
+        wait(run, 5)
+        assert marks() == marks_left

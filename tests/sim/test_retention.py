@@ -3,10 +3,10 @@
 # ruff: noqa: SLF001 - the scenarios drive the phases of a run themselves.
 
 from collections import Counter
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
+from tests.sim.calm import calm_cluster, recover, wait
 
 from primacy.cluster.view_builder import Records
 from primacy.coordination.api import Range
@@ -16,8 +16,6 @@ from primacy.sim import settings
 from primacy.sim.engines.engine_log import Files
 
 KEPT = 2
-PLAIN_SEED = settings.PARTIAL_SEEDS[0]
-"""It has three data nodes and the default policy."""
 FAMILIES = (
     range(100),
     settings.SHUTDOWN_SEEDS,
@@ -64,30 +62,6 @@ def no_forgotten_branch_is_missed(monkeypatch):
 
     monkeypatch.setattr(Records, "apply", remembering)
     monkeypatch.setattr(Files, "diverged", checked)
-
-
-@contextmanager
-def calm_cluster(engine, **options):
-    run = simulator.Run(PLAIN_SEED, engine=engine, **options)
-    try:
-        run._start()
-        run.faults.heal()
-        recover(run)
-        yield run
-    finally:
-        for node in run.nodes.values():
-            node.abandon()
-        run._contest.abandon()
-        run._loop.abandon()
-
-
-def wait(run, seconds):
-    run._advance(run.world.now_s + seconds)
-
-
-def recover(run):
-    run._converge(run.world.now_s)
-    wait(run, 1)
 
 
 def switch_over(run, times):

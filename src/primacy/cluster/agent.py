@@ -430,6 +430,8 @@ class Agent:
             self._wake.clear()
             view = self._view()
             planned = plan(view, self._policy)
+            self._executor.damage.clear_repeated_finding(view)
+            self._executor.damage.check_if_dismissed(view)
             self._executor.damage.check_if_doubted(view)
             if (premise := _premise(view)) != self._last_premise:
                 self._last_premise = premise

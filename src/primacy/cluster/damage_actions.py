@@ -35,6 +35,7 @@ from primacy.replication.records import (
 from primacy.replication.suspicion import (
     BY_OPERATOR,
     COPIES_PREFIX,
+    DETAIL_MAX,
     SUSPECTED_DONOR,
     SUSPECTS_PREFIX,
     CopyRecord,
@@ -69,6 +70,8 @@ class DamageHandler:
         self._wait_for_revision = wait_for_revision
         self._doubt = ""
         """Why other nodes doubted this node's data at the last look, or an empty string."""
+        self._marked: Incarnation | None = None
+        """This node's data, if it was marked as wrong at the last look."""
 
     def poll(self) -> bool:
         """Pass the engine's findings to the planner, and return whether they have changed."""
@@ -80,6 +83,18 @@ class DamageHandler:
         self._builder.damage = replace(known, finding=control.finding, kept=control.kept)
         return True
 
+    def clear_repeated_finding(self, view: View) -> None:
+        """Clear a finding that the mark on this data already states, as happens after a restart.
+
+        It would otherwise bring the mark back as soon as an operator has dismissed it. Any other
+        finding is meant to do so, because the operator has not seen it yet.
+        """
+        mark = view.store.suspects.get(view.node)
+        if self._handling is None or mark is None or mark.incarnation != view.incarnation:
+            return
+        if mark.is_wrong and mark.detail == self._handling.damage.finding[:DETAIL_MAX]:
+            self._handling.damage.finding = ""
+
     def check_if_doubted(self, view: View) -> None:
         """Start this node's own check once for each doubt that another node raises."""
         mark = view.store.suspects.get(view.node)
@@ -89,6 +104,7 @@ class DamageHandler:
             for node, status in view.store.nodes.items()
             if view.node in status.bad_donors
         ]
+        doubts += [f"its copy on {node} is damaged" for node in _damaged_clones(view)]
         # A disputed copy is checked too, unless the cause is known to be an unreplicated change.
         # `seen_on` then names the node on which clients saw that change. With `is_vote`, it instead
         # names a past or present primary that a majority contradicts, so either side may be
@@ -99,6 +115,14 @@ class DamageHandler:
         if doubt and doubt != self._doubt and self._handling is not None:
             self._handling.damage.request_check(doubt)
         self._doubt = doubt
+
+    def check_if_dismissed(self, view: View) -> None:
+        """Start this node's own check when an operator has withdrawn the mark on its data."""
+        is_wrong = view.store.is_wrong(view.node)
+        was_wrong = self._marked is not None and self._marked == view.incarnation
+        if was_wrong and not is_wrong and self._handling is not None:
+            self._handling.damage.request_check("its mark was dismissed")
+        self._marked = view.store.suspects[view.node].incarnation if is_wrong else None
 
     async def report_damage(self, action: do.ReportDamage, view: View) -> None:
         """Mark this node's data as wrong, and clear the engine's finding once that is recorded."""
@@ -274,3 +298,19 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
         # If the donor's mark is of a kind that clones inherit, `inherit_mark` copies it later.
         awaits_mark=donor_mark is not None and donor_mark.is_inherited,
     )
+
+
+def _damaged_clones(view: View) -> list[NodeId]:
+    """Return the nodes that have found damage in a new copy of this node, which has no vote yet.
+
+    Unless the donor finds that damage too, they would be cloned from it again and again.
+    """
+    return [
+        node
+        for node, copy in view.store.copies.items()
+        if copy.donor == view.node
+        and (mark := view.store.suspects.get(node)) is not None
+        and mark.cause == "damaged"
+        and not mark.is_inherited
+        and mark.incarnation not in (copy.voter, copy.replaces)
+    ]

@@ -23,6 +23,8 @@ from primacy.local.processes import node_parts, send
 from primacy.runtime.processes import ProcessName
 
 FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
+NEXT_MARK_WITHIN_S = 5.0
+"""How long a node takes to report what it has found in a crash since it was marked."""
 FILE_END_WITHIN_S = 4.0
 POLL_S = 0.005
 REMEDY = re.compile(r"`primacy (durability set [^`]*)`")
@@ -356,10 +358,15 @@ class Faults:
         """A pair leaves that to the operator. An unexplained mark has raised an alarm by now."""
         bed = self._bed
         bed.wait_until_healed(but_for_marks=True)
-        if set(bed.view().suspects) >= set(bed.config.data_nodes):
+        dismissed = []
+        while set(marks := bed.view().suspects) >= set(bed.config.data_nodes):
             # A copy of a marked primary inherits the mark, and then neither node can take over. The
             # operator vouches for the primary, whose data the round's checks still examine.
-            bed.run("diverged", "dismiss", bed.logs.primary)
+            primary = bed.logs.primary
+            assert marks[primary].detail not in dismissed, "a dismissed mark has come back"
+            dismissed.append(marks[primary].detail)
+            bed.run("diverged", "dismiss", primary)
+            time.sleep(NEXT_MARK_WITHIN_S)
             bed.report.count("Checks passed", "the remedy for a pair without an intact node")
         for node in bed.view().suspects:
             bed.wait(lambda node=node: bed.logs.primary != node, f"{node} hands over")

@@ -93,8 +93,17 @@ async def test_data_that_differs_from_the_log_is_reported(pair, case):
         assert await contents(pair[A]) != await contents(pair[B])
         assert named in pair[A].engine.damage.finding
         pair[A].restart_agent()
+        await pair[A].engine.catalog.renew()
         await pair[A].engine.attach()
+        await pair[A].engine.catalog.renew()
+        assert named in pair[A].engine.catalog.finding, "it is kept until the store has it"
         assert named in pair[A].engine.damage.finding
+        pair[A].engine.damage.finding = ""  # The agent does this once the store has the mark.
+        await pair[A].engine.observe()
+        await pair[A].engine.catalog.renew()
+        pair[A].restart_agent()
+        await pair[A].engine.attach()
+        assert not pair[A].engine.damage.finding, "it would undo a dismissal of the mark"
 
 
 @pytest.mark.soak

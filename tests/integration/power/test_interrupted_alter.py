@@ -70,6 +70,7 @@ def test_the_only_node_keeps_its_rows(disk):
             assert not problems(cluster)
 
 
+@pytest.mark.release
 def test_a_table_whose_list_is_lost_too_is_named_and_the_remedy_keeps_its_rows(disk):
     with mysql_cluster("mariadb", nodes=1, directory=disk.place / "cluster") as cluster:
         node, folder = cluster.primary, folder_of(cluster, cluster.primary)
@@ -78,6 +79,8 @@ def test_a_table_whose_list_is_lost_too_is_named_and_the_remedy_keeps_its_rows(d
         listing.write_bytes(b"")
         cluster.start(wait=False)
         until(lambda: "table app.t cannot be read" in problems(cluster), within_s=180)
+        succeed(cluster, "diverged", "dismiss", node)
+        until(lambda: "app/t.par is lost" in problems(cluster), "it is marked again")
         as_root(cluster, CREATE.format("model"))
         (folder / "t.par").write_bytes((folder / "model.par").read_bytes())
         cluster.stop(node)
@@ -103,3 +106,17 @@ def test_three_nodes_end_with_equal_copies(disk):
         for node in cluster.nodes:
             with root_of(cluster, node) as server:
                 assert rows(server, "SELECT * FROM app.t ORDER BY id") == ROWS
+
+
+@pytest.mark.release
+def test_a_donor_whose_table_lacks_a_file_is_marked_and_not_cloned_again_and_again():
+    with mysql_cluster("mariadb") as cluster:
+        donor, (clone, other) = cluster.primary, cluster.replicas
+        as_root(cluster, CREATE.format("t"))
+        succeed(cluster, "verify")
+        (folder_of(cluster, donor) / "t.par").unlink()
+        as_root(cluster, "FLUSH LOCAL TABLES")
+        command(cluster, "reinit", clone, "--yes", "--timeout", "60")
+        until(lambda: f"{donor}: repaired" in problems(cluster), within_s=240)
+        assert len(list(cluster.config.state_dir(clone).glob("kept/*"))) <= 2
+        assert not list(cluster.config.state_dir(other).glob("kept/*"))

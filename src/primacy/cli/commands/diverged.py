@@ -81,7 +81,10 @@ def dismiss_command(
     *,
     ident: Annotated[
         str | None,
-        typer.Argument(metavar="[ID]", help="An id from `diverged list`. Defaults to all entries."),
+        typer.Argument(
+            metavar="[ID]",
+            help="An id from `diverged list`, or a marked node. Defaults to all listed entries.",
+        ),
     ] = None,
     config: ConfigOption = None,
     api: ApiOption = None,

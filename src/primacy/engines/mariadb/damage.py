@@ -9,7 +9,7 @@ twice.
 import asyncio
 import os
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -54,6 +54,8 @@ class InnoDbDamage(NodeDamage):
         self._settings = settings
         self._named: set[str] = set()
         """The tablespaces that the log has named since the last check."""
+        self.further_check: Callable[[], Awaitable[str]] | None = None
+        """Looks for damage that only this kind of server can have, once all pages have passed."""
 
     @contextmanager
     def starting(self) -> Iterator[None]:
@@ -98,7 +100,8 @@ class InnoDbDamage(NodeDamage):
         named, self._named = {data / each for each in self._named}, set()
         files = await asyncio.to_thread(_tablespaces, data)
         files.sort(key=lambda path: path not in named)
-        return await self._first_damage(data, files, named)
+        damage = await self._first_damage(data, files, named)
+        return damage or (await self.further_check() if self.further_check else "")
 
     async def check_copy(self, folder: Path, donor: str) -> None:
         """Raise `DamagedCopy` if a page in `folder` fails its checksum."""

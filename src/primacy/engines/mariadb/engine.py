@@ -11,10 +11,11 @@ this node began as the primary, and is 0 once it follows another.
 """
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.codes import FindingCode
@@ -29,6 +30,7 @@ from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.clone import fetch
+from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.diverged import Remembered, save_diverged
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, sequence_of
 from primacy.engines.mariadb.installation import parse_version, version_problem
@@ -37,7 +39,12 @@ from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
 from primacy.engines.mariadb.recovery.checks import CrashChecks
 from primacy.engines.mariadb.recovery.definition_files import keep_synced
 from primacy.engines.mariadb.recovery.one_phase import OnePhaseCommits
-from primacy.engines.mariadb.recovery.split_partitions import incomplete_tables, reunite_partitions
+from primacy.engines.mariadb.recovery.split_partitions import (
+    incomplete_tables,
+    put_back,
+    reunite_partitions,
+    unreadable_table,
+)
 from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
@@ -64,7 +71,7 @@ class MariaDbEngine(BinlogEngine):
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._schema_lock = SchemaLock(settings, self._notices)
         self._unfinished = UnfinishedTable(settings)
-        self.catalog = CatalogWatch(settings, self._seals, self._notices, self.damage.report)
+        self.catalog = CatalogWatch(settings, self._seals, self._notices, self.damage)
         self.one_phase = OnePhaseCommits(settings, self._seals)
         self._checks = CrashChecks(
             settings,
@@ -77,6 +84,9 @@ class MariaDbEngine(BinlogEngine):
             damage=self.damage,
             notices=self._notices,
         )
+        self._repair_lock = asyncio.Lock()
+        """Keeps the node's own check from reporting a table that a start is about to repair."""
+        self.damage.further_check = self._check_partitions
         self._lifecycle.before_launch = self._checks.before_launch
         self._other_domains: set[Gtid] | None = None
         """The GTIDs outside domain 0 at the last health check, or None before the first."""
@@ -85,7 +95,8 @@ class MariaDbEngine(BinlogEngine):
         """Take over a running server, and report known damage. Returns whether one runs."""
         is_running = await super().attach()
         self._checks.report_finding()
-        self.damage.report(self.catalog.finding or await self.damage.check_definitions())
+        self.damage.report(await self.damage.check_definitions())
+        self.catalog.report_finding()
         return is_running
 
     def _background(self) -> list[Coroutine[None, None, None]]:
@@ -168,14 +179,23 @@ class MariaDbEngine(BinlogEngine):
 
     async def start(self, *, as_primary: bool) -> None:
         """Start the server, and then repair and check what a crash may have left incomplete."""
-        await super().start(as_primary=as_primary)
-        partition_damage = ""
-        if table_stems := await to_its_end(incomplete_tables, self._settings.layout.data):
-            partition_damage = await self._unfinished.run(partial(reunite_partitions, table_stems))
+        async with self._repair_lock:
+            await super().start(as_primary=as_primary)
+            await to_its_end(put_back, self._settings.layout.data)
+            partition_damage = await self._examine_partitions(reunite_partitions)
         # An empty text means that there is no damage to report.
         self.damage.report(partition_damage or await self.damage.check_definitions())
         await self._finish_links()
         await self._checks.run()
+
+    async def _check_partitions(self) -> str:
+        async with self._repair_lock:
+            return await self._examine_partitions(unreadable_table)
+
+    async def _examine_partitions(self, examine: Callable[[list[Path], Connection], str]) -> str:
+        """Pass any partitioned tables that lack a file to `examine`, and return its finding."""
+        stems = await to_its_end(incomplete_tables, self._settings.layout.data)
+        return await self._unfinished.run(partial(examine, stems)) if stems else ""
 
     async def _finish_links(self) -> None:
         """Let the links of a site continue with the statements that a crash has interrupted."""

@@ -14,8 +14,8 @@ from primacy.errors import PrimacyError
 from primacy.telemetry import Sink
 
 _FAILURES = """
-SELECT coalesce(string_agg(format('%s page(s) of database %s failed their checksum, the last at %s',
-  checksum_failures, coalesce(datname, '(shared)'), checksum_last_failure), '; '), '')
+SELECT coalesce(sum(checksum_failures), 0) || ' ' || coalesce(max(checksum_last_failure)::text, '')
+  || '|' || coalesce(string_agg(coalesce(datname, '(shared)'), ', ' ORDER BY datname), '')
 FROM pg_stat_database WHERE checksum_last_failure >= pg_postmaster_start_time()
 """
 _AT_START = re.compile(
@@ -40,9 +40,15 @@ class PageDamage(NodeDamage):
         self.report(await self._new_failures())
 
     async def _new_failures(self) -> str:
-        """Describe the failures since the server started, or return "" if nothing has changed."""
+        """Describe the failures since the server started, or return "" if nothing has changed.
+
+        The description has no count or time, so reading a known page again is no new finding.
+        """
         previous, self._failures = (self._failures, str(await self._server.sql.value(_FAILURES)))
-        return self._failures if self._failures != previous else ""
+        databases = self._failures.partition("|")[2]
+        if not databases or self._failures == previous:
+            return ""
+        return f"a page has failed its checksum in the database {databases}"
 
     @contextmanager
     def starting(self) -> Iterator[None]:

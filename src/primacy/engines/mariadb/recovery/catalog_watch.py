@@ -22,7 +22,6 @@ its log entry, or the reverse.
 
 import asyncio
 import hashlib
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -30,6 +29,7 @@ import msgspec
 import pymysql
 
 from primacy.clock import Clock
+from primacy.engines.damage import NodeDamage
 from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
 from primacy.engines.mariadb.binlog.transactions import transactions
@@ -114,7 +114,7 @@ class CatalogWatch:
     | State      | Recognised by      | What follows                                            |
     | ---------- | ------------------ | ------------------------------------------------------- |
     | Absent     | `_current is None` | `renew` makes a record if the node leads.               |
-    | Damaged    | `finding`          | The record stays until the data is replaced.            |
+    | Damaged    | `finding`          | `renew` removes it once the store has the mark.         |
     | Unexamined | `is_unexamined()`  | `examine` makes it current or damaged.                  |
     | Current    | None of the above  | `renew` replaces it, and `note_clean_stop` removes it.  |
 
@@ -127,12 +127,14 @@ class CatalogWatch:
         settings: MariaDbSettings,
         seals: Seals,
         notices: Notices,
-        report_damage: Callable[[str], None],
+        damage: NodeDamage,
     ) -> None:
         self._settings = settings
         self._seals = seals
         self._notices = notices
-        self._report_damage = report_damage
+        self._damage = damage
+        self._has_reported = False
+        """Whether this agent has passed the record's finding on."""
         self._path = settings.layout.notes / NOTE_NAME
         self._session = maintenance_session(settings, "catalog", read_s=settings.timing.start_s)
         self._lock = asyncio.Lock()
@@ -144,7 +146,7 @@ class CatalogWatch:
     def _current(self) -> Record | None:
         """The record, if it still applies.
 
-        A finding lasts as long as this copy of the data, and a catalog as long as the node leads.
+        A finding applies to this copy of the data, and a catalog only while the node leads.
         """
         record, notes = self._record, self._seals.notes
         if record is None or record.incarnation != notes.incarnation:
@@ -156,13 +158,16 @@ class CatalogWatch:
         """The description of the damage, or an empty string if none has been found."""
         return self._current.finding if self._current else ""
 
+    def report_finding(self) -> None:
+        """Pass the record's finding on, if there is one."""
+        self._damage.report(self.finding)
+        self._has_reported = bool(self.finding)
+
     async def note_clean_stop(self) -> None:
         """Remove the record after a clean shutdown, unless an earlier crash still matters."""
         async with self._lock:
             if self._current is not None and not (self.finding or self.is_unexamined()):
-                self._record = None
-                await to_its_end(self._path.unlink)
-                await to_its_end(sync_directory, self._path.parent)
+                await self._remove()
 
     async def examine(self) -> None:
         """Judge the data if the server has crashed since the last record. Nothing may write yet."""
@@ -180,7 +185,7 @@ class CatalogWatch:
                 finding = _FINDING.format(doubt)
                 if len(self._settings.peers) > 1:
                     await self._save(msgspec.structs.replace(record, finding=finding))
-                    self._report_damage(finding)
+                    self.report_finding()
                     return
                 # A single node has no other copy to be replaced from, so it warns and carries on.
                 self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
@@ -200,6 +205,11 @@ class CatalogWatch:
     async def renew(self, *, even_if_equal: bool = False) -> None:
         """Record the catalog, unless a statement is running that could leave the log behind."""
         async with self._lock:
+            # The agent clears the finding once the store has the mark. A record that outlived it
+            # would undo an operator's dismissal, and no later crash would be examined.
+            if self.finding and self._has_reported and not self._damage.finding:
+                with suppress(OSError):
+                    await self._remove()
             notes = self._seals.notes
             if not notes.led_epoch or self.finding or self.is_unexamined():
                 return
@@ -219,6 +229,11 @@ class CatalogWatch:
     async def _save(self, record: Record) -> None:
         await to_its_end(replace_durably, self._path, msgspec.json.encode(record))
         self._record = record
+
+    async def _remove(self) -> None:
+        self._record = None
+        await to_its_end(self._path.unlink)
+        await to_its_end(sync_directory, self._path.parent)
 
     async def run(self, clock: Clock) -> None:
         save_at_s = clock.now_s()

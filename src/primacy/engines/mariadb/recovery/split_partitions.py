@@ -52,7 +52,6 @@ _REMEDY = (
 
 def incomplete_tables(data: Path) -> list[Path]:
     """Return the stems of the partitioned tables that lack a file. Blocks."""
-    _put_back(data)
     partitions = _partitions_by_stem(data)
     stems = (each.with_suffix("") for each in sorted(data.glob("*/[!#]*.frm")))
     # A complete table has a list that is not empty, and a file for each partition in it. The
@@ -65,15 +64,24 @@ def reunite_partitions(stems: list[Path], connection: Connection) -> str:
 
     Call it before any write.
     """
-    finding = ""
     for stem in stems:
         table = _table_at(connection, stem)
         if not _is_readable(connection, table):
             _reunite(connection, table, stem)
+    return unreadable_table(stems, connection)
+
+
+def unreadable_table(stems: list[Path], connection: Connection) -> str:
+    """Describe the first of these tables that cannot be read, or return "".
+
+    A table also lacks files while a statement changes it, but the server then makes readers wait.
+    """
+    for stem in stems:
+        table = _table_at(connection, stem)
         if not _is_readable(connection, table):
             remedy = _REMEDY.format(f"{stem.parent.name}/{stem.name}")
-            finding = f"the partitioned table {table} cannot be read, as it lacks a file. {remedy}"
-    return finding
+            return f"the partitioned table {table} cannot be read, as it lacks a file. {remedy}"
+    return ""
 
 
 def _partitions_by_stem(data: Path) -> dict[Path, set[str]]:
@@ -123,10 +131,10 @@ def _reunite(connection: Connection, table: TableName, stem: Path) -> None:
     finally:
         for suffix in stand_ins:
             source.with_suffix(suffix).unlink(missing_ok=True)
-        _put_back(data)
+        put_back(data)
 
 
-def _put_back(data: Path) -> None:
+def put_back(data: Path) -> None:
     """Give the files that were set aside their own names again."""
     for aside in data.glob(f"*/*{_ASIDE}"):
         aside.replace(aside.with_suffix(""))
