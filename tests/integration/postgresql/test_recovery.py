@@ -12,8 +12,8 @@ from tests.conformance.engine.postgresql import PostgresHarness
 from tests.integration.mariadb.conftest import folder_for_all
 
 from primacy.cluster.lineage import EPOCH_GAP
-from primacy.engines.postgresql.timelines import segment_name
-from primacy.errors import Corrupt
+from primacy.engines.postgresql.timelines import history_name
+from primacy.errors import Corrupt, PrimacyError
 from primacy.model import ORIGIN
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
@@ -131,20 +131,60 @@ async def test_a_replica_whose_wal_was_removed_says_so_and_is_copied(cluster):
     await cluster.equal(A, B, C)
 
 
+async def promote_until_the_history_file(cluster, node, name):
+    """Promote a server, and kill it when it is about to give that file its name."""
+    startup = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'"
+    pid = await cluster.harness.sql(node, startup)
+    argv = [servers.program("strace", "strace"), f"-p{pid}", f"-Ppg_wal/xlogtemp.{pid}"]
+    # The segment and then the history file are written under that temporary name.
+    argv += ["--trace=rename", "--inject=rename:error=EIO:signal=KILL:when=2"]
+    tracer = await asyncio.create_subprocess_exec(*argv, stderr=subprocess.PIPE)
+    assert b"attached" in await tracer.stderr.readline()
+    await cluster.harness.sql(node, "SELECT pg_promote(false)")
+    assert name.encode() in (await tracer.communicate())[1]
+    await cluster[node].kill()
+
+
+@pytest.mark.release
 async def test_a_node_that_has_crashed_inside_its_promotion_is_promoted_again(cluster):
     """The server copies its last segment to the new timeline before it writes the history file."""
     row = await cluster.write(A)
     await cluster.equal(A, B, C)
     await cluster[A].kill()
-    await cluster[B].kill()
     wal = cluster[B].server.wal
-    end, size, timeline = await wal.end(), wal.segment_bytes, wal.history().timeline
-    content = (wal.directory / segment_name(timeline, end, size)).read_bytes()[: end % size]
-    copy = wal.directory / segment_name(timeline + 1, end, size)
-    copy.write_bytes((content + b"own WAL").ljust(size, b"\0"))
+    before = wal.history()
+    await promote_until_the_history_file(cluster, B, history_name(before.timeline + 1))
+    (copy,) = wal.directory.glob(f"{before.timeline + 1:08X}*")
+    assert wal.history() == before
+    content, end = copy.read_bytes(), await wal.end() % wal.segment_bytes
+    copy.write_bytes((content[:end] + b"own WAL").ljust(len(content), b"\0"))
     with pytest.raises(Corrupt):
         wal.history()
-    copy.write_bytes(content.ljust(size, b"\0"))
+    copy.write_bytes(content)
     await cluster.up(B)
     await cluster.fail_over(B, C)
     assert row in await cluster.equal(B, C)
+
+
+@pytest.mark.release
+async def test_reading_a_damaged_page_again_gives_the_same_finding(cluster):
+    """Another finding would bring the node's mark back after an operator has dismissed it."""
+    await cluster.harness.sql(A, "CREATE TABLE public.flipped AS SELECT 1 AS n")
+    file = await cluster.harness.sql(A, "SELECT pg_relation_filepath('public.flipped')")
+    await cluster.harness.sql(A, "CHECKPOINT")
+    await cluster.equal(A, B, C)
+    await cluster[B].stop()
+    with (cluster[B].server.layout.pgdata / file).open("r+b") as pages:
+        pages.seek(4000)
+        pages.write(b"damage")
+    await cluster.up(B)
+    damage = cluster[B].damage
+    for _ in range(2):
+        damage.finding = ""
+        with pytest.raises(PrimacyError, match="invalid page"):
+            await cluster.harness.sql(B, "SELECT n FROM public.flipped")
+        while not damage.finding:
+            await asyncio.sleep(0.1)
+            await damage.look()
+        assert damage.finding == "a page has failed its checksum in the database postgres"
+    await cluster.harness.sql(A, "DROP TABLE public.flipped")

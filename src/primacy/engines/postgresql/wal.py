@@ -117,7 +117,7 @@ class Wal:
         segment with the same number on an earlier timeline.
         """
         others = sorted(name for name in names if SEGMENT_NAME.fullmatch(name) and name != newest)
-        content = (self.directory / newest).read_bytes().rstrip(b"\0")
+        content = _without_filler((self.directory / newest).read_bytes())
         originals = (self.directory / name for name in others if name[8:] == newest[8:])
         is_copy = not content or any(path.read_bytes().startswith(content) for path in originals)
         # Names sort by timeline first, so `others[-1]` ends the newest timeline that remains.
@@ -288,6 +288,19 @@ def primary_redo(pgdata: Path) -> int:
     if int.from_bytes(control[_STATE_FIELD], sys.byteorder) not in (_SHUT_DOWN, _IN_PRODUCTION):
         return 0
     return int(_CHECKPOINT_FIELDS.unpack_from(control)[1])
+
+
+def _without_filler(segment: bytes) -> bytes:
+    """Return a promotion's copy of a segment without what the server has filled it up with.
+
+    That is either zeros or repetitions of the last page. Pages of real WAL are never equal, because
+    each states its own address.
+    """
+    end = len(segment)
+    if end >= _SEGMENT_HEADER.size and (page := _SEGMENT_HEADER.unpack_from(segment)[0]):
+        while end > page and segment.endswith(segment[end - page : end], 0, end - page):
+            end -= page
+    return segment[:end].rstrip(b"\0")
 
 
 def _is_blank(segment: Path) -> bool:
