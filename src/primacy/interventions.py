@@ -374,8 +374,8 @@ SECTIONS = (
             ),
             Row(
                 "database-exited",
-                "A MySQL primary begins a shutdown that its agent did not ask for. It is killed,"
-                " because it would confirm commits that no replica has.",
+                "A MariaDB or MySQL primary begins a shutdown that its agent did not ask for. It is"
+                " killed, because it could confirm commits that no replica has.",
                 "engines.guard.__main__:_set_trap",
             ),
             Row(

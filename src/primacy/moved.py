@@ -96,6 +96,7 @@ _MODULES = {
     "engines.mariadb.unfinished_table": "engines.mariadb.recovery.unfinished_table",
     "engines.mariadb.unlogged_changes": "engines.mariadb.recovery.unlogged_changes",
     "engines.mariadb.xa_recovery": "engines.mariadb.recovery.xa_recovery",
+    "engines.mysql.shutdown": "engines.mariadb.shutdown",
     "engines.sqlite.protocol": "sqlwire.protocol",
     "engines.sqlite.server.leading": "engines.sqlite.server.log_sender",
     "engines.sqlite.storage.sums": "engines.sqlite.storage.checksums",

@@ -149,7 +149,7 @@ async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> N
 
 
 async def _prepare_mysql(state_dir: Path) -> None:
-    if (state_dir / "run" / "db.sock.lock").exists():  # Only MySQL has this file.
-        from primacy.engines.mysql.shutdown import prepare_without_agent  # It needs an extra.
+    if (state_dir / "data" / "mysql").is_dir():  # Only MariaDB and MySQL have this directory.
+        from primacy.engines.mariadb.shutdown import prepare_without_agent  # It needs an extra.
 
         await prepare_without_agent(state_dir)

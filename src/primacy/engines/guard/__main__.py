@@ -24,7 +24,9 @@ import signal
 import socket
 import struct
 import sys
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -237,6 +239,10 @@ class Guard:
             self._database.kill()
             pause.poll(REAP_EVERY_MS)
         self._write_status("exited", exit_code=exit_codes[pid])
+        if self._kill_reason:  # The next start replaces the status file, but not the log.
+            now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            with suppress(OSError):
+                os.write(2, f"{now} guard: killed the database: {self._kill_reason}\n".encode())
         return exit_codes[pid]
 
     # -- messages

@@ -43,6 +43,7 @@ from primacy.engines.api import (
     ServerState,
 )
 from primacy.engines.damage import damaged_copy
+from primacy.engines.guard.shutdown_trap import NOT_SET
 from primacy.engines.installations import short_version
 from primacy.engines.liveness import LivenessTracker
 from primacy.engines.mariadb.activity import read_activity
@@ -223,6 +224,7 @@ class BinlogEngine(ReleasedNames, ABC):
             if not may_repair or not await self._upkeep.accounts.repair_now(error.what):
                 raise
             status, is_undecided = await self._health()
+        self._show_missing_trap()
         if reason := await self._why_unready(status):
             return self._silent(ServerState.STOPPED, reason)
         if reason := self._follower.relay_watch.check(status):
@@ -248,6 +250,14 @@ class BinlogEngine(ReleasedNames, ABC):
             seen = without_verdict(seen)
         self._remember(status, seen)
         return seen
+
+    def _show_missing_trap(self) -> None:
+        """Warn if the guard cannot kill a primary that begins a shutdown (`shutdown.py`)."""
+        guarded = self._process.guarded
+        remedy = "If files ran out, raise fs.inotify.max_user_instances. Restart this database."
+        for note in guarded.notes if guarded else ():
+            if note.startswith(NOT_SET):
+                self._notices.show(Finding("database", "warning", note, remedy))
 
     async def _why_unready(self, status: Status) -> str:
         """Return why a server that answers still counts as stopped, or an empty string."""

@@ -54,6 +54,7 @@ from primacy.engines.mariadb.recovery.position_table import is_missing, note_sta
 from primacy.engines.mariadb.recovery.salvage import forget_salvage
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.shutdown import allow_shutdown, end_commits
 from primacy.engines.mariadb.sites import recovery as site_recovery
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity
 from primacy.engines.mariadb.system_tables import RELOAD_ACCOUNTS, recreating_statements
@@ -255,6 +256,9 @@ class Lifecycle:
     # After one of the three failures that the introduction names, the start is tried once more.
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
+        # The guard notices that a shutdown has begun when the server deletes this file.
+        suffix = ".lock" if settings.dialect.engine == "mysql" else ""
+        self._process.deleted_at_shutdown = f"{settings.layout.socket}{suffix}"
         site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
         wants_cut = self._notes.notes.led_epoch > 0 and not as_primary and site is None
         await to_its_end(mark_interrupted_shutdown, settings.layout.data)
@@ -359,20 +363,28 @@ class Lifecycle:
         if not self._process.is_alive():
             return
         try:
-            status = await self._server.health()
+            await self._server.health()
         except PrimacyError:
             await self.kill()
             return
-        if not await self._may_shut_down(status):
+        if not await self._may_shut_down():
             await self.kill()
             return
         self._server.forget_connections()
         await self._process.stop(within_s=self._settings.timing.stop_s)
         self._server.forget_connections()
 
-    async def _may_shut_down(self, status: Status) -> bool:
-        """Whether no commit is waiting. A clean shutdown would complete it without any replica."""
-        return not (status.sends_semi_sync and status.waiting_commits)
+    async def _may_shut_down(self) -> bool:
+        """Stop all commits, and if none is left waiting, tell the guard to allow the shutdown.
+
+        A clean shutdown could report a waiting commit as successful, although no replica may have
+        it. If one is waiting, or the check fails, the result is False and `stop` kills the server.
+        """
+        with suppress(PrimacyError):
+            if await self._server.run(end_commits):
+                await allow_shutdown(self._process.guarded)
+                return True
+        return False
 
     async def kill(self) -> None:
         await self._process.kill()

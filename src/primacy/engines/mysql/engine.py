@@ -1,10 +1,8 @@
 """The MySQL engine: `BinlogEngine` with GTID sets and the clone plugin.
 
 Most differences from MariaDB are in the parts that `components` names. This class adds a check
-after a crash (`xa_check.py`), and two warnings. One is for *foreign* GTIDs, which no server of the
-cluster has written, so that positions do not count them (`gtids.py`). The other is for a guard that
-could not set its shutdown *trap*, which kills a primary that begins to shut down without
-permission. Such a shutdown would confirm commits that no replica has.
+after a crash (`xa_check.py`), and a warning about *foreign* GTIDs, which no server of the cluster
+has written, so that positions do not count them (`gtids.py`).
 """
 
 from collections.abc import Sequence
@@ -13,7 +11,6 @@ from primacy.clock import Clock
 from primacy.coordination.api import Store
 from primacy.engines.api import Branch, Diverged, Observation, ProgressSink
 from primacy.engines.capabilities import MYSQL
-from primacy.engines.guard.shutdown_trap import NOT_SET
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.clone import download
 from primacy.engines.mariadb.components import Components
@@ -32,7 +29,7 @@ from primacy.engines.mysql.source import MySqlSource
 from primacy.engines.mysql.upgrader import MySqlUpgrader
 from primacy.engines.mysql.xa_check import XaCheck
 from primacy.errors import Conflict
-from primacy.model import Epoch, Finding, NodeId
+from primacy.model import Epoch, NodeId
 from primacy.replication.gtid import GtidSet
 from primacy.telemetry import Sink
 
@@ -93,15 +90,7 @@ class MySqlEngine(BinlogEngine):
                 remedy="If it was a dump, copy each replica again with primacy reinit.",
                 check="writers",
             )
-        self._show_missing_trap()
         return status, is_undecided
-
-    def _show_missing_trap(self) -> None:
-        guarded = self._process.guarded
-        remedy = "If files ran out, raise fs.inotify.max_user_instances. Restart this database."
-        for note in guarded.notes if guarded else ():
-            if note.startswith(NOT_SET):
-                self._notices.show(Finding("database", "warning", note, remedy))
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         del found, primary, epoch

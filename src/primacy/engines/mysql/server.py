@@ -5,7 +5,6 @@ sequence is the size of a GTID set (`gtids.py`), and the columns of `SHOW REPLIC
 renamed to MariaDB's.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from primacy.engines.mariadb.connection import Connection, rows, value
@@ -25,8 +24,6 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.partial_xa import partial_xa_of
 from primacy.engines.mysql.relay_log import close_relay_log
-from primacy.engines.mysql.shutdown import allow_shutdown, end_commits
-from primacy.errors import PrimacyError
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
 
@@ -180,8 +177,6 @@ class MySqlLifecycle(Lifecycle):
 
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         await to_its_end(close_relay_log, settings.layout, settings.owner)
-        # The guard notices that a shutdown has begun when the server deletes this file.
-        self._process.deleted_at_shutdown = f"{settings.layout.socket}.lock"
         await super()._launch(settings, as_primary=as_primary)
 
     def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
@@ -191,19 +186,6 @@ class MySqlLifecycle(Lifecycle):
 
     async def _upgrade_tables(self) -> None:
         """Nothing is needed, because MySQL upgrades its tables while it starts."""
-
-    async def _may_shut_down(self, status: Status) -> bool:
-        """Stop all commits, and if none is left waiting, tell the guard to allow the shutdown.
-
-        A clean shutdown would report a waiting commit as successful, although no replica may have
-        it. If one is waiting, or the check fails, the result is False and `stop` kills the server.
-        """
-        del status
-        with suppress(PrimacyError):
-            if await self._server.run(end_commits):
-                await allow_shutdown(self._process.guarded)
-                return True
-        return False
 
     async def _take_clone_position(self) -> None:
         """Forget the donor's upstream, and record where the copy's binary log begins."""

@@ -1,6 +1,8 @@
-"""Prepares the clean shutdown of a MySQL server.
+"""Prepares the clean shutdown of a MariaDB or MySQL server.
 
-Such a shutdown reports waiting commits as successful, so the guard kills a primary that begins one
+Such a shutdown can report waiting commits as successful. MySQL stops waiting for replicas. MariaDB
+ends one session after another, and ending the one that waits for a group of commits releases the
+others, which may still be connected. The guard therefore kills a primary that begins a shutdown
 without permission. The permission is given here, once no commit can wait.
 """
 
@@ -18,15 +20,17 @@ from primacy.errors import PrimacyError
 def end_commits(connection: Connection) -> bool:
     """Stop further commits, and return whether none is waiting for a replica.
 
-    `super_read_only` takes effect only once every commit has ended, and then no account can begin
-    another. Without semi-synchronous replication, nothing has to be stopped.
+    The setting takes effect only once every commit has ended, and then no account can begin
+    another, except one with MariaDB's READ_ONLY ADMIN. Without semi-synchronous replication,
+    nothing has to be stopped.
     """
     if semi_sync_counters(connection).get("source_status") != "ON":
         return True
     if _has_waiting_commits(connection):
         return False
     rows(connection, "SET SESSION lock_wait_timeout = 1")
-    rows(connection, "SET GLOBAL super_read_only = ON")
+    has_super = rows(connection, "SHOW GLOBAL VARIABLES LIKE 'super_read_only'")
+    rows(connection, f"SET GLOBAL {'super_read_only' if has_super else 'read_only'} = ON")
     return not _has_waiting_commits(connection)
 
 
