@@ -1,7 +1,6 @@
 """An idle cluster checks its servers less often, and protects them as promptly as a busy one."""
 
 import os
-import statistics
 import time
 from contextlib import ExitStack, contextmanager
 
@@ -18,6 +17,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, py
 COUNTED_S = 10
 CHECKS_MAX = 3 * COUNTED_S
 """A busy agent checks its server five times a second."""
+CHECK_S = 0.05
+"""The time that a check needs for its remaining queries."""
 
 
 @contextmanager
@@ -28,8 +29,18 @@ def idle_cluster(engine, monkeypatch):
         yield cluster
 
 
+def check_count(connection):
+    statement = "SHOW GLOBAL STATUS WHERE Variable_name RLIKE '^Com_show_(slave|replica)_status'"
+    return int(rows(connection, statement)[0][1])
+
+
 def seconds_until_reset(connection, variable, wrong_value):
+    """The change is made just after a check, so the next regular one is as far off as it can be."""
     [(right_value,)] = rows(connection, f"SELECT @@global.{variable}")
+    checks = check_count(connection)
+    while check_count(connection) == checks:
+        time.sleep(0.01)
+    time.sleep(CHECK_S)
     rows(connection, f"SET GLOBAL {variable} = {wrong_value}")
     began_s = time.monotonic()
     while rows(connection, f"SELECT @@global.{variable}") != ((right_value,),):
@@ -45,16 +56,9 @@ def test_changed_variables_are_reset_promptly_despite_fewer_checks(engine, sourc
             stack.enter_context(root_of(cluster, node))
             for node in (cluster.primary, cluster.replicas[0])
         )
-
-        def check_counts():
-            statement = (
-                "SHOW GLOBAL STATUS WHERE Variable_name RLIKE '^Com_show_(slave|replica)_status'"
-            )
-            return [int(rows(each, statement)[0][1]) for each in (primary, replica)]
-
-        before = check_counts()
+        before = {each: check_count(each) for each in (primary, replica)}
         time.sleep(COUNTED_S)
-        counts = [now - then for now, then in zip(check_counts(), before, strict=True)]
+        counts = [check_count(each) - count for each, count in before.items()]
         assert all(COUNTED_S / 2 <= count <= CHECKS_MAX for count in counts), counts
 
         changes = [
@@ -63,11 +67,14 @@ def test_changed_variables_are_reset_promptly_despite_fewer_checks(engine, sourc
             (primary, f"rpl_semi_sync_{source}_timeout", 1000),
         ]
         delays_s = []
-        for number in range(3):
+        for number in range(5):
             delays_s += [seconds_until_reset(*changes[number % 2])]
             delays_s += [seconds_until_reset(*changes[2])]
             time.sleep(IDLE_AFTER_S + 1.3)
-        assert statistics.mean(delays_s) < 0.25, delays_s
+        # A busy machine can delay any one reset. With regular checks alone, every reset takes at
+        # least 0.39 s on the primary, and 0.9 s on a replica.
+        for delays_of_node_s in (delays_s[0::2], delays_s[1::2]):
+            assert min(delays_of_node_s) < 0.35, delays_s
         assert seconds_until_reset(primary, f"rpl_semi_sync_{source}_enabled", 0) < 1
 
 

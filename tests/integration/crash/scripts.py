@@ -26,8 +26,8 @@ from tests.integration.upgrade.support import NEWER, newer
 from primacy.local.cluster import run_blocking
 from primacy.security.bundles import issue_node
 
-JOB_WITHIN_S = 3 * WITHIN_S
-"""A job may have to restart each of three servers before it reaches a moment or its end."""
+JOB_WITHIN_S = 3 * 2 * WITHIN_S
+"""A job may have to restart each of three servers, and then wait for it to catch up."""
 SCRIPTS = {
     "change_nodes": "three",
     "change_policy": "pair",

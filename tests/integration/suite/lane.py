@@ -15,9 +15,10 @@ LOCK_WAIT_S = 1
 LOGIN_REFUSED = (ER.DBACCESS_DENIED_ERROR, ER.ACCESS_DENIED_ERROR, ER.BAD_DB_ERROR)
 _ACCOUNTS = "SELECT User, Host FROM mysql.user"
 _MADE_BY_FILES = (
-    "USER NOT LIKE 'primacy%' AND USER NOT LIKE 'lane%'"
+    "USER NOT LIKE 'primacy%' AND USER NOT LIKE 'lane%' AND USER NOT LIKE 'mysql.%'"
     " AND USER NOT IN ('root', 'system user', 'event_scheduler', 'unauthenticated user')"
 )
+"""MySQL briefly lists any session that reads `information_schema` as `mysql.infoschema`."""
 
 
 class Lane:
