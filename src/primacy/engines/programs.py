@@ -52,6 +52,8 @@ BRIEFLY_S = 60.0
 Owner = tuple[int, int] | None
 """The user and group IDs to run as, or None for those of this process."""
 
+_DAMAGED_PAGE = re.compile(r"failed to read page after \d+ retries\. File .+? to be corrupted")
+"""What `mariadb-backup` says before it prints a damaged page, with the rows in it."""
 _PR_SET_PDEATHSIG = 1
 _NOBODY = 65534
 
@@ -209,22 +211,27 @@ class Program:
         self.on_lines: Callable[[str], None] = lambda _: None
         """Receives the error output, in whole lines."""
         self._tail = b""
+        self._damage = ""
         self._error_output_ended = asyncio.Event()
 
     @property
     def error_output(self) -> str:
         """The end of the error output, or only its `ERROR` lines if it has any.
 
-        MariaDB's client also echoes the failed statement, which may be rows in base64.
+        MariaDB's client also echoes the failed statement, which may be rows in base64. For the
+        same reason, only the cause is returned if a backup has failed at a damaged page.
         """
         text = self._tail.decode(errors="replace").strip()
         errors = [line for line in text.splitlines() if line.startswith("ERROR ")]
-        return " / ".join(errors) or text
+        return self._damage or " / ".join(errors) or text
 
     async def collect_error_output(self) -> None:
         while chunk := await self._stderr.read(1 << 14):
             partial_line = self._tail.rpartition(b"\n")[2]
-            self.on_lines((partial_line + chunk).rpartition(b"\n")[0].decode(errors="replace"))
+            lines = (partial_line + chunk).rpartition(b"\n")[0].decode(errors="replace")
+            self.on_lines(lines)
+            if not self._damage and (found := _DAMAGED_PAGE.search(lines)):
+                self._damage = found[0]
             self._tail = (self._tail + chunk)[-STREAMING_OUTPUT_BYTES_MAX:]
         self._error_output_ended.set()
 

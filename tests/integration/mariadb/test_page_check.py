@@ -2,7 +2,10 @@
 
 import asyncio
 
-from tests.integration.mariadb.conftest import A
+import pytest
+from tests.integration.mariadb.conftest import A, B
+
+from primacy.engines.damage import DamagedCopy
 
 PAGE_BYTES = 16384
 
@@ -40,3 +43,20 @@ async def test_a_tablespace_whose_first_page_is_not_written_yet_is_not_damaged(t
         content[3 * PAGE_BYTES + 200] ^= 1
         new.write_bytes(content)
         assert "page 3 of mysql/new.ibd" in await damage_found(node, "./mysql/other.ibd")
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_a_clone_that_meets_a_damaged_page_names_its_file_and_none_of_its_rows(pair):
+    async with pair, pair[A].engine.serve():
+        await pair.up()
+        await pair[A].sql("CREATE TABLE shop.full AS SELECT REPEAT('secret', 1000) AS v")
+        await pair[A].sql("INSERT INTO shop.full SELECT * FROM shop.full")
+        await pair[A].engine.stop()
+        with (pair[A].settings.layout.data / "shop/full.ibd").open("r+b") as pages:
+            pages.seek(3 * PAGE_BYTES + 200)
+            pages.write(b"damage")
+        await pair[A].engine.start(as_primary=True)
+        with pytest.raises(DamagedCopy, match=r"shop/full\.ibd seems to be corrupted") as raised:
+            await pair[B].engine.clone(A, lambda _: None)
+        assert "secret" not in raised.value.what
