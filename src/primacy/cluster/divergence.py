@@ -9,6 +9,7 @@ were written directly on a replica.
 """
 
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 
@@ -18,12 +19,22 @@ from primacy.cluster.diagnostics import DRILL_TABLE
 from primacy.cluster.transactions import diverged_ended_txn, diverged_txn, loss_txn
 from primacy.cluster.view import View
 from primacy.cluster.view_builder import Records, ViewBuilder
+from primacy.codes import ReasonCode
 from primacy.coordination.api import Store
 from primacy.coordination.records import read
-from primacy.engines.api import Branch, Diverged, Engine
+from primacy.engines.api import Branch, Diverged, Engine, ProgressSink
+from primacy.engines.writable_replicas import HasWritableReplicas
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
 from primacy.replication.records import DIVERGED_PREFIX, DivergedRecord
+
+_NOTHING_TO_SAVE = (
+    ReasonCode.NO_DATA,
+    ReasonCode.DATA_DISCARDED,
+    ReasonCode.DATA_TOO_OLD,
+    ReasonCode.DATA_WRONG,
+)
+"""The reasons for a clone whose old data cannot be compared with the history, or is kept whole."""
 
 
 class DivergenceHandler:
@@ -58,6 +69,23 @@ class DivergenceHandler:
                 await self._note_in_history(view.node, diverged)
         self._builder.diverged[action.epoch] = diverged
 
+    async def clone(self, action: do.Clone, view: View, progress: ProgressSink) -> None:
+        """Clone the node, and save what clients have written on it since its log was last read."""
+        engine, primary, branches = self._engine, view.store.primary, view.store.branches
+        # Unless a rewind has torn the data, its log may have been reset, and cannot be compared.
+        has_diverged = any(each.count for each in view.diverged.values())
+        is_torn_otherwise = action.code is ReasonCode.DATA_TORN and not has_diverged
+        is_exempt = action.code in _NOTHING_TO_SAVE or is_torn_otherwise
+        if is_exempt or primary is None or not isinstance(engine, HasWritableReplicas):
+            await engine.clone(action.donor, progress)
+            return
+        saving = do.SaveDiverged(
+            epoch=primary.epoch,
+            branches=tuple(branches[epoch] for epoch in sorted(branches)),
+            reason=action.reason,
+        )
+        await engine.clone_and_save(action.donor, progress, partial(self.save, saving, view))
+
     async def rewind(self, action: do.Rewind) -> None:
         """Rewind once. After a failure the planner clones the node instead of retrying."""
         try:
@@ -71,7 +99,8 @@ class DivergenceHandler:
 
     async def ended(self, view: View, how: str) -> None:
         """Record how the diverged transactions were removed from the node: "cut" or "cloned"."""
-        for diverged in view.diverged.values():
+        # The builder also has what a clone has saved since the view was made.
+        for diverged in {*view.diverged.values(), *self._builder.diverged.values()}:
             if diverged.count:
                 await self._end(diverged, how)
         if how == "cloned":

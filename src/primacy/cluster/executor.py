@@ -219,7 +219,7 @@ class Executor:
             await self._engine.upgrader.match(donor.version)
         try:
             async with self.damage.cloning(action.donor, view):
-                await self._engine.clone(action.donor, show)
+                await self._divergence.clone(action, view, show)
         finally:
             self.progress = ""
         self._builder.note_copy(self._clock.now_s())

@@ -7,6 +7,7 @@ import pytest
 from tests.integration.mariadb.conftest import A, B, C, Trio
 
 from primacy.engines.api import Branch
+from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.errors import Conflict
 from primacy.model import Epoch
 
@@ -128,3 +129,24 @@ async def test_replica_with_errant_writes_refuses_to_be_donor(trio: Trio) -> Non
         await strayed(trio)
         with pytest.raises(Exception, match="written on this replica"):
             await trio[C].engine.clone(B, lambda _: None)
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_a_write_on_a_new_clone_that_has_only_just_opened_its_port_is_errant(
+    pair, monkeypatch
+):
+    undisturbed = Lifecycle._take_clone_position  # noqa: SLF001 - the write is injected here.
+
+    async def after_a_write(lifecycle):
+        await pair[B].sql("INSERT INTO shop.t VALUES (50, 50)")
+        await undisturbed(lifecycle)
+
+    async with pair, pair[A].engine.serve():
+        await pair.up()
+        await pair[B].engine.clone(A, lambda _: None)
+        monkeypatch.setattr(Lifecycle, "_take_clone_position", after_a_write)
+        await pair[B].engine.start(as_primary=True)
+        assert (await pair[B].engine.observe()).is_errant
+        await pair[B].engine.stop()
+        assert (await pair[B].engine.save_diverged(FIRST)).count == 1

@@ -8,6 +8,8 @@ import pytest
 from tests.integration.mariadb.conftest import A, B, C, Trio
 
 from primacy.engines.api import Branch, Diverged
+from primacy.engines.mariadb.diverged import make_folder
+from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.errors import Conflict
 from primacy.model import Epoch
 
@@ -305,3 +307,31 @@ async def test_a_replica_whose_log_has_expired_has_not_diverged(pair: Trio) -> N
         await pair[B].engine.follow(A, Epoch(2), acknowledge=False)
         replication = (await pair[B].until(lambda seen: seen.replication.error)).replication
         assert (replication.is_purged, replication.is_diverged) == (True, False)
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("step", ["prepare", "reverse"])
+async def test_a_rewind_erases_no_write_that_has_not_been_saved(trio, step, monkeypatch):
+    undisturbed = getattr(Rewinder, step)
+
+    async def after_a_write(*arguments):
+        await trio[A].sql("INSERT INTO shop.t VALUES (4711, 1)")
+        return await undisturbed(*arguments)
+
+    monkeypatch.setattr(Rewinder, step, after_a_write)
+    async with trio, trio[B].engine.serve():
+        found = await parted(trio, *LOST)
+        with pytest.raises(Conflict, match="a client has written on this replica"):
+            await trio[A].engine.rewind(found, B, Epoch(2))
+        await trio[A].engine.stop()
+        first = Branch(epoch=Epoch(1), node=A, first_sequence=1)
+        second = Branch(epoch=Epoch(2), node=B, first_sequence=found.parts_at)
+        later = await trio[A].engine.save_diverged([first, second])
+        assert "(4711, 1)" in Path(later.path).with_name("readable.sql").read_text()
+
+
+def test_another_tail_that_ends_at_the_same_sequence_gets_a_folder_of_its_own(tmp_path):
+    lasts = ["0-11-70", "0-12-70", "0-13-70", "0-11-70", "0-12-70"]
+    names = [make_folder(tmp_path / "a-2-70", last).name for last in lasts]
+    assert names == ["a-2-70", "a-2-70-2", "a-2-70-3", "a-2-70", "a-2-70-2"]

@@ -24,7 +24,7 @@ changed. `engines/api.py` has the full contract of the public methods.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -453,6 +453,12 @@ class BinlogEngine(ReleasedNames, ABC):
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         """Replace the data with a copy of the donor's. The server ends up stopped."""
+        await self.clone_and_save(donor, progress, None)
+
+    async def clone_and_save(
+        self, donor: NodeId, progress: ProgressSink, save: Callable[[], Awaitable[None]] | None
+    ) -> None:
+        """Clone, and call `save` once the old server can confirm no more writes."""
         try:
             gtid = await self._fetch(donor, progress)
         except Unavailable as error:
@@ -460,6 +466,8 @@ class BinlogEngine(ReleasedNames, ABC):
                 raise damaged_copy(donor, error.what) from error
             raise
         await self._lifecycle.stop()
+        if save is not None:
+            await save()
         await to_its_end(self._directory.adopt_incoming, pending_gtid=gtid)
         self.damage.note_new_data()
         self._bind_notes()

@@ -220,9 +220,8 @@ async def _save(
     """Save the whole `tail`, and count only the `lost_writes`, which no other node has."""
     node = settings.node
     last = tail[-1].gtid
-    ident = f"{node}-{divergence.epoch}-{last.sequence}"
-    folder = settings.layout.diverged / ident
-    await to_its_end(make_private, folder)
+    usual = settings.layout.diverged / f"{node}-{divergence.epoch}-{last.sequence}"
+    folder = await to_its_end(make_folder, usual, str(last))
     files = binary_logs(settings.layout.data)
     log_begins_later = reading.changes[0].gtid.sequence > divergence.sequence
     saved_log = await save_logs(
@@ -234,7 +233,7 @@ async def _save(
     )
     await to_its_end(keep_files, folder, files, f"{saved_log.error_output}\n")
     return Diverged(
-        ident=ident,
+        ident=folder.name,
         epoch=divergence.epoch,
         count=len(lost_writes),
         # "Own" means primacy's and not this node's: they change only rows such as the heartbeat.
@@ -250,10 +249,20 @@ async def _save(
     )
 
 
-def make_private(folder: Path) -> None:
-    """Create a directory that only the agent's user can read, as it will hold application rows."""
+def make_folder(usual: Path, last: str) -> Path:
+    """Create or reuse the folder for a tail that ends with the GTID `last`, and return its path.
+
+    A repaired node uses sequences again, so another tail may already have the usual name. Only the
+    agent's user can read the folder, as it will hold application rows.
+    """
+    folder, number = usual, 1
+    while (note := folder / "last-gtid.txt").exists() and note.read_text() != last:
+        number += 1
+        folder = usual.with_name(f"{usual.name}-{number}")
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)
+    replace_durably(note, last.encode())
+    return folder
 
 
 def keep_files(folder: Path, files: list[Path], message: str) -> None:

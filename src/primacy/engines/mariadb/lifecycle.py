@@ -30,6 +30,7 @@ from primacy.engines.guard.supervisor import SPEC_NAME
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import mark_interrupted_shutdown
+from primacy.engines.mariadb.binlog.transactions import last_logged
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.errors import is_about_the_account
@@ -265,7 +266,7 @@ class Lifecycle:
         may_cut = await self.before_launch(wants_cut)
         starts = self._count_start(wants_cut=wants_cut)
         await to_its_end(self._directory.prepare, settings)
-        await to_its_end(lambda: self._directory.begin_start_file_with(position_sql(settings)))
+        await to_its_end(self._add_position_to_start_file)
         await to_its_end(forget_salvage, settings)
         if site is not None:
             await to_its_end(site_recovery.set_channels_aside, settings.layout.data, settings.owner)
@@ -306,6 +307,15 @@ class Lifecycle:
             await self._process.start(argv)
             await self._ready()
         await to_its_end(note_start, settings.layout)
+
+    def _add_position_to_start_file(self) -> None:
+        """Have the server correct its position, or take a new clone's, before clients can write."""
+        settings, mark = self._settings, self._directory.mark()
+        sql = position_sql(settings)
+        position = mark.pending_gtid if mark and settings.dialect.engine == "mariadb" else ""
+        if position and not is_missing(settings) and last_logged(settings.layout.data) is None:
+            sql += "".join(f"{each};\n" for each in _beginning_log_at(position))
+        self._directory.begin_start_file_with(sql)
 
     def _count_start(self, *, wants_cut: bool) -> int:
         """Note durably that the server is about to start, and return the number of that start."""
@@ -394,15 +404,8 @@ class Lifecycle:
         """A copy of a linked site continues from the position at which it was made."""
         data = self._settings.layout.data
         if (site := read_identity(data)) is not None and site.copied_at is not None:
-            await self._begin_log_at(site.copied_at)
+            await self._server.execute(*_beginning_log_at(site.copied_at))
             await to_its_end(write_identity, data, msgspec.structs.replace(site, copied_at=None))
-
-    async def _begin_log_at(self, position: str) -> None:
-        await self._server.execute(
-            "RESET MASTER",
-            f"SET GLOBAL gtid_binlog_state = '{position}'",
-            f"SET GLOBAL gtid_slave_pos = '{position}'",
-        )
 
     async def _take_clone_position(self) -> None:
         """Tell a cloned server which transactions it has, because a clone includes no log."""
@@ -410,9 +413,20 @@ class Lifecycle:
         mark = self._directory.mark()
         if mark is None or not mark.pending_gtid:
             return
-        await self._begin_log_at(mark.pending_gtid)
-        base = (await self._server.exact_status()).position_of(sequence_of(mark.pending_gtid))
+        sequence = sequence_of(mark.pending_gtid)
+        # The start file has done this, unless an earlier release of the agent started the server.
+        if sequence_of((await self._server.status()).logged_text) < sequence:
+            await self._server.execute(*_beginning_log_at(mark.pending_gtid))
+        base = (await self._server.exact_status()).position_of(sequence)
         await to_its_end(self._directory.forget_pending_gtid, base)
+
+
+def _beginning_log_at(position: str) -> tuple[str, ...]:
+    return (
+        "RESET MASTER",
+        f"SET GLOBAL gtid_binlog_state = '{position}'",
+        f"SET GLOBAL gtid_slave_pos = '{position}'",
+    )
 
 
 async def _never_truncate(_is_wanted: bool) -> bool:  # noqa: FBT001 - a callback.

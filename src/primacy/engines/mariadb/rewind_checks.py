@@ -26,6 +26,8 @@ TABLE_BYTES_MAX = 256 << 20
 """The limit on the total size of the affected tables, which both nodes read fully to compare them.
 """
 
+STILL_WRITTEN_ON = "a client has written on this replica since its log was saved"
+
 _PROPERTY = "SELECT {} FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
 """Ask for ENGINE first. Other columns would call the functions of a view that has the name."""
 _COLUMNS = (
@@ -100,11 +102,20 @@ def parts_of(table: str) -> tuple[str, str]:
     return schema.replace("``", "`"), name.replace("``", "`")
 
 
-def reset_to(connection: Connection, gtid: str) -> None:
-    """Empty both logs and set the position to `gtid`, the last shared transaction."""
+def reset_to(connection: Connection, gtid: str, *, log_end: str) -> None:
+    """Empty both logs and set the position to `gtid`, the last shared transaction.
+
+    Raises `Conflict` if the log no longer ends at `log_end`, as it then has unsaved writes.
+    """
+    rows(connection, "FLUSH TABLES WITH READ LOCK")  # Unlike `read_only`, it stops every account.
+    try:
+        if value(connection, "SELECT @@gtid_binlog_pos") != log_end:
+            raise Conflict(STILL_WRITTEN_ON, hint="Clone the node.")
+        rows(connection, "RESET MASTER")
+        rows(connection, f"SET GLOBAL gtid_binlog_state = '{gtid}'")
+    finally:
+        rows(connection, "UNLOCK TABLES")
     rows(connection, "RESET SLAVE ALL")
-    rows(connection, "RESET MASTER")
-    rows(connection, f"SET GLOBAL gtid_binlog_state = '{gtid}'")
     rows(connection, f"SET GLOBAL gtid_slave_pos = '{gtid}'")
 
 

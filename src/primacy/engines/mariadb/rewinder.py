@@ -7,7 +7,8 @@
    computes the same checksums. Writes on the primary go on meanwhile.
 
 The node is marked as *torn* from step 2 until the checksums have matched. A torn node can neither
-seal nor follow, so an interrupted or wrong rewind ends in a clone.
+seal nor follow, so an interrupted or wrong rewind ends in a clone. So does one during which a
+privileged client writes, because only a clone saves those writes before it removes them.
 
 Only this module and `recovery/xa_recovery` change data with the output of `mariadb-binlog`. On
 MySQL, the output of `mysqlbinlog` is only read and saved.
@@ -19,12 +20,13 @@ from primacy.engines.api import Diverged
 from primacy.engines.mariadb.binlog.files import binary_logs
 from primacy.engines.mariadb.binlog.reader import files_from, undo
 from primacy.engines.mariadb.clone import fetch_checksums
-from primacy.engines.mariadb.connection import Connection
+from primacy.engines.mariadb.connection import Connection, integer
 from primacy.engines.mariadb.diverged import read_from
 from primacy.engines.mariadb.follower import Follower
-from primacy.engines.mariadb.gtid import DOMAIN, before
+from primacy.engines.mariadb.gtid import DOMAIN, before, parse
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.rewind_checks import (
+    STILL_WRITTEN_ON,
     check_tables,
     checksums,
     obstacle,
@@ -46,6 +48,8 @@ class Rewind:
     first_sequence: int
     shared_gtid: str
     """The last transaction that both histories have."""
+    log_end: str
+    """The end of the log when it was read. A client that writes after that ends the rewind."""
     current_position: Position
     tables: frozenset[str]
     """The tables that the diverged transactions have changed."""
@@ -88,6 +92,12 @@ class Rewinder:
                 f"the log does not have both sides of sequence {found.parts_at}",
                 hint="Clone the node.",
             )
+        # The log was saved before this start of the server, which may have truncated its end.
+        saved_end = parse(found.last).sequence
+        server_id = await self._server.run(lambda it: integer(it, "SELECT @@server_id"))
+        written = [each.gtid for each in lost if status.author.wrote(each.gtid) and not each.is_own]
+        if any(each.sequence > saved_end or each.server_id == server_id for each in written):
+            raise Conflict(STILL_WRITTEN_ON, hint="Clone the node.")
         reason = obstacle(lost, reading)
         if reason:
             raise Conflict(
@@ -102,6 +112,7 @@ class Rewinder:
         return Rewind(
             first_sequence=found.parts_at,
             shared_gtid=str(shared[-1].gtid),
+            log_end=str(lost[-1].gtid),
             current_position=status.position_of(found.parts_at - 1),
             tables=tables,
         )
@@ -117,7 +128,7 @@ class Rewinder:
             await undo(program, needed, start=before(rewind.first_sequence), into=client)
 
         def reset_position(connection: Connection) -> None:
-            reset_to(connection, rewind.shared_gtid)
+            reset_to(connection, rewind.shared_gtid, log_end=rewind.log_end)
 
         await self._server.run(reset_position)
         # This makes the agent forget the epoch rows beyond the new end of the log.

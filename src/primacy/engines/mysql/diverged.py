@@ -20,7 +20,7 @@ from primacy.engines.mariadb.diverged import (
     Remembered,
     branch_of,
     keep_files,
-    make_private,
+    make_folder,
 )
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, sequence_of
@@ -66,11 +66,11 @@ async def save_diverged(
     if not lost:
         return Diverged(is_certain=tail.is_whole, is_errant=bool(errant), obstacle=NO_REWIND)
     epoch = max(each.epoch for each in branches) if branch is None else branch.epoch
-    ident = f"{settings.node}-{epoch}-{sequence_of(logged)}"
-    folder = settings.layout.diverged / ident
+    usual = settings.layout.diverged / f"{settings.node}-{epoch}-{sequence_of(logged)}"
+    folder = await to_its_end(make_folder, usual, str(lost[-1].gtid))
     await _save(settings, files, set_of(lost), folder, is_whole=tail.is_whole)
     return Diverged(
-        ident=ident,
+        ident=folder.name,
         epoch=epoch,
         count=len(lost),
         own_count=sum(each.is_own for each in lost),
@@ -92,7 +92,6 @@ async def _save(
 
     A damaged log is saved as far as it can be read. Any other failure must stop the clone.
     """
-    await to_its_end(make_private, folder)
     for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
         options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")
         with (folder / name).open("wb") as copy:

@@ -13,6 +13,7 @@ from primacy.replication.gtid import GtidSet
 
 def test_only_a_damaged_log_excuses_a_failure_of_mysqlbinlog(tmp_path):
     program, folder = tmp_path / "mysqlbinlog", tmp_path / "saved"
+    folder.mkdir()
     program.write_text("#!/bin/sh\necho BEGIN; echo 'No space left' >&2; exit 1\n")
     program.chmod(0o700)
     settings = SimpleNamespace(owner=None, installed=SimpleNamespace(binlog=str(program)))
