@@ -67,6 +67,7 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
         assert not bed.logs.unacknowledged, bed.logs.unacknowledged[0]
     decisions = bed.logs.decisions
     causes.recovered_ddl = bed.logs.recovered_ddl
+    causes.truncated_too_far = bed.logs.truncated_too_far
     explanations = Explanations(decisions, causes, bed.dialect, lease_s=bed.config.lease_ttl_s)
     explanations.check_elections()
     explanations.check_kills()
@@ -79,6 +80,7 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
         bed.report.count("Agents' actions", action)
     decisions.clear()
     bed.logs.recovered_ddl.clear()
+    bed.logs.truncated_too_far.clear()
 
 
 def check_restore(bed: Testbed, *options: str) -> None:

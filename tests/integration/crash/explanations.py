@@ -34,6 +34,8 @@ class Causes:
     """At most this much log was written."""
     recovered_ddl: set[str] = field(default_factory=set)
     """The MariaDB nodes that have finished or undone a schema change."""
+    truncated_too_far: set[str] = field(default_factory=set)
+    """The MariaDB nodes whose recovery has cut a statement from the log that it cannot undo."""
 
 
 @dataclass
@@ -107,17 +109,20 @@ class Explanations:
                 return "diverged schema change of a recovery"
             if "is not in the master's binlog" in clone.reason and self._follows_a_copy(clone):
                 return "the primary's log begins at its own clone"
-        was_cut = any(
-            it.node == node and "will be truncated" in it.reason for it in self._decisions
-        )
-        if was_cut and has_copied_tables and clone.code == ReasonCode.DATA_TORN:
-            return (
-                "diverged CREATE TABLE ... SELECT"  # Recovery drops the table and keeps the GTID.
-            )
+        if clone.code == ReasonCode.DATA_TORN:
+            return self._of_torn_data(node, has_copied_tables=has_copied_tables)
         change = UNSAFE_MOMENT.search(clone.reason)
         if change and node in self._crashed and clone.code == ReasonCode.DATA_WRONG:
             return f"crash at an unsafe moment ({change[0]})"
         return ""
+
+    def _of_torn_data(self, node: str, *, has_copied_tables: bool) -> str:
+        if not any(it.node == node and "will be truncated" in it.reason for it in self._decisions):
+            return ""
+        if node in self._causes.truncated_too_far:
+            return "truncation of a statement that cannot be undone"
+        # Recovery drops the table and keeps the GTID.
+        return "diverged CREATE TABLE ... SELECT" if has_copied_tables else ""
 
     def _follows_a_copy(self, clone: Decision) -> bool:
         earlier = self._decisions[: self._decisions.index(clone)]

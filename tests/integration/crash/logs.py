@@ -39,6 +39,8 @@ class Logs:
         self.alarms: list[str] = []
         self.recovered_ddl: set[str] = set()
         """The MariaDB nodes that have finished or undone a schema change since the last check."""
+        self.truncated_too_far: set[str] = set()
+        """The MariaDB nodes whose truncation has crossed its limit since the last check."""
         self.unacknowledged: list[str] = []
         """The agents' reports of commits that were confirmed without a replica."""
         self.primary = ""
@@ -70,6 +72,8 @@ class Logs:
                 self.unacknowledged.append(line)
             if "DDL_LOG: Crash recovery executed" in line:
                 self.recovered_ddl.add(node)
+            if " truncated-too-far " in line:
+                self.truncated_too_far.add(node)
             if decided := DECISION.search(line):
                 at_s = datetime.fromisoformat(TIME.findall(line)[-1]).timestamp()
                 self.decisions.append(Decision(node, *decided.groups(), at_s))

@@ -35,6 +35,16 @@ def test_log_expires_only_for_a_node_that_has_outlasted_it(engine, causes):
             explain([EXPIRED], shorter, engine)
 
 
+def test_a_truncation_explains_a_clone_only_if_it_went_too_far():
+    cut = Decision("n3", "Start", "2 are saved, and will be truncated or rewound", None)
+    decisions = [cut, Decision("n3", "Clone", "its data no longer matches", "data-torn")]
+    assert explain(decisions, Causes(truncated_too_far={"n3"})) == [
+        "truncation of a statement that cannot be undone"
+    ]
+    with pytest.raises(AssertionError, match="no fault explains the clone of n3"):
+        explain(decisions, Causes(truncated_too_far={"n1"}))
+
+
 def test_a_primary_lacks_the_log_from_before_its_own_clone():
     behind = Decision("n1", "Clone", "1236: which is not in the master's binlog", "diverged")
     requested = Decision("n2", "Clone", "a new copy was requested", "copy-requested")

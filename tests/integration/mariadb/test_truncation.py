@@ -170,6 +170,7 @@ async def test_a_cut_that_reaches_a_schema_change_is_noticed_by_the_next_agent(p
         a.restart_agent()
         await a.engine.start(as_primary=True)
         assert (await a.engine.observe()).is_torn
+        assert "truncated-too-far" in [each.name for each in a.events]
         with pytest.raises(Conflict):
             await a.engine.begin_epoch(Epoch(2), A)
 

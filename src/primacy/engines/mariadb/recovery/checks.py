@@ -120,6 +120,8 @@ class CrashChecks:
         for limit in self._crash().cut_limits:
             if await asyncio.to_thread(limit.is_crossed, self._data):
                 self._seals.note(is_torn=True)
+                event = Event("truncated-too-far", {"node": self._node, "gtid": limit.gtid})
+                self._notices.events(event)
 
     async def _check_last_applied(self) -> None:
         """Report damage if a replica may have lost the last change that it logged.
