@@ -23,7 +23,7 @@ from tests.integration.mariadb.conftest import (
 from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.partial.syncs import SyncFault, Syncs
 
-from primacy.engines.api import ServerState
+from primacy.engines.api import Branch, ServerState
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.events import FLAGS_OFFSET, MAGIC
 from primacy.engines.mariadb.binlog.files import (
@@ -320,3 +320,27 @@ async def test_a_backup_is_imported_only_after_it_has_been_prepared(template, tm
     check_directory("mariadb", tmp_path)
     (tmp_path / "ibtmp1").touch()  # XtraBackup leaves this file in a prepared backup.
     check_directory("mariadb", tmp_path)
+
+
+async def test_writes_on_a_restarted_former_primary_are_errant(nodes):
+    """Clients were told that they committed, unlike those that were waiting at its crash."""
+    async with nodes:
+        await nodes.up(acks=0)
+        await nodes.caught_up(A, B)
+        await nodes[B].engine.seal(Epoch(2))
+        await nodes[A].app("INSERT INTO shop.t VALUES (1, 1)")
+        await nodes[A].engine.kill()
+        branches = [
+            Branch(epoch=Epoch(1), node=A, first_sequence=1),
+            Branch(epoch=Epoch(2), node=B, first_sequence=await nodes.lead(B, 2, acks=0)),
+        ]
+        for statement, expected in [
+            ("DO 0", (1, False)),
+            ("INSERT INTO shop.t VALUES (2, 2)", (2, True)),
+            ("DO 0", (2, True)),
+        ]:
+            await nodes[A].engine.start(as_primary=True)
+            await nodes[A].sql(statement)
+            await nodes[A].engine.kill()
+            found = await nodes[A].engine.save_diverged(branches)
+            assert (found.count, found.is_errant) == expected

@@ -138,7 +138,24 @@ async def save_diverged(
         this_node = Author(settings.node, settings.server_id)
         lost_writes = [each for each in tail if this_node.wrote(each.gtid)]
     report = await _save(settings, divergence, tail, reading, lost_writes=lost_writes)
-    return replace(report, is_errant=errant_start is not None)
+    is_errant = errant_start is not None or await _is_written_after_a_restart(settings, tail)
+    return replace(report, is_errant=is_errant)
+
+
+async def _is_written_after_a_restart(settings: MariaDbSettings, tail: list[Change]) -> bool:
+    """Whether a client has written rows on this former primary since it came back as a replica.
+
+    Those writes were confirmed, although they continue the node's own epoch in its log. Each start
+    has its own server ID, and a start in which the node led has written an epoch row.
+    """
+    last_shared = await read_from(settings, tail[0].gtid.sequence - 1, has_rows=False)
+    as_primary = [*last_shared.changes[:1], *(each for each in tail if each.is_own and each.rows)]
+    server_ids = {each.gtid.server_id for each in as_primary}
+    this_node = Author(settings.node, settings.server_id)
+    return any(
+        each.rows and this_node.wrote(each.gtid) and each.gtid.server_id not in server_ids
+        for each in tail
+    )
 
 
 async def _find_shared(

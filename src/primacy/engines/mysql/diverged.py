@@ -24,7 +24,7 @@ from primacy.engines.mariadb.diverged import (
 )
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, sequence_of
-from primacy.engines.mysql.logs import logged_set, read_log, read_tail, set_of
+from primacy.engines.mysql.logs import Transaction, logged_set, read_log, read_tail, set_of
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
 
@@ -81,8 +81,24 @@ async def save_diverged(
         is_certain=tail.is_whole,
         parts_at=parts_at,
         obstacle=NO_REWIND,
-        is_errant=bool(errant),
+        is_errant=bool(errant) or (has_led and _is_written_after_a_restart(tail.transactions)),
     )
+
+
+def _is_written_after_a_restart(transactions: list[Transaction]) -> bool:
+    """Whether a client has written rows on this former primary since it came back as a replica.
+
+    Those writes were confirmed, although they continue the node's own epoch in its log. A primary
+    would have written an epoch row after its start.
+    """
+    is_written = False
+    for each in reversed(transactions):
+        if each.is_own and each.tables:
+            return False
+        is_written |= bool(each.tables)
+        if each.follows_start and is_written:
+            return True
+    return False
 
 
 async def _save(

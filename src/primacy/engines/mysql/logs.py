@@ -39,6 +39,8 @@ class Transaction:
     is_group: bool = False
     is_idle: bool = False
     """It is a statement that changes no data, such as FLUSH."""
+    follows_start: bool = False
+    """It is the first since the server was started. Only `read_tail` sets this."""
 
     @property
     def is_own(self) -> bool:
@@ -56,6 +58,8 @@ class LogText:
         self.previous = GtidSet()
         """The transactions that precede the file."""
         self.is_whole = True
+        self.begins_at_start = False
+        """Whether the file was begun by a start of the server, and not by a rotation."""
         self._is_in_previous = False
         self._line_before = b""
         self._open_transaction: Transaction | None = None
@@ -82,6 +86,7 @@ class LogText:
             self._open_transaction = Transaction(Gtid(gtid_match[1].decode(), int(gtid_match[2])))
         elif self._open_transaction is None or _is_preamble(line):
             self._is_in_previous = line.endswith(b"\tPrevious-GTIDs")
+            self.begins_at_start |= line.startswith(b"#") and line.endswith(b" at startup")
         elif line.startswith((b"BEGIN", b"XA START")):
             self._open_transaction.is_group = True
         elif not self._open_transaction.is_group or _ends_group(line, self._line_before):
@@ -149,6 +154,8 @@ async def read_tail(
         text = await read_log(settings, [path], *options)
         files.insert(0, path)
         tail.transactions[:0] = text.transactions
+        if text.begins_at_start and tail.transactions:
+            tail.transactions[0].follows_start = True
         tail.epochs += text.epochs
         tail.is_whole &= text.is_whole
         tail.previous = base | text.previous
