@@ -281,7 +281,8 @@ def figures(directory: Path, *, seconds: float, rounds: int) -> list[Row]:
             (_serve, (leads, 1)),
             *((_replicate, (each, leads)) for each in replicas),
         ]
-        running = [multiprocessing.Process(target=work, args=args) for work, args in works]
+        context = multiprocessing.get_context("fork")
+        running = [context.Process(target=work, args=args) for work, args in works]
         for each in running:
             each.start()
         try:

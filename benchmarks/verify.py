@@ -122,10 +122,11 @@ async def rate(
 def measure_cost(cluster: Cluster, size_mb: int, rounds: int, round_s: float) -> None:
     row_count = size_mb * 1_000_000 // ROW_BYTES
     fill(cluster, 0, row_count)
-    counters = [multiprocessing.Value("q", 0) for _ in range(WRITERS)]
+    context = multiprocessing.get_context("fork")
+    counters = [context.Value("q", 0) for _ in range(WRITERS)]
     connect = cluster.config.engine.drill_connect
     writers = [
-        multiprocessing.Process(target=write, args=(connect, cluster.url, row_count, each))
+        context.Process(target=write, args=(connect, cluster.url, row_count, each))
         for each in counters
     ]
     rates: dict[bool, list[int]] = {False: [], True: []}

@@ -110,7 +110,7 @@ def test_a_switchover_causes_no_error_for_short_transactions(cluster, engine, db
     assert db.execute("SELECT count(*) FROM t").fetchone() == (written + 1,)
 
 
-@pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.release)])
 def test_django_test_runner(workers):
     """The configured URL has no host, so the runner must not use it."""
     labels = ["guestbook", "tests.integration.apps.django_cases"]

@@ -5,13 +5,11 @@ cluster is never contacted.
 """
 
 import atexit
-import multiprocessing
 from contextlib import ExitStack, closing
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from django.db import NotSupportedError
 from django.db.backends.base.creation import BaseDatabaseCreation
 
 import primacy
@@ -63,8 +61,6 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def _clone_test_db(self, suffix: str, *_: Any, **__: Any) -> None:
         """For `--parallel`, start another cluster and load a dump of the test database into it."""
-        if multiprocessing.get_start_method() != "fork":
-            raise NotSupportedError("With primacy, --parallel needs the fork start method.")
         url = self._start(None)
         self.connection.settings_dict["TEST"].setdefault("CLONES", {})[str(suffix)] = url
         with closing(driver.connect(self._url)) as source, closing(driver.connect(url)) as clone:
