@@ -10,7 +10,7 @@ inherit them. Most read or set the state of the connection's `Session`.
 import operator
 import re
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from primacy.driver import stdlib
 from primacy.driver.conversion import PARSE_COLNAMES, Converter, convert, converter_for
@@ -167,8 +167,11 @@ class ConnectionAttributes:
             raise ProgrammingError("'category' is out of bounds", hint="Use SQLITE_LIMIT_*.")
         return _LIMITS[category]
 
-    def setlimit(self, _category: int, _limit: int, /) -> NoReturn:
-        self._check_usable()
+    def setlimit(self, category: int, limit: int, /) -> int:
+        """Return the server's limit if the call would leave it unchanged. It cannot be changed."""
+        current = self.getlimit(category)
+        if limit < 0 or limit == current:
+            return current
         raise NotSupportedError("the server's limits are fixed", hint="Read them with getlimit().")
 
     @property

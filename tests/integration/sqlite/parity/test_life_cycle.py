@@ -252,6 +252,8 @@ def test_getlimit_returns_the_limits_of_the_server(url):
             connection.getlimit(-1)
         with pytest.raises(sqlite3.NotSupportedError):
             connection.setlimit(0, 1)
+        assert connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0) == 0
+        assert connection.setlimit(0, -1) == connection.getlimit(0)
 
 
 def test_the_url_can_turn_foreign_keys_off(url):
