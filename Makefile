@@ -29,6 +29,8 @@ PARALLEL := -n $$(($(WORKERS) + 1)) --dist loadfile --no-loadscope-reorder
 PARALLEL_QUICK := $(subst + 1,+ 2,$(PARALLEL))
 QUICK := not servers and not soak
 FIRST_TESTS := tests/integration/test_smoke.py tests/tidy tests/unit
+# The pins must also hold on the oldest Python that a host may have.
+COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --custom-compile-command "make lock"
 INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
 # Installs the server for ENGINE, unless it is built in, and puts its programs on the path.
 WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\
@@ -182,7 +184,5 @@ fix: install  ## Format the code and apply automatic fixes
 	$(BIN)/ruff check --fix .
 
 lock: install  ## Pin the dependencies of pyproject.toml in requirements.lock and the constraints
-	$(BIN)/uv pip compile --universal --generate-hashes --no-emit-index-url --all-extras \
-		--group dev pyproject.toml -o requirements.lock
-	$(BIN)/uv pip compile --universal --no-annotate --custom-compile-command "make lock" --all-extras \
-		--constraints requirements.lock pyproject.toml -o src/primacy/constraints.txt
+	$(COMPILE) --generate-hashes --no-emit-index-url --group dev $(ARGS) pyproject.toml -o requirements.lock
+	$(COMPILE) --no-annotate --constraints requirements.lock pyproject.toml -o src/primacy/constraints.txt

@@ -1,6 +1,6 @@
 # A node. Build from the repository's root, with sqlite or postgresql as the engine:
 #   docker build -f deploy/Dockerfile --build-arg ENGINE=postgresql -t primacy .
-ARG BASE=python:3.13-slim-trixie
+ARG BASE=python:3.15-slim-trixie
 FROM $BASE
 
 ARG ENGINE=sqlite

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Creates .venv with the packages pinned in requirements.lock and an editable install of primacy.
-# Needs Python 3.11 or newer. The distribution's Python is preferred because it is built with
-# profile-guided optimization; a default pyenv build runs this code 20 to 30% slower.
+# Prefers the Python that .python-version names, and otherwise takes any that primacy supports.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -33,7 +32,7 @@ python=${1:-}
 if [ -n "$python" ]; then
     is_supported "$python" || die "$python is not Python 3.11 or newer."
 else
-    for candidate in /usr/bin/python3 python3 python3.13 python3.12 python3.11; do
+    for candidate in "python$(cat .python-version)" python3 /usr/bin/python3 python3.{15..11}; do
         is_supported "$candidate" || continue
         python=${python:-$candidate}  # Used if no candidate has the venv module.
         if has_venv "$candidate"; then
@@ -52,7 +51,8 @@ fi
 # Recreate an environment that is incomplete or was copied from another machine.
 if ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
     rm -rf .venv
-    "$python" -m venv .venv
+    # Tests run nodes as other users, who may be unable to follow a link in this user's home.
+    "$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv .venv
 fi
 
 # uv is faster than pip but ignores pip's mirror settings, so pip remains the fallback.

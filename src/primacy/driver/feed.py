@@ -194,7 +194,8 @@ def changes(
             parse_position(after)
         except Rejected as error:
             raise misused(error) from None
-    connection = connect(url, **options | {"target": "primary", "local": ""})
+    options.update(target="primary", local="")
+    connection = connect(url, **options)
     try:
         return ChangeFeed(connection, after, follow=follow, tables=tables)
     except BaseException:

@@ -6,7 +6,6 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import libsql
 import pytest
 from tests import servers
 from tests.integration.apps.support import fetch, pipeline
@@ -35,7 +34,7 @@ def values(db):
 
 
 def test_python_client(cluster, db):
-    client = libsql.connect(cluster.describe()["http_url"])
+    client = pytest.importorskip("libsql").connect(cluster.describe()["http_url"])
     rows = [(1,), (1.5,), ("é'",), (b"\x00\xff",), (None,)]
     client.executemany("INSERT INTO t VALUES (?)", rows)
     assert values(db) == []
@@ -49,7 +48,7 @@ def test_python_client(cluster, db):
 
 
 def test_python_client_begins_a_new_transaction_after_a_failed_commit(cluster, db):
-    client = libsql.connect(cluster.describe()["http_url"])
+    client = pytest.importorskip("libsql").connect(cluster.describe()["http_url"])
     client.execute(
         "CREATE TABLE late (a PRIMARY KEY, b REFERENCES late DEFERRABLE INITIALLY DEFERRED)"
     )

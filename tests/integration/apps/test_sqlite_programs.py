@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import libsql
 import pytest
 from tests import servers
 from tests.integration.apps.sqlite_applications import APPLICATIONS
@@ -85,7 +84,7 @@ def test_libsql_client_survives_the_loss_of_each_host_behind_haproxy(tmp_path):
 
         def write(value):
             try:
-                client = libsql.connect(f"http://127.0.0.1:{port}")
+                client = pytest.importorskip("libsql").connect(f"http://127.0.0.1:{port}")
                 client.execute("CREATE TABLE IF NOT EXISTS t (v PRIMARY KEY)")
                 client.execute("INSERT OR IGNORE INTO t VALUES (?)", (value,))
                 client.commit()

@@ -32,6 +32,8 @@ PYTHONS = ("hosts", "python-3.12", "python-3.13", "python-3.14", "conda-python")
 """The first is the system's Python, and the last is the newest."""
 DRIVER_TESTS = [
     "tests/unit/driver",
+    # Three of these need an older SQLite, such as that of the system's Python.
+    "tests/unit/engines/sqlite/storage/test_importing.py",
     *(
         f"tests/integration/sqlite/test_{each}.py"
         for each in ("aio", "client_failover", "connection_state", "forked_client", "redirection")
@@ -111,6 +113,8 @@ def wait_for_another_primary(program, cluster, old):
 
 
 @pytest.mark.soak
+@pytest.mark.release_on(PYTHONS[0])
+@pytest.mark.release_on(PYTHONS[-1])
 @pytest.mark.parametrize("python", PYTHONS)
 def test_driver_and_demo_on_each_python(python, home):
     packages = ("--upgrade", "pytest", "pytest-timeout", "hypothesis")

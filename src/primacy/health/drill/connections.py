@@ -27,7 +27,8 @@ def connect_postgresql(url: str) -> Any:
     import psycopg
 
     options: dict[str, Any] = {"connect_timeout": TIMEOUT_S, **libpq_keepalive()}
-    return psycopg.connect(autocommit=True, **options | psycopg.conninfo.conninfo_to_dict(url))
+    options.update(psycopg.conninfo.conninfo_to_dict(url))
+    return psycopg.connect(autocommit=True, **options)
 
 
 def connect_mysql(url: str) -> Any:

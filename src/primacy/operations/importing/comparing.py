@@ -165,7 +165,8 @@ def copy_large_objects(source: Connection, copy: Connection, report: Report) -> 
         return
     for oid in (each for each in present if present[each] != wanted.get(each)):
         copy.execute("SELECT lo_unlink(%s::oid)", [oid])
-    for oid, _, owner, grants in ((k, *v) for k, v in wanted.items() if v != present.get(k)):
+    for oid in (each for each in wanted if wanted[each] != present.get(each)):
+        _, owner, grants = wanted[oid]
         report(f"copying large object {oid}")
         copy.execute("SELECT lo_create(%s::oid)", [oid])
         for start in count(0, PIECE_BYTES):

@@ -41,7 +41,8 @@ class ImaginedMap(ShardMap, frozen=True, kw_only=True):
         shards = {name: Shard(name=name, url="imagined://") for name in SHARDS}
         keyspaces = dict.fromkeys(real.keyspaces, even_keyspace(SHARDS))
         changes = {"shards": shards, "keyspaces": keyspaces, "hidden": {}, "job": ""}
-        return cls(**asdict(real) | changes)
+        fields: dict[str, Any] = {**asdict(real), **changes}
+        return cls(**fields)
 
     @cached_property
     def placed(self) -> dict[object, str]:

@@ -134,7 +134,7 @@ class Router:
         if context is None or context.map is not shard_map or context.is_outdated:
             context = self._refresh(shard_map, shards)
         # Which placeholders the text has depends on the parameters' type, and on having any.
-        key = sql, type(parameters), not parameters
+        key: tuple[str, type, bool] = sql, type(parameters), not parameters
         return self._statements.get(key) or self._statements.put(
             key, _prepare(context, sql, parameters), len(sql)
         )

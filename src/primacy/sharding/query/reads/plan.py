@@ -178,4 +178,5 @@ def _type_signature(value: object) -> Hashable:
         return Decimal, value.as_tuple().exponent
     if isinstance(value, list | tuple):
         return frozenset(map(_type_signature, value))
-    return type(value), getattr(value, "tzinfo", None) is None
+    kind: type = type(value)
+    return kind, getattr(value, "tzinfo", None) is None

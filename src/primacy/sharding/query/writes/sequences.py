@@ -200,7 +200,7 @@ def adopt_sequence(run: Run, relation: Relation, column: Column) -> SequenceStat
         floor = max(stored.last, _largest(run, relation, column)) if step > 0 else 0
         if floor >= max(start, 1):
             _advance(run, state, floor, may_set=may_set)
-        limit = min(limit, {"smallint": 2**15, "integer": 2**31}.get(column.type, limit))
+        limit = min(limit, {"smallint": 2**15, "integer": 2**31}.get(column.type, 2**63))
         ahead = max(floor, start) + min((limit - max(floor, start)) // 2, COUNTER_LEAD_MAX)
         # The counter may have changed meanwhile, in which case this starts again.
         if not run.shards.with_store(partial(ids.adopt, counter=counter, seen=stored, last=ahead)):
