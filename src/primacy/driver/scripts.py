@@ -67,4 +67,5 @@ def is_complete(text: str) -> bool:
     """Whether the text ends with a semicolon outside any string, comment or trigger body."""
     from sqlite3 import complete_statement  # Imported late, since most programs run no scripts.
 
-    return complete_statement(text.lstrip("\ufeff").encode(errors="replace").decode())
+    # Recent releases of SQLite take a comment that lacks its newline to be unfinished.
+    return complete_statement(text.lstrip("\ufeff").encode(errors="replace").decode() + "\n")

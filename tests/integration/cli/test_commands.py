@@ -36,6 +36,7 @@ from primacy.replication.records import (
     encoded,
     epoch_key,
 )
+from primacy.runtime.pidfd import pidfd_open
 
 pytestmark = [
     pytest.mark.integration,
@@ -286,7 +287,7 @@ def test_unrunnable_command_is_a_usage_error(shop: ShopLike) -> None:
 def test_an_elected_command_dies_with_primacy(shop: ShopLike) -> None:
     with shop.running("elect", "boss", "--", "sh", "-c", "echo $$; exec sleep 600") as process:
         pid = int(process.stdout.readline())
-        watched = os.pidfd_open(pid)
+        watched = pidfd_open(pid)
         process.send_signal(signal.SIGKILL)
         ended = has_exited(watched)
         os.close(watched)

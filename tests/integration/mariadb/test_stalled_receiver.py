@@ -11,6 +11,7 @@ from tests.freezing import freeze
 from tests.integration.mariadb.conftest import A, B, Node, Trio
 
 from primacy.engines.mariadb.relay_control import RelayControl
+from primacy.runtime.pidfd import pidfd_open
 
 pytestmark = pytest.mark.soak
 
@@ -22,7 +23,7 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 def sockets_of(node: Node) -> Iterator[socket.socket]:
     """Yield duplicates of the server's sockets, to inspect and configure them."""
-    pidfd = os.pidfd_open(node.pid)
+    pidfd = pidfd_open(node.pid)
     for number in os.listdir(f"/proc/{node.pid}/fd"):  # noqa: PTH208 -- names of numbers
         copy = LIBC.syscall(PIDFD_GETFD, pidfd, int(number), 0)
         if copy < 0:

@@ -1,6 +1,8 @@
 """Gives the gateway a shard's CA file from the store, if its host lacks that file."""
 
 import os
+import sys
+import tempfile
 
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.map.authorities import authority_file, read_authority
@@ -8,7 +10,7 @@ from primacy.sharding.map.model import Shard
 
 
 class Authorities:
-    """Keeps such files in memory, where nothing can remove or replace them. It needs Linux."""
+    """Keeps such files without a name, so that nothing can replace them. It needs Linux."""
 
     def __init__(self, maps: MapWatcher) -> None:
         self._maps = maps
@@ -24,7 +26,7 @@ class Authorities:
         Threads that race may each create a file.
         """
         path = authority_file(shard.url)
-        if path in ("", "system") or os.access(path, os.R_OK) or not hasattr(os, "memfd_create"):
+        if path in ("", "system") or os.access(path, os.R_OK) or sys.platform != "linux":
             return ""
         if shard not in self._paths:
             text = self._maps.with_store(lambda store: read_authority(store, shard.name))
@@ -33,7 +35,11 @@ class Authorities:
 
 
 def _file_with(content: bytes) -> str:
-    descriptor = os.memfd_create("authority")
+    if hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create("authority")
+    else:  # Some builds of Python lack it, such as conda-forge's.
+        with tempfile.TemporaryFile() as unnamed:
+            descriptor = os.dup(unnamed.fileno())
     with open(descriptor, "wb", closefd=False) as file:
         file.write(content)
     return f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -63,9 +63,11 @@ def hide_the_kernel(event, arguments):
 
 
 remove(LINUX_NAMES)
+os.process_cpu_count = os.cpu_count  # As on systems without `sched_getaffinity`.
 sysconfig.get_config_vars()
 for each in LOADED_FIRST:
     import_module(each)
+sys.modules["asyncio"].new_event_loop().close()  # The first call chooses the kind of loop.
 if PLATFORM == "win32":
     remove(UNIX_NAMES)
     selectors = sys.modules["selectors"]

@@ -36,7 +36,8 @@ def outcome(call, *arguments):
 
 
 def on_both(url, program, **options):
-    with closing(sqlite3.connect(":memory:", **options)) as theirs:
+    # From its cache, sqlite3 answers a blank statement with the error of the one before it.
+    with closing(sqlite3.connect(":memory:", cached_statements=0, **options)) as theirs:
         theirs.executescript(SETUP)
         expected = program(theirs)
     with closing(db.connect(url, **options)) as ours:
