@@ -3,9 +3,9 @@
 import os
 import subprocess
 import time
-import urllib.request
 from contextlib import contextmanager, suppress
 
+from tests.integration.apps.support import fetch
 from tests.ports import free_addresses
 from tests.servers import program
 
@@ -42,7 +42,8 @@ def minio(directory):
     options = f"server --quiet --certs-dir certs --address {address} minio".split()
 
     def is_ready():
-        urllib.request.urlopen(f"http://{address}/minio/health/cluster", timeout=5).close()
+        status, _ = fetch(f"http://{address}/minio/health/cluster")
+        assert status == 200
 
     with running([program("minio", "minio"), *options], environment, directory, is_ready):
         yield f"s3://backups/shop?endpoint=http://{address}", credentials

@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import sys
 from contextlib import closing
 
 import pytest
@@ -11,6 +10,7 @@ from tests.integration.deployment.hosts import Network
 from tests.integration.deployment.machines import Site, build_program
 from tests.integration.manual import sandbox
 from tests.integration.manual.blocks import ROOT, blocks_of
+from tests.integration.manual.wheels import DOWNLOAD
 
 COPIED = ["pyproject.toml", "README.md", "LICENSE", "src"]
 """What the Dockerfile copies."""
@@ -26,7 +26,7 @@ def image(tmp_path_factory):
         home = host.home
         (home / "copy").mkdir()
         subprocess.run(["cp", "-r", *COPIED, home / "copy"], cwd=ROOT, check=True)
-        download = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", home / "index"]
+        download = [*DOWNLOAD, "--dest", home / "index"]
         download += ["--constraint", "src/primacy/constraints.txt"]
         subprocess.run([*download, "hatchling", ".[postgresql,etcd]"], cwd=ROOT, check=True)
         host.boot("sleep", "infinity")

@@ -60,12 +60,12 @@ systemctl start sshd
 
 def build_program(directory, extras):
     """Install the checkout's wheel into `directory/venv`, and download its dependencies."""
-    venv = wheels.install(directory, *wheels.PINNED, python="/usr/bin/python3", extras=extras)
+    venv = wheels.install(directory, *wheels.PINNED, python=wheels.SYSTEM_PYTHON, extras=extras)
     (wheel,) = directory.glob("*.whl")
     wheel.unlink()
     uv = Path(sys.executable).with_name("uv")
     frozen = subprocess.check_output([uv, "-q", "pip", "freeze", "--python", venv], text=True)
-    download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "-d", "wheelhouse"]
+    download = [*wheels.DOWNLOAD, "--no-deps", "-d", "wheelhouse"]
     subprocess.run([*download, *re.findall(r"\S+==\S+", frozen)], cwd=directory, check=True)
     for each in (directory / "wheelhouse").iterdir():
         project = directory / "index" / re.sub("[_.]", "-", each.name.split("-")[0]).lower()

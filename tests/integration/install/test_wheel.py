@@ -6,6 +6,7 @@
 import json
 import os
 import subprocess
+import sys
 from functools import cache
 
 import pytest
@@ -51,7 +52,10 @@ def installation():
         def install(resolution):
             (root / resolution).mkdir()
             extras = f"[{','.join(EXTRAS)}]"
-            return wheels.install(root / resolution, *RESOLUTIONS[resolution], extras=extras)
+            python = wheels.SYSTEM_PYTHON if resolution == "lowest" else sys.executable
+            return wheels.install(
+                root / resolution, *RESOLUTIONS[resolution], python=python, extras=extras
+            )
 
         yield install
 

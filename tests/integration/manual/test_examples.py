@@ -57,7 +57,8 @@ def allow_for_a_slow_machine(reader):
 
 
 def test_readme_with_the_oldest_dependencies(reader_of, tmp_path_factory):
-    venv = wheels.install(tmp_path_factory.mktemp("oldest"), *wheels.OLDEST)
+    directory = tmp_path_factory.mktemp("oldest")
+    venv = wheels.install(directory, *wheels.OLDEST, python=wheels.SYSTEM_PYTHON)
     reader = reader_of(ROOT / "README.md", venv)
     allow_for_a_slow_machine(reader)
     check_readme(reader)

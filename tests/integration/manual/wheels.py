@@ -6,6 +6,9 @@ from pathlib import Path
 
 from tests.integration.manual.blocks import ROOT
 
+SYSTEM_PYTHON = "/usr/bin/python3"
+"""The Python of the test hosts, which is the oldest that primacy supports."""
+DOWNLOAD = (sys.executable, "-m", "pip", "--python", SYSTEM_PYTHON, "download", "-qq")
 PINNED = ("--constraints", "requirements.lock")
 OLDEST = ("--resolution", "lowest-direct", "-r", "pyproject.toml")
 

@@ -45,6 +45,7 @@ class Hosts:
         self.admin.mkdir()
         self.network = network or Loopback()
         self.agents = {}
+        self.agent_program = PRIMACY
         self._ports = PortBlocks(random.Random())
 
     @property
@@ -91,7 +92,14 @@ class Hosts:
         """Start agents. A host's `release` directory, if there is one, holds its installation."""
         for name in names:
             host = self.root / name
-            command = [*PRIMACY, "run", "--config", str(host / "primacy.toml"), "--node", name]
+            command = [
+                *self.agent_program,
+                "run",
+                "--config",
+                str(host / "primacy.toml"),
+                "--node",
+                name,
+            ]
             with (host / "agent.log").open("ab") as log:
                 self.agents[name] = subprocess.Popen(
                     self.network.inside(name, command),

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 from tests import releases
-from tests.integration.membership.hosts import ledger_of, wait_for
+from tests.integration.manual import wheels
+from tests.integration.membership.hosts import PRIMACY, ledger_of, wait_for
 
 from primacy.runtime.features import NEWEST_LEVEL
 
@@ -14,7 +15,11 @@ REPOSITORY = Path(__file__).parents[3]
 
 
 @pytest.fixture
-def released(root):
+def released(root, hosts):
+    """The agents get the system's Python, because that release does not run on conda-forge's."""
+    (root / "program").mkdir()
+    venv = wheels.install(root / "program", *wheels.PINNED, python=wheels.SYSTEM_PYTHON)
+    hosts.agent_program = (venv / "bin/python", *PRIMACY[1:])
     return releases.unpack("0.1.0", root) / "src"
 
 
