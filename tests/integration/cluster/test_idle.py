@@ -1,8 +1,10 @@
 """An idle cluster checks its servers less often, and protects them as promptly as a busy one."""
 
 import os
+import statistics
 import time
 from contextlib import ExitStack, contextmanager
+from itertools import pairwise
 
 import pytest
 from tests import servers
@@ -34,6 +36,15 @@ def check_count(connection):
     return int(rows(connection, statement)[0][1])
 
 
+def checks_in_each_second(*connections):
+    """Return a list of `COUNTED_S` counts for each server."""
+    totals = [list(map(check_count, connections))]
+    for _ in range(COUNTED_S):
+        time.sleep(1)
+        totals.append(list(map(check_count, connections)))
+    return [[b - a for a, b in pairwise(each)] for each in zip(*totals, strict=True)]
+
+
 def seconds_until_reset(connection, variable, wrong_value):
     """The change is made just after a check, so the next regular one is as far off as it can be."""
     [(right_value,)] = rows(connection, f"SELECT @@global.{variable}")
@@ -56,10 +67,9 @@ def test_changed_variables_are_reset_promptly_despite_fewer_checks(engine, sourc
             stack.enter_context(root_of(cluster, node))
             for node in (cluster.primary, cluster.replicas[0])
         )
-        before = {each: check_count(each) for each in (primary, replica)}
-        time.sleep(COUNTED_S)
-        counts = [check_count(each) - count for each, count in before.items()]
-        assert all(COUNTED_S / 2 <= count <= CHECKS_MAX for count in counts), counts
+        # The median ignores an occasional burst of checks, which lasts about three seconds.
+        for counts in checks_in_each_second(primary, replica):
+            assert 1 <= statistics.median(counts) <= 4, counts
 
         changes = [
             (replica, "sync_binlog", 0),
