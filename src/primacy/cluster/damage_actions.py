@@ -38,6 +38,7 @@ from primacy.replication.suspicion import (
     DETAIL_MAX,
     SUSPECTED_DONOR,
     SUSPECTS_PREFIX,
+    UNCOMPARED,
     CopyRecord,
     describe,
     has_vote,
@@ -204,7 +205,7 @@ class DamageHandler:
         is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
         # `tracks_damage` says that the feature level allows these records.
         if view.store.tracks_damage and not is_first:
-            record = _copy_record(view, donor)
+            record = _copy_record(view, donor, await self._uncompared_change(view))
             if record != view.store.copies.get(view.node):
                 await self._put(key, encoded(record))
         try:
@@ -219,6 +220,19 @@ class DamageHandler:
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
             await self._put(key, encoded(first))
+
+    async def _uncompared_change(self, view: View) -> str:
+        """Describe the rows that clients have seen here and that the other nodes may not have.
+
+        A clone would replace them before the comparison that is due could find a difference.
+        """
+        if view.incarnation is None or not self._engine.capabilities.replicas_share_mistakes:
+            return ""
+        from primacy.verification.migrations import uncompared_tables
+
+        if not (tables := await uncompared_tables(self._store, view.node)):
+            return ""
+        return f"{UNCOMPARED}, so it may have had other rows in {', '.join(tables)}"[:DETAIL_MAX]
 
     def _note_fatal_record(self, donor: NodeId, view: View) -> None:
         """If the server keeps failing, note the stretch of the log that it could not apply.
@@ -259,11 +273,12 @@ def _is_first_copy(view: View, policy: Policy) -> bool:
     return store.durability is None or store.epoch <= min(store.branches, default=store.epoch)
 
 
-def _copy_record(view: View, donor: NodeId) -> CopyRecord:
+def _copy_record(view: View, donor: NodeId, uncompared_change: str) -> CopyRecord:
     """Describe the clone that is about to be made.
 
     `why_kept` is the reason to keep the replaced data for an operator. It is empty if there is no
     data, if nothing speaks against either copy, or if this one merely lacks an unreplicated change.
+    An `uncompared_change` is a reason by itself, and is added to any other.
     """
     store, incarnation = view.store, view.incarnation or Incarnation("")
     mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
@@ -294,7 +309,7 @@ def _copy_record(view: View, donor: NodeId) -> CopyRecord:
         # The old data keeps any vote until it is replaced. The clone's incarnation has none.
         voter=incarnation if is_voter else Incarnation(""),
         replaces=incarnation,
-        why_kept=why_kept,
+        why_kept="; ".join(filter(None, (why_kept, uncompared_change))),
         # If the donor's mark is of a kind that clones inherit, `inherit_mark` copies it later.
         awaits_mark=donor_mark is not None and donor_mark.is_inherited,
     )

@@ -40,6 +40,7 @@ BY_OPERATOR = "an operator has decided so after a dispute"
 CRASHED = "its server crashed"
 """The beginning of each finding that a crash may have made the data differ from its log."""
 SUSPECTED_DONOR = "whose data is suspected"
+UNCOMPARED = "it had not been compared since a schema change"
 
 Cause = Literal["damaged", "older", "outvoted", "disputed"]
 

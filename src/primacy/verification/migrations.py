@@ -83,6 +83,16 @@ def due_key(target: Range) -> str:
     return DUE_PREFIX + sha256(encoded(target)).hexdigest()[:32]
 
 
+async def uncompared_tables(store: Store, origin: NodeId) -> list[str]:
+    """Return the tables whose rows a schema change on `origin` may have left different there."""
+    dues = (decoded(Due, each.value) for each in (await read_all(store, DUE_PREFIX)).items)
+    return sorted(
+        str(due.target.table)
+        for due in dues
+        if due.origin == origin and origin not in due.compared and due.target.table != OBJECTS
+    )
+
+
 async def record_changes(
     store: Store,
     clock: Clock,

@@ -6,7 +6,9 @@ import json
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 
 import pymysql
 import pytest
@@ -92,6 +94,26 @@ def kill_between_heartbeats(cluster, node):
     cluster.kill(node)
 
 
+def kill_with_an_unreplicated_write(cluster, statement):
+    """Kill a MySQL primary once it has logged a write that its frozen replicas cannot receive."""
+    node, replicas = cluster.primary, cluster.replicas
+    senders = "SELECT ID FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'"
+    with root_of(cluster) as watcher, root_of(cluster) as writer, ThreadPoolExecutor() as pool:
+        for each in replicas:
+            cluster.processes.signal_part(each, "database", signal.SIGSTOP)
+        for (sender,) in rows(watcher, senders):
+            rows(watcher, f"KILL {sender}")
+        until(lambda: not rows(watcher, senders), "nothing is sent any more")
+        before = rows(watcher, "SHOW BINARY LOGS")
+        pool.submit(rows, writer, statement)
+        try:
+            until(lambda: rows(watcher, "SHOW BINARY LOGS") != before, "a write is logged")
+        finally:
+            cluster.kill(node)
+    for each in replicas:
+        cluster.processes.signal_part(each, "database", signal.SIGCONT)
+
+
 def dues(cluster):
     async def read():
         async with store_of(cluster.config) as store:
@@ -124,6 +146,21 @@ def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
         until(lambda: not status(cluster)["problems"], "the status is healthy")
         cluster.switchover()
         assert as_root(cluster, "SELECT * FROM app.names") == seen
+
+
+@pytest.mark.release
+def test_a_primary_that_is_cloned_before_the_comparison_keeps_its_data():
+    with mysql_cluster("mysql") as cluster:
+        origin = cluster.primary
+        fill_out_of_order(cluster)
+        as_root(cluster, ADD_KEY)
+        kill_with_an_unreplicated_write(cluster, "INSERT app.names (name) VALUES ('cid')")
+        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+        cluster.start(origin)
+        (entry,) = until(lambda: [it for it in status(cluster)["diverged"] if it["why_replaced"]])
+        assert entry["why_replaced"].endswith("may have had other rows in app.names")
+        assert list(Path(entry["path"]).rglob("names.ibd"))
+        assert "Save what you need" in command(cluster, "status").stdout
 
 
 def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first():

@@ -3,14 +3,17 @@
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from primacy.clock import SystemClock
+from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.coordination.records import read, read_prefix
 from primacy.engines.mariadb.binlog.statements import LoggedStatement
+from primacy.replication.records import encoded
 from primacy.sqlwire.lexer import syntax
 from primacy.verification import migrations
-from primacy.verification.migrations import REWRITE_BYTES_S, Due, record_changes
+from primacy.verification.migrations import REWRITE_BYTES_S, Due, record_changes, uncompared_tables
 from primacy.verification.model import OBJECTS, values_of
 from primacy.verification.records import DUE_PREFIX, MIGRATION_KEY, Migration
 
@@ -51,6 +54,16 @@ class Recorder(SystemClock):
 @pytest.fixture
 def recorder():
     return Recorder()
+
+
+async def test_only_rows_that_were_changed_on_a_node_and_not_compared_count_against_it(recorder):
+    await recorder.record(CONVERT.format("t"), COMPUTE.format("u"), "CREATE TABLE v (n int)")
+    await recorder.record(CONVERT.format("w"), node="b")
+    assert await uncompared_tables(recorder.store, "a") == ["d.t", "d.u"]
+    due = replace((await recorder.dues())["rows of t"], compared=frozenset("ab"))
+    await recorder.store.txn(Txn(then=(Put(migrations.due_key(due.target), encoded(due)),)))
+    assert await uncompared_tables(recorder.store, "a") == ["d.u"]
+    assert await uncompared_tables(recorder.store, "c") == []
 
 
 async def test_a_dropped_table_leaves_no_key_unless_it_is_created_again(recorder):

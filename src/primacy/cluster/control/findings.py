@@ -34,7 +34,7 @@ from primacy.cluster.retention import BEFORE_HORIZON
 from primacy.cluster.view import StoreView
 from primacy.codes import FindingCode
 from primacy.model import Epoch, Finding, NodeId, Role, Severity
-from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR
+from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR, UNCOMPARED
 
 WRONG_CLOCK_S = 60.0
 """Far more than the age of a live node's status. `primacy doctor` measures smaller errors."""
@@ -232,6 +232,7 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
             # The entry is about replaced data. These reasons do not point to a faulty disk.
             harmless = (BY_OPERATOR, CRASHED, SUSPECTED_DONOR, BEFORE_HORIZON.text)
             is_sound = any(each in record.why_replaced for each in harmless)
+            is_sound |= record.why_replaced.startswith(UNCOMPARED)
             first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
             remedy = (
                 f"{first}. Then run `primacy diverged dismiss"
