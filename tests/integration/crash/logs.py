@@ -41,6 +41,8 @@ class Logs:
         """The MariaDB nodes that have finished or undone a schema change since the last check."""
         self.truncated_too_far: set[str] = set()
         """The MariaDB nodes whose truncation has crossed its limit since the last check."""
+        self.has_incomplete_log = False
+        """Whether a single node has reported a crash at an unsafe moment since the last check."""
         self.unacknowledged: list[str] = []
         """The agents' reports of commits that were confirmed without a replica."""
         self.primary = ""
@@ -74,6 +76,8 @@ class Logs:
                 self.recovered_ddl.add(node)
             if " truncated-too-far " in line:
                 self.truncated_too_far.add(node)
+            if " log-incomplete " in line and UNSAFE_MOMENT.search(line):
+                self.has_incomplete_log = True
             if decided := DECISION.search(line):
                 at_s = datetime.fromisoformat(TIME.findall(line)[-1]).timestamp()
                 self.decisions.append(Decision(node, *decided.groups(), at_s))

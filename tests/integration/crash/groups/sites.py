@@ -95,11 +95,36 @@ class Sites(GroupBed):
         assert not stopped, f"a link of {site} has stopped: {stopped[0]['error']}"
         return False
 
-    def _check(self) -> None:
-        """Every site has exactly what the ledger allows, once it has the last commit of each."""
+    def _catch_up(self) -> None:
         lasts = {self.wait(partial(self._commit_last, it), f"{it} commits") for it in self.nodes}
         for site in self.nodes:
             self.wait(partial(self._has_commits, site, lasts), f"{site} has all last commits")
+
+    def _drop_undecided(self) -> None:
+        """Drop the tables whose last change had no answer, if each site has one of its outcomes.
+
+        A MariaDB site with one node can keep a TRUNCATE or a change of partitions that its log
+        lacks. The manual then has the operator make the sites equal.
+        """
+        undecided = {name: each for name, each in self.ledger.tables.items() if len(each) > 1}
+        for site in self.nodes:
+            with self.routed(site) as connection:
+                copy = read_tables(connection, self.dialect)
+            for name, states in undecided.items():
+                assert copy.get(name) in states, f"at {site}, {name} has neither outcome"
+        with self.routed() as connection, self.ledger.changing(dict.fromkeys(undecided)):
+            query(connection, *(f"DROP TABLE IF EXISTS {name}" for name in undecided))
+        self.report.count("Faults", "reported as missing from a site's log")
+
+    def _check(self) -> None:
+        """Every site has exactly what the ledger allows, once it has the last commit of each."""
+        self._catch_up()
+        self.watch()
+        if self.logs.has_incomplete_log:
+            self.logs.has_incomplete_log = False
+            self._drop_undecided()
+            self._catch_up()
+        for site in self.nodes:
             with self.routed(site) as connection:
                 copy = read_tables(connection, self.dialect)
                 added = {key: (row,) for key, row in query(connection, "SELECT * FROM transfers")}

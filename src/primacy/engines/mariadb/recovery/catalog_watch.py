@@ -64,6 +64,7 @@ REST_FACTOR = 20.0
 SAVE_EVERY_S = 10.0
 """Bounds the part of the log that is read after a crash."""
 HEAD_CHARS = 4096
+INCOMPLETE_REMEDY = "Take a full backup. If this is a linked site, run `primacy link verify`."
 
 _TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
 _NOT_OWN = "WHERE LEFT(User, 8) <> 'primacy_'"
@@ -188,7 +189,7 @@ class CatalogWatch:
                     self.report_finding()
                     return
                 # A single node has no other copy to be replaced from, so it warns and carries on.
-                self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
+                self._notices.add_event("log-incomplete", finding, remedy=INCOMPLETE_REMEDY)
             # This start of the server now counts as examined.
             await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
 

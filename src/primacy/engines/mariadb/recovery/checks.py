@@ -28,7 +28,7 @@ from primacy.engines.damage import NodeDamage
 from primacy.engines.mariadb.binlog.files import has_crashed
 from primacy.engines.mariadb.binlog.transactions import Transaction, last_logged
 from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch
+from primacy.engines.mariadb.recovery.catalog_watch import INCOMPLETE_REMEDY, CatalogWatch
 from primacy.engines.mariadb.recovery.crash_record import Crash, CrashRecord
 from primacy.engines.mariadb.recovery.log_correction import dropped_by_recovery
 from primacy.engines.mariadb.recovery.one_phase import OnePhaseCommits
@@ -173,4 +173,4 @@ class CrashChecks:
             self._record.save(replace(self._crash(), finding=finding))
             self._damage.report(finding)
         else:  # A single node has no other copy to be replaced from.
-            self._notices.add_event("log-incomplete", finding, remedy="Take a full backup.")
+            self._notices.add_event("log-incomplete", finding, remedy=INCOMPLETE_REMEDY)
