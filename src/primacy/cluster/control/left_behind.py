@@ -131,7 +131,10 @@ def _how_to_save(snapshot: ClusterStatus, disputed: list[NodeId]) -> str:
 
 def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeId]) -> str:
     """Give the commands that keep the data of `side` and replace that of the `others`."""
-    steps = [f"`primacy reinit {node} --yes`" for node in others]
+    # A working replica cannot leave the sync set until another one can take its place.
+    working = {node for node, each in snapshot.nodes.items() if each.is_healthy_replica}
+    working |= {snapshot.primary.node} if snapshot.primary else set()
+    steps = [f"`primacy reinit {node} --yes`" for node in sorted(others, key=working.__contains__)]
     if snapshot.primary is None or snapshot.primary.node not in side:
         stopped = _stopped(snapshot, side)
         running = [node for node in side if node not in stopped]

@@ -147,6 +147,13 @@ def test_dispute_has_one_finding_that_covers_the_copies_of_its_origin() -> None:
     )
 
 
+def test_remedy_replaces_a_stopped_replica_before_the_one_that_acknowledges() -> None:
+    suspects = {A: mark(A, B, C, seen_on=A), B: mark(B, A, seen_on=A), C: mark(C, A, seen_on=A)}
+    nodes = {A: primary(), B: replica(B), C: replica(C, error="1032")}
+    (finding,) = unreplicated_findings(well(nodes=nodes, suspects=suspects))
+    assert "run `primacy reinit c --yes`, then `primacy reinit b --yes`" in finding.remedy
+
+
 def test_remedy_for_a_vote_begins_with_saving_the_rows_of_both_sides() -> None:
     suspects = {A: mark(A, B, seen_on=A, is_vote=True), B: mark(B, A, seen_on=A, is_vote=True)}
     (finding,) = unreplicated_findings(well(suspects=suspects))
