@@ -239,7 +239,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         heartbeat_age_s=round(engine.heartbeat_age_s, 3),
         lease_left_s=round(view.lease.left_s, 3) if view.lease else None,
         diverged_count=sum(each.count for each in undismissed),
-        diverged_path=undismissed[0].path if undismissed else "",
+        diverged_path=next((each.path for each in undismissed if each.path), ""),
         doing=activity.doing,
         doing_code=activity.code,
         server_start=engine.starts,

@@ -10,11 +10,15 @@ compares that on all nodes.
 The store also holds the lease, so the backlog is bounded as it is recorded. Dropping a table
 removes its keys, since no node has it afterwards. Many single definitions are merged into one key.
 
+A comparison can miss a difference once another node is primary, because that node's writes replace
+the rows that clients have seen. Rows that are still due at a change of primary are therefore
+reported in an entry of `primacy diverged`.
+
 A *definition* is the schema of one object. A `Range` is a table with optional bounds on its key.
 One definition is the range of `OBJECTS` from that object's key to itself.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from hashlib import sha256
 
 import msgspec
@@ -23,9 +27,18 @@ from msgspec.structs import replace
 from primacy.clock import Clock
 from primacy.coordination.api import TXN_PARTS_MAX, Delete, Op, Put, Store, Txn
 from primacy.coordination.pagination import read_all
+from primacy.coordination.records import read
 from primacy.engines.mariadb.binlog.statements import SchemaChange
 from primacy.model import NodeId
-from primacy.replication.records import decoded, encoded
+from primacy.replication.records import (
+    DIVERGED_PREFIX,
+    PRIMARY_KEY,
+    DivergedRecord,
+    PrimaryRecord,
+    decoded,
+    encoded,
+)
+from primacy.replication.suspicion import UNCOMPARED
 from primacy.telemetry import Event, Sink
 from primacy.verification.model import OBJECTS, Key, Range, TableName, key_of
 from primacy.verification.mysql.definitions import LOCAL_SCHEMAS
@@ -36,6 +49,8 @@ DEFINITIONS_MAX = 500
 """If more single definitions are due, all definitions are compared instead."""
 WAITING_MAX = 5000
 """The rows of further tables are left to the next comparison of all data."""
+REPORTED_MAX = 20
+"""The number of tables that a report of uncompared rows names."""
 REWRITE_BYTES_S = 256 << 20
 """A server converts a table's values no faster than this."""
 
@@ -65,6 +80,11 @@ class Due(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_one_definition(self) -> bool:
         return self.target.until is not None
 
+    @property
+    def is_of_altered_rows(self) -> bool:
+        """Whether each node has computed these rows. Those of a CREATE ... SELECT are logged."""
+        return self.target.table != OBJECTS and not self.cause.upper().startswith('"CREATE')
+
     def next_attempt(self, primary: NodeId, replicas: Collection[NodeId]) -> "Due | None":
         """Return the state from which to go on, or None if none of `replicas` needs comparing.
 
@@ -84,13 +104,48 @@ def due_key(target: Range) -> str:
 
 
 async def uncompared_tables(store: Store, origin: NodeId) -> list[str]:
-    """Return the tables whose rows a schema change on `origin` may have left different there."""
+    """Return the tables that were altered on `origin`, and not compared there with any node."""
     dues = (decoded(Due, each.value) for each in (await read_all(store, DUE_PREFIX)).items)
-    return sorted(
-        str(due.target.table)
-        for due in dues
-        if due.origin == origin and origin not in due.compared and due.target.table != OBJECTS
-    )
+    return _uncompared(dues, origin, origin)
+
+
+def _uncompared(dues: Iterable[Due], origin: NodeId, other: NodeId) -> list[str]:
+    """Return the tables that were altered on `origin`, and not compared between both nodes."""
+    altered = (each for each in dues if each.origin == origin and each.is_of_altered_rows)
+    return sorted({str(it.target.table) for it in altered if not {origin, other} <= it.compared})
+
+
+async def _report_uncompared(store: Store, dues: Collection[Due], now_s: float) -> None:
+    """Report the tables that a former primary has altered, if they may differ on the present one.
+
+    There is one entry for each former primary and epoch. Only a further table brings it back once
+    it has been dismissed.
+    """
+    if not (origins := {each.origin for each in dues if each.origin and each.is_of_altered_rows}):
+        return
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if primary is None:
+        return  # The next primary calls this when it takes over.
+    for origin in sorted(origins - {primary.node}):
+        ident = f"{origin}-rows-{primary.epoch}"
+        earlier, _ = await read(store, DIVERGED_PREFIX + ident, DivergedRecord)
+        known = earlier.tables if earlier else ()
+        found = _uncompared(dues, origin, primary.node)
+        tables = tuple(dict.fromkeys((*known, *found)))[:REPORTED_MAX]
+        if tables == known:
+            continue
+        names = ", ".join(tables) + (" and perhaps more" if len(tables) == REPORTED_MAX else "")
+        record = DivergedRecord(
+            ident=ident,
+            node=origin,
+            epoch=primary.epoch,
+            count=0,
+            tables=tables,
+            why_replaced=f"{UNCOMPARED} when {primary.node} became primary, so clients may have"
+            f" seen other values in {names}",
+            wall_s=now_s,
+        )
+        await store.txn(Txn(then=(Put(DIVERGED_PREFIX + ident, encoded(record)),)))
 
 
 async def record_changes(
@@ -102,16 +157,22 @@ async def record_changes(
     *,
     compares: bool,
 ) -> None:
-    """Note the time of the changes, and with `compares` what is due because of them."""
+    """Note the time of the changes, and with `compares` what is due because of them.
+
+    A new primary calls this even without changes, to report what its predecessor has left due.
+    """
     changes = [it for it in changes if it.named is None or it.named.schema not in LOCAL_SCHEMAS]
-    if not changes:
-        return
     now_s = clock.wall_s()
     stored = (await read_all(store, DUE_PREFIX)).items if compares else ()
     before = {each.key: decoded(Due, each.value) for each in stored}
     dues = dict(before)
     for change in changes if compares else ():
         _add(dues, change, node, now_s)
+    # `before` has what these changes overwrite, and `dues` what a former primary records late.
+    late = [each for each in dues.values() if each.origin == node]
+    await _report_uncompared(store, [*before.values(), *late], now_s)
+    if not changes:
+        return
     if given_up := _limit(dues):
         reason = f"{given_up} comparisons after schema changes were given up; run `primacy verify`"
         events(Event("comparison-failed", {"reason": reason}))

@@ -70,6 +70,17 @@ def fill_out_of_order(cluster):
         rows(first, "COMMIT")
 
 
+def number_differently(cluster):
+    """Return the primary and its rows, to which the replicas have given other numbers."""
+    origin = cluster.primary
+    fill_out_of_order(cluster)
+    return origin, as_root(cluster, ADD_KEY, "SELECT * FROM app.names")
+
+
+def await_comparison_of_the_survivors(cluster):
+    until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+
+
 def on_node(cluster, node, *statements):
     """Change one server behind the back of replication."""
     socket = str(cluster.config.state_dir(node) / "run" / "db.sock")
@@ -114,6 +125,10 @@ def kill_with_an_unreplicated_write(cluster, statement):
         cluster.processes.signal_part(each, "database", signal.SIGCONT)
 
 
+def uncompared(cluster):
+    return [it for it in status(cluster)["diverged"] if "became primary" in it["why_replaced"]]
+
+
 def dues(cluster):
     async def read():
         async with store_of(cluster.config) as store:
@@ -131,18 +146,18 @@ def saved_key(cluster):
 @pytest.mark.parametrize("server", ["mariadb", "mysql"])
 def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
     with mysql_cluster(server) as cluster:
-        origin = cluster.primary
-        fill_out_of_order(cluster)
-        seen = as_root(cluster, ADD_KEY, "SELECT * FROM app.names")
+        origin, seen = number_differently(cluster)
         kill_between_heartbeats(cluster, origin)
-        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+        await_comparison_of_the_survivors(cluster)
         assert "after a schema change is due" in command(cluster, "switchover").stdout
         cluster.start(origin)
-        until(lambda: "app.names" in str(status(cluster)["problems"]), "the rows are compared")
+        until(lambda: "app.names differ" in str(status(cluster)["problems"]), "it is compared")
         assert f"clients have seen the data of {origin}" in str(status(cluster)["problems"])
         cluster.switchover(origin)
         for node in cluster.replicas:
             succeed(cluster, "reinit", node, "--yes")
+        for entry in uncompared(cluster):
+            succeed(cluster, "diverged", "dismiss", entry["id"])
         until(lambda: not status(cluster)["problems"], "the status is healthy")
         cluster.switchover()
         assert as_root(cluster, "SELECT * FROM app.names") == seen
@@ -151,16 +166,29 @@ def test_what_is_due_outlasts_the_primary_and_the_remedy_keeps_its_rows(server):
 @pytest.mark.release
 def test_a_primary_that_is_cloned_before_the_comparison_keeps_its_data():
     with mysql_cluster("mysql") as cluster:
-        origin = cluster.primary
-        fill_out_of_order(cluster)
-        as_root(cluster, ADD_KEY)
+        origin, _ = number_differently(cluster)
         kill_with_an_unreplicated_write(cluster, "INSERT app.names (name) VALUES ('cid')")
-        until(lambda: (status(cluster)["migration"] or {}).get("obstacle"), "b and c are compared")
+        await_comparison_of_the_survivors(cluster)
         cluster.start(origin)
-        (entry,) = until(lambda: [it for it in status(cluster)["diverged"] if it["why_replaced"]])
+        (entry,) = until(lambda: [it for it in status(cluster)["diverged"] if "-data-" in it["id"]])
         assert entry["why_replaced"].endswith("may have had other rows in app.names")
         assert list(Path(entry["path"]).rglob("names.ibd"))
         assert "Save what you need" in command(cluster, "status").stdout
+
+
+@pytest.mark.release
+def test_a_difference_that_the_new_primary_overwrites_is_reported():
+    with mysql_cluster("mariadb") as cluster:
+        origin, _ = number_differently(cluster)
+        kill_between_heartbeats(cluster, origin)
+        await_comparison_of_the_survivors(cluster)
+        as_root(cluster, "UPDATE app.names SET name = UPPER(name)")
+        cluster.start(origin)
+        until(lambda: not status(cluster)["migration"]["is_due"], "the copies are compared")
+        (entry,) = uncompared(cluster)
+        assert (entry["node"], entry["tables"]) == (origin, ["app.names"])
+        assert "clients may have seen other values in app.names" in str(status(cluster)["problems"])
+        assert "not compared" in succeed(cluster, "diverged", "list")
 
 
 def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first():
@@ -178,7 +206,7 @@ def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first()
         assert "app.large" not in until(lambda: "".join(status(cluster)["problems"]))
         assert saved_key(cluster)
         cluster.switchover(force=True)
-        until(lambda: "app.large" in str(status(cluster)["problems"]), within_s=180)
+        until(lambda: "app.large differ" in str(status(cluster)["problems"]), within_s=180)
 
 
 @pytest.mark.parametrize("server", ["mariadb", "mysql"])

@@ -10,7 +10,13 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.coordination.records import read, read_prefix
 from primacy.engines.mariadb.binlog.statements import LoggedStatement
-from primacy.replication.records import encoded
+from primacy.replication.records import (
+    DIVERGED_PREFIX,
+    PRIMARY_KEY,
+    DivergedRecord,
+    PrimaryRecord,
+    encoded,
+)
 from primacy.sqlwire.lexer import syntax
 from primacy.verification import migrations
 from primacy.verification.migrations import REWRITE_BYTES_S, Due, record_changes, uncompared_tables
@@ -47,6 +53,20 @@ class Recorder(SystemClock):
         recorded = await read_prefix(self.store, DUE_PREFIX, Due)
         return {name(each.target): each for each in recorded.values()}
 
+    async def put(self, key, record):
+        await self.store.txn(Txn(then=(Put(key, encoded(record)),)))
+
+    async def elect(self, node, epoch):
+        await self.put(PRIMARY_KEY, PrimaryRecord(node=node, incarnation="i", epoch=epoch))
+
+    async def mark_compared(self, table, nodes):
+        due = replace((await self.dues())[f"rows of {table}"], compared=frozenset(nodes))
+        await self.put(migrations.due_key(due.target), due)
+
+    async def reports(self):
+        entries = (await read_prefix(self.store, DIVERGED_PREFIX, DivergedRecord)).values()
+        return {each.ident: each for each in entries if not each.dismissed_wall_s}
+
     async def migration(self):
         return (await read(self.store, MIGRATION_KEY, Migration))[0]
 
@@ -60,10 +80,36 @@ async def test_only_rows_that_were_changed_on_a_node_and_not_compared_count_agai
     await recorder.record(CONVERT.format("t"), COMPUTE.format("u"), "CREATE TABLE v (n int)")
     await recorder.record(CONVERT.format("w"), node="b")
     assert await uncompared_tables(recorder.store, "a") == ["d.t", "d.u"]
-    due = replace((await recorder.dues())["rows of t"], compared=frozenset("ab"))
-    await recorder.store.txn(Txn(then=(Put(migrations.due_key(due.target), encoded(due)),)))
+    await recorder.mark_compared("t", "ab")
     assert await uncompared_tables(recorder.store, "a") == ["d.u"]
     assert await uncompared_tables(recorder.store, "c") == []
+
+
+@pytest.mark.parametrize("first", [(), (CONVERT.format("t"),), ("DROP TABLE t",)])
+async def test_a_new_primary_reports_the_rows_that_it_has_not_been_compared_on(recorder, first):
+    await recorder.elect("a", 1)
+    await recorder.record(*map(COMPUTE.format, "tuv"), "CREATE TABLE w (n int)")
+    await recorder.mark_compared("u", "ab")
+    await recorder.mark_compared("v", "ac")
+    await recorder.record()
+    assert not await recorder.reports()
+    await recorder.elect("b", 2)
+    await recorder.record(*first, node="b")
+    assert [(it.ident, it.tables) for it in (await recorder.reports()).values()] == [
+        ("a-rows-2", ("d.t", "d.v"))
+    ]
+
+
+async def test_a_dismissed_report_returns_only_for_a_change_that_is_recorded_late(recorder):
+    await recorder.record(COMPUTE.format("t"))
+    await recorder.elect("b", 2)
+    await recorder.record(node="b")
+    entry = (await recorder.reports())["a-rows-2"]
+    await recorder.put(DIVERGED_PREFIX + entry.ident, replace(entry, dismissed_wall_s=1.0))
+    await recorder.record("CREATE TABLE other (n int)", node="b")
+    assert not await recorder.reports()
+    await recorder.record(COMPUTE.format("u"))
+    assert (await recorder.reports())["a-rows-2"].tables == ("d.t", "d.u")
 
 
 async def test_a_dropped_table_leaves_no_key_unless_it_is_created_again(recorder):

@@ -112,8 +112,8 @@ def _row(answer: DivergedAnswer) -> list[str]:
         answer.node,
         when(answer.saved_at_s),
         f"{qualifier}{answer.count}",
-        "all: replaced data" if answer.why_replaced else ", ".join(answer.tables) or "-",
-        answer.ended or "not rejoined yet",
+        ", ".join(answer.tables) or ("all: replaced data" if answer.why_replaced else "-"),
+        answer.ended or ("not compared" if answer.is_uncompared else "not rejoined yet"),
         "-" if answer.dismissed_at_s is None else when(answer.dismissed_at_s),
     ]
 

@@ -163,7 +163,12 @@ class DivergedAnswer(Answer, frozen=True, kw_only=True):
     dismissed_at_s: float | None
     why_replaced: str = ""
     """If not empty, the entry is about damaged or disputed files that were replaced. They are kept
-    in the directory `path` until the entry is dismissed."""
+    in the directory `path` until the entry is dismissed. But see `is_uncompared`."""
+
+    @property
+    def is_uncompared(self) -> bool:
+        """Whether it only says that `tables` were not compared before the primary changed."""
+        return bool(self.why_replaced) and not self.ended
 
 
 class DivergedListAnswer(Answer, frozen=True, kw_only=True):

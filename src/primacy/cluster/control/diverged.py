@@ -146,6 +146,8 @@ def diverged_answer(record: DivergedRecord) -> DivergedAnswer:
 
 def diverged_line(answer: DivergedAnswer) -> str:
     """Summarise an entry in one line for `status`."""
+    if answer.is_uncompared:
+        return f"{answer.node}: {answer.why_replaced}"
     if answer.why_replaced:
         kept = f"; the old files are in {answer.path}" if answer.path else ""
         return f"{answer.node}: repaired from the other nodes ({answer.why_replaced}){kept}"

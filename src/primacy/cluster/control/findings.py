@@ -34,6 +34,7 @@ from primacy.cluster.retention import BEFORE_HORIZON
 from primacy.cluster.view import StoreView
 from primacy.codes import FindingCode
 from primacy.model import Epoch, Finding, NodeId, Role, Severity
+from primacy.replication.records import DivergedRecord
 from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR, UNCOMPARED
 
 WRONG_CLOCK_S = 60.0
@@ -203,6 +204,31 @@ def _of_policy(snapshot: ClusterStatus) -> Iterator[Finding]:
         yield _problem(FindingCode.DEGRADED, "durability", "warning", message, remedy)
 
 
+def _of_diverged(record: DivergedRecord) -> Finding:
+    """Report saved transactions, rows that were not compared, or replaced data."""
+    answer = diverged_answer(record)
+    dismiss = f"run `primacy diverged dismiss {record.ident}`"
+    if not record.why_replaced:
+        code, remedy = FindingCode.DIVERGED_SAVED, f"Reapply what you need, then {dismiss}."
+    elif answer.is_uncompared:
+        code = FindingCode.UNREPLICATED_CHANGE
+        remedy = (
+            "If the change numbered rows or computed values, check what applications have stored"
+            f" about those rows. Then {dismiss}."
+        )
+    else:
+        # These reasons do not point to a faulty disk.
+        harmless = (BY_OPERATOR, CRASHED, SUSPECTED_DONOR, BEFORE_HORIZON.text)
+        is_sound = any(each in record.why_replaced for each in harmless)
+        is_sound |= record.why_replaced.startswith(UNCOMPARED)
+        first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
+        code = FindingCode.REPLACED_DATA_KEPT
+        deletes = ", which deletes the kept files" if record.path else ""
+        remedy = f"{first}. Then {dismiss}{deletes}."
+    check = "database" if record.why_replaced else "errant-transactions"
+    return _problem(code, check, "warning", diverged_line(answer), remedy, record.node)
+
+
 def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
     """Report writes that may be lost or are at risk, and routers that cannot reach the primary."""
     last = snapshot.last  # The history record of the newest epoch.
@@ -225,22 +251,7 @@ def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
     for message in snapshot.router_problems:
         remedy = "Check the network and the firewall between the two hosts."
         yield _problem(FindingCode.ROUTER_UNREACHABLE, "availability", "warning", message, remedy)
-    for record in snapshot.diverged:
-        remedy = f"Reapply what you need, then run `primacy diverged dismiss {record.ident}`."
-        line = diverged_line(diverged_answer(record))
-        if record.why_replaced:
-            # The entry is about replaced data. These reasons do not point to a faulty disk.
-            harmless = (BY_OPERATOR, CRASHED, SUSPECTED_DONOR, BEFORE_HORIZON.text)
-            is_sound = any(each in record.why_replaced for each in harmless)
-            is_sound |= record.why_replaced.startswith(UNCOMPARED)
-            first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
-            remedy = (
-                f"{first}. Then run `primacy diverged dismiss"
-                f" {record.ident}`{', which deletes the kept files' if record.path else ''}."
-            )
-        code = FindingCode.REPLACED_DATA_KEPT if record.why_replaced else FindingCode.DIVERGED_SAVED
-        check = "database" if record.why_replaced else "errant-transactions"
-        yield _problem(code, check, "warning", line, remedy, record.node)
+    yield from map(_of_diverged, snapshot.diverged)
     for node in snapshot.nodes.values():
         if node.unexpected_clients:
             yield _problem(

@@ -200,7 +200,9 @@ def _node_answer(snapshot: ClusterStatus, node: NodeId) -> NodeAnswer:
         received=str(status.received),
         applied=str(status.applied),
         diverged_count=sum(each.count for each in snapshot.diverged if each.node == node),
-        diverged_path=next((each.path for each in snapshot.diverged if each.node == node), ""),
+        diverged_path=next(
+            (it.path for it in snapshot.diverged if it.node == node and it.path), ""
+        ),
         reported_at_s=status.wall_s,
     )
     if not is_reporting(snapshot, node):

@@ -273,6 +273,7 @@ async def watch_schema_changes(
     saved = await asyncio.to_thread(_read_cursor, path)
     scanner = LogScanner(settings.layout.data, settings.dialect.engine, saved)
     save_at_s, failure, failed = clock.now_s(), "", FailedChanges(settings)
+    was_primary = scanner.cursor.is_primary
     while True:
         try:
             if not scanner.unrecorded:  # While the store is away, the rest waits in the log.
@@ -281,10 +282,12 @@ async def watch_schema_changes(
                 # A schema change that fails is not logged, but may have had an effect.
                 if await failed.have_grown(clock.now_s(), logged, is_primary=is_primary):
                     scanner.unrecorded.insert(0, _FAILURE)
-            if scanner.unrecorded:
+            # At a takeover, `record` reports what the former primary has left uncompared.
+            if scanner.unrecorded or (scanner.cursor.is_primary and not was_primary):
                 await record(scanner.unrecorded)
                 scanner.unrecorded.clear()
                 save_at_s = clock.now_s()
+            was_primary = scanner.cursor.is_primary
             for table in sorted(scanner.unreported):
                 if await _may_have_rows(settings, table):
                     await report(f"a column with a non-deterministic default was added to {table}")
