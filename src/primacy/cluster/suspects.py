@@ -32,9 +32,13 @@ from primacy.errors import Conflict
 from primacy.model import Member, NodeId, Revision
 from primacy.replication.records import (
     BRANCHES_PREFIX,
+    DIVERGED_PREFIX,
     NODES_PREFIX,
+    PRIMARY_KEY,
     BranchRecord,
+    DivergedRecord,
     NodeStatus,
+    PrimaryRecord,
     decoded,
     encoded,
     node_key,
@@ -289,11 +293,35 @@ async def record_agreement(
                 continue
             if suspect and not suspect.is_wrong and nodes.issuperset(suspect.others):
                 changes.append(Delete(node_key(SUSPECTS_PREFIX, each.node)))
+                changes += await _report_overwritten(store, suspect, marks)
         if not changes:
             return
         if (await store.txn(Txn(marks.compares(present), tuple(changes)))).is_success:
             return
     raise _contended()
+
+
+async def _report_overwritten(store: Store, ended: SuspectRecord, marks: _Marks) -> list[Put]:
+    """Return an entry for `primacy diverged` if a dispute has ended under the other side's primary.
+
+    The copies may then be equal only because its writes have replaced what clients had seen.
+    """
+    side = origins(ended.seen_on, marks.suspects)
+    if ended.is_vote or side[:1] != [ended.node]:
+        return []
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if primary is None or primary.node in side:
+        return []
+    record = DivergedRecord(
+        ident=f"{ended.node}-dispute-{primary.epoch}",
+        node=ended.node,
+        epoch=primary.epoch,
+        count=0,
+        why_replaced=f"its data was disputed when {primary.node} became primary ({ended.detail});"
+        " the copies are equal now, but clients may have seen other values",
+        wall_s=ended.wall_s,
+    )
+    return [Put(DIVERGED_PREFIX + record.ident, encoded(record))]
 
 
 def _mark(  # noqa: PLR0913 - the fields of the record.

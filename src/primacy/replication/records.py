@@ -429,7 +429,7 @@ class DivergedRecord(msgspec.Struct, frozen=True, kw_only=True):
     why_replaced: str = ""
     """If not empty, the entry describes damaged or disputed files that were replaced, and `path` is
     the directory in which they are kept. Without `ended`, nothing was replaced, and it describes
-    `tables` that were not compared before the primary changed."""
+    values that clients may have seen before the primary changed."""
     wall_s: float = 0.0
     dismissed_wall_s: float = 0.0
     """When an operator dismissed the record, or 0."""

@@ -188,7 +188,7 @@ def test_a_difference_that_the_new_primary_overwrites_is_reported():
         (entry,) = uncompared(cluster)
         assert (entry["node"], entry["tables"]) == (origin, ["app.names"])
         assert "clients may have seen other values in app.names" in str(status(cluster)["problems"])
-        assert "not compared" in succeed(cluster, "diverged", "list")
+        assert "may have differed" in succeed(cluster, "diverged", "list")
 
 
 def test_a_large_table_is_compared_at_the_limited_rate_and_small_ones_go_first():

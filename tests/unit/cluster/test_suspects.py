@@ -7,11 +7,16 @@ from primacy.cluster import features, suspects
 from primacy.cluster.transactions import status_txn
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
+from primacy.coordination.records import read_prefix
 from primacy.model import Member
 from primacy.replication.records import (
     BRANCHES_PREFIX,
+    DIVERGED_PREFIX,
+    PRIMARY_KEY,
     BranchRecord,
+    DivergedRecord,
     NodeStatus,
+    PrimaryRecord,
     encoded,
     epoch_key,
 )
@@ -124,6 +129,18 @@ async def test_only_a_later_comparison_of_all_copies_settles_an_unreplicated_cha
     assert len(await causes(store)) == 3
     await suspects.record_agreement(store, [A, B, C], started_at_s=SystemClock().wall_s())
     assert await causes(store) == {}
+
+
+@pytest.mark.parametrize(("primary", "reported"), [(A, []), (B, ["a-dispute-2"])])
+async def test_a_dispute_that_ends_under_the_other_sides_primary_leaves_a_report(primary, reported):
+    store = await with_unreplicated_change()
+    record = PrimaryRecord(node=primary.node, incarnation=primary.incarnation, epoch=2)
+    await store.txn(Txn(then=(Put(PRIMARY_KEY, encoded(record)),)))
+    await suspects.record_agreement(store, [A, B, C])
+    assert await causes(store) == {}
+    entries = (await read_prefix(store, DIVERGED_PREFIX, DivergedRecord)).values()
+    assert [each.ident for each in entries] == reported
+    assert all("t was written" in each.why_replaced for each in entries)
 
 
 async def with_primaries(nodes, equal_epoch=0):

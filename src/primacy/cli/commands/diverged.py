@@ -107,13 +107,14 @@ def dismiss_command(
 
 def _row(answer: DivergedAnswer) -> list[str]:
     qualifier = "" if answer.is_certain else "at least "
+    is_replaced = answer.why_replaced and not answer.is_uncompared
     return [
         answer.id,
         answer.node,
         when(answer.saved_at_s),
         f"{qualifier}{answer.count}",
-        ", ".join(answer.tables) or ("all: replaced data" if answer.why_replaced else "-"),
-        answer.ended or ("not compared" if answer.is_uncompared else "not rejoined yet"),
+        "all: replaced data" if is_replaced else ", ".join(answer.tables) or "-",
+        answer.ended or ("may have differed" if answer.is_uncompared else "not rejoined yet"),
         "-" if answer.dismissed_at_s is None else when(answer.dismissed_at_s),
     ]
 

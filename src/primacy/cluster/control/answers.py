@@ -167,7 +167,7 @@ class DivergedAnswer(Answer, frozen=True, kw_only=True):
 
     @property
     def is_uncompared(self) -> bool:
-        """Whether it only says that `tables` were not compared before the primary changed."""
+        """Whether it only says that clients may have seen other values on a former primary."""
         return bool(self.why_replaced) and not self.ended
 
 

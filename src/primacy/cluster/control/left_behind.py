@@ -137,6 +137,8 @@ def _how_to_keep(snapshot: ClusterStatus, side: list[NodeId], others: list[NodeI
     steps = [f"`primacy reinit {node} --yes`" for node in sorted(others, key=working.__contains__)]
     if snapshot.primary is None or snapshot.primary.node not in side:
         stopped = _stopped(snapshot, side)
+        # A disputed node that has diverged keeps its data, and so does not follow the primary.
+        stopped += [node for node, each in snapshot.nodes.items() if each.is_diverged]
         running = [node for node in side if node not in stopped]
         if not running:
             return f"{side[0]} has stopped and cannot take over, so copy any rows that you need"

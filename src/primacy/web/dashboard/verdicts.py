@@ -90,7 +90,7 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
         advice = "See `primacy history` and `primacy diverged list`."
         return Verdict("warn", "Check the last failover", reason, advice)
     if any(each.is_uncompared for each in status.diverged):
-        reason = "The primary changed before the result of a schema change had been compared."
+        reason = "Clients may have seen other values on a former primary."
         return Verdict("warn", "Review needed", reason, "Run `primacy diverged list`.")
     # These are the saved remains of replaced data. `why_replaced` is set if it was damaged.
     if status.diverged:

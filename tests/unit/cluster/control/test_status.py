@@ -154,6 +154,13 @@ def test_remedy_replaces_a_stopped_replica_before_the_one_that_acknowledges() ->
     assert "run `primacy reinit c --yes`, then `primacy reinit b --yes`" in finding.remedy
 
 
+def test_remedy_does_not_hand_over_to_a_node_that_has_diverged() -> None:
+    suspects = {A: mark(A, B, seen_on=B), B: mark(B, A, seen_on=B)}
+    nodes = {A: primary(), B: replica(B, is_diverged=True)}
+    (finding,) = unreplicated_findings(well(nodes=nodes, suspects=suspects))
+    assert finding.remedy.startswith("b has stopped and cannot take over, so copy any rows")
+
+
 def test_remedy_for_a_vote_begins_with_saving_the_rows_of_both_sides() -> None:
     suspects = {A: mark(A, B, seen_on=A, is_vote=True), B: mark(B, A, seen_on=A, is_vote=True)}
     (finding,) = unreplicated_findings(well(suspects=suspects))
