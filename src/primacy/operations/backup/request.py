@@ -23,9 +23,9 @@ async def create_backup(
             await store.txn(Txn(then=(Delete(CREATED_KEY),)))
         # Only one backup job can be active, and one that began earlier may lack recent writes.
         earlier = await active_job(jobs)
-        if earlier is not None and (await _wait_for_end(jobs, earlier, report)).state == "failed":
+        if earlier is not None and (await wait_for_end(jobs, earlier, report)).state == "failed":
             await jobs.cancel(earlier.id, ())
-        job = await _wait_for_end(jobs, await request_backup(jobs, is_full=is_full), report)
+        job = await wait_for_end(jobs, await request_backup(jobs, is_full=is_full), report)
     if job.state == "cancelled":
         raise Unavailable("the backup was cancelled", hint="See `primacy jobs`.")
     if job.state == "failed":
@@ -34,17 +34,25 @@ async def create_backup(
     return job
 
 
-async def _wait_for_end(jobs: Jobs, job: Job, report: Report) -> Job:
+async def wait_for_end(jobs: Jobs, job: Job, report: Report) -> Job:
+    """Follow the job, also through an outage of the store, while some node is seen to run it."""
     running_s = jobs.clock.now_s()
     while job.state == "running":
-        if not await jobs.is_interrupted(job):
+        report(job.progress or "waiting for a node to start the backup")
+        await jobs.clock.sleep(POLL_S)
+        is_overdue = jobs.clock.now_s() - running_s > START_WITHIN_S
+        try:
+            job = await jobs.get(job.id)
+            is_interrupted = await jobs.is_interrupted(job)
+        except Unavailable:
+            if is_overdue:
+                raise
+            continue
+        if not is_interrupted:
             running_s = jobs.clock.now_s()
-        elif jobs.clock.now_s() - running_s > START_WITHIN_S:
+        elif is_overdue:
             raise Unavailable(
                 "no node has started the backup",
                 hint="See `primacy status`. Agents read [backup] when they start.",
             )
-        report(job.progress or "waiting for a node to start the backup")
-        await jobs.clock.sleep(POLL_S)
-        job = await jobs.get(job.id)
     return job

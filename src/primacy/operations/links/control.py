@@ -274,7 +274,9 @@ class SiteControl:
         """
         deadline_s = self._clock.now_s() + within_s
         while self.site is not None:
-            report, _ = await read(self.store, REPORT_KEY, Report)
+            report = None
+            with suppress(Unavailable):  # The store may be electing a leader.
+                report, _ = await read(self.store, REPORT_KEY, Report)
             if report is not None and report.revision >= self._revision:
                 reported_states = {each.state for each in report.links}
                 if (
