@@ -10,13 +10,13 @@ from primacy.engines.mariadb.binlog.transactions import last_logged
 async def crash_while_waiting(node, statement, behind=None, *, is_ready=lambda: True):
     """The statement `behind` is logged after the first, and then waits for its turn."""
     running = [asyncio.create_task(in_one_session(node, *statement.split("; ")))]
-    waiting = await node.until(lambda seen: seen.sending.waiting_commits > 0)
+    await node.until(lambda seen: seen.sending.waiting_commits > 0)
     if behind is not None:
-        running.append(asyncio.create_task(in_one_session(node, *behind.split("; "))))
+        # An observation reads the position first, so its position can be from before the commit.
         data = node.settings.layout.data
-        while (
-            await asyncio.to_thread(last_logged, data)
-        ).gtid.sequence == waiting.applied.sequence:
+        waiting = last_logged(data).gtid
+        running.append(asyncio.create_task(in_one_session(node, *behind.split("; "))))
+        while (await asyncio.to_thread(last_logged, data)).gtid == waiting:
             assert not running[-1].done(), running[-1].result()
     while not is_ready():
         assert not any(each.done() for each in running)

@@ -1,5 +1,6 @@
 """The exceptions that the guarantees list for PostgreSQL behave as they are described."""
 
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -77,7 +78,12 @@ def test_a_superuser_can_confirm_a_commit_that_no_replica_has(cluster):
     with ThreadPoolExecutor() as pool, commits_blocked(cluster):
         commit = pool.submit(query, direct, "INSERT INTO own_keys VALUES (1)")
         eventually(lambda: admin(cluster, primary, WAITING))
-        admin(cluster, primary, "ALTER SYSTEM SET synchronous_standby_names = ''")
-        admin(cluster, primary, "SELECT pg_reload_conf()")
-        commit.result(WITHIN_S)
+        # The agent undoes the setting within a second, which can be before the reload.
+        cluster.processes.signal_part(primary, "agent", signal.SIGSTOP)
+        try:
+            admin(cluster, primary, "ALTER SYSTEM SET synchronous_standby_names = ''")
+            admin(cluster, primary, "SELECT pg_reload_conf()")
+            commit.result(WITHIN_S)
+        finally:
+            cluster.processes.signal_part(primary, "agent", signal.SIGCONT)
         assert on_replicas(cluster, "SELECT count(*) FROM own_keys") == {0}
