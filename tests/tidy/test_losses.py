@@ -12,18 +12,22 @@ PAGES = [page for page in DOCUMENTS if f"# {LOSSES}\n" in page.read_text()]
 VERIFICATION = ROOT / "docs/contributors/verification.md"
 GUARANTEES = ROOT / "docs/manual/guarantees.md"
 GUARANTEES_WORDS_MAX = 1000
+REASONS = ["You asked for it", "The same on a single server", "Unavoidable", "Not yet prevented"]
 FUNCTION = re.compile(r"^(?:async )?def (\w+)\(", re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\([^)]*\)")
 
 
-def rows_under(heading: str, text: str) -> Iterator[list[str]]:
-    """Yield the cells of a section's table rows, without links, headers and titles of groups."""
+def lines_under(heading: str, text: str) -> Iterator[list[str]]:
+    """Yield the cells of a section's table rows, without links and headers."""
     section = text.partition(f"# {heading}\n")[2].partition("\n## ")[0]
     for body in re.findall(r"^\| Cause \|.*\n.*\n((?:\|.*\n)+)", section, re.MULTILINE):
         for line in LINK.sub(r"\1", body).splitlines():
-            cells = [cell.strip() for cell in line.split("|")[1:-1]]
-            if any(cells[1:]):
-                yield cells
+            yield [cell.strip() for cell in line.split("|")[1:-1]]
+
+
+def rows_under(heading: str, text: str) -> list[list[str]]:
+    """Return those rows without the titles of groups, which have only their first cell."""
+    return [cells for cells in lines_under(heading, text) if any(cells[1:])]
 
 
 def names_by_cause() -> dict[str, list[str]]:
@@ -37,6 +41,14 @@ def test_verification_has_exactly_the_causes_of_the_manual() -> None:
     assert causes == names_by_cause().keys()
 
 
+def test_every_cause_stands_under_the_reason_why_it_remains() -> None:
+    for page in PAGES:
+        lines = list(lines_under(LOSSES, page.read_text()))
+        titles = [cells[0].strip("*") for cells in lines if not any(cells[1:])]
+        assert not any(lines[0][1:]), page
+        assert titles == [reason for reason in REASONS if reason in titles], page
+
+
 def test_every_cause_names_tests_that_exist() -> None:
     sources = (path.read_text() for path in (ROOT / "tests").rglob("*.py"))
     defined = {name for source in sources for name in FUNCTION.findall(source)}
@@ -48,7 +60,7 @@ def test_every_cause_names_tests_that_exist() -> None:
 def test_guarantees_link_to_every_other_table_of_losses() -> None:
     for page in set(PAGES) - {GUARANTEES}:
         assert f"/{page.name}#when-a-write-can-be-lost)" in GUARANTEES.read_text()
-        assert list(rows_under(LOSSES, page.read_text())), page
+        assert rows_under(LOSSES, page.read_text()), page
 
 
 def test_guarantees_stay_short() -> None:
