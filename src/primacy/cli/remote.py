@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from typing import TypeVar
-from urllib.error import HTTPError, URLError
+from urllib.error import URLError
 
 import msgspec
 
@@ -66,19 +66,19 @@ class ApiClient:
 
     def _answer(self, request: urllib.request.Request, kind: type[T], within_s: float) -> T:
         is_change = request.data is not None
+        # The usual opener would also give the token to a web proxy and to a redirect's target.
+        opener = urllib.request.OpenerDirector()
+        opener.add_handler(urllib.request.HTTPHandler())
+        if request.type == "https":
+            opener.add_handler(urllib.request.HTTPSHandler(context=self.context))
         try:
-            with urllib.request.urlopen(
-                request, timeout=within_s, context=self.context
-            ) as response:
+            with opener.open(request, timeout=within_s) as response:
                 raw: bytes = response.read(ANSWER_BYTES_MAX)
                 status = response.status
-        except HTTPError as error:
-            with error:
-                raw = error.read(ANSWER_BYTES_MAX)
-                raise _refusal(error.code, raw, self.url, is_change=is_change) from None
         except (URLError, OSError, http.client.HTTPException) as error:
             raise _transport_error(self.url, error, is_change=is_change) from None
-        if status == HTTPStatus.ACCEPTED:  # The agent does not know the outcome.
+        # With `ACCEPTED`, the agent does not know the outcome.
+        if status == HTTPStatus.ACCEPTED or status not in range(200, 300):
             raise _refusal(status, raw, self.url, is_change=is_change)
         try:
             return msgspec.json.decode(raw, type=kind)
@@ -103,6 +103,8 @@ def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyEr
         problem = msgspec.json.decode(raw, type=Problem)
     except (msgspec.DecodeError, msgspec.ValidationError):
         problem = Problem(error=f"{url} answered {status}", hint="Check the --api URL.")
+        if status in range(300, 400):
+            return Rejected(f"{problem.error}, and redirects are not followed", hint=problem.hint)
         if is_change and status not in range(400, 500):
             return OutcomeUnknown(problem.error, hint="See `primacy history`.")
     if status == HTTPStatus.ACCEPTED:

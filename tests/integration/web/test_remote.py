@@ -131,7 +131,7 @@ def test_unreachable_api_means_request_was_not_sent() -> None:
 
 
 @contextmanager
-def stranger(status: int, body: bytes) -> Iterator[str]:
+def stranger(status: int, body: bytes, location: str = "") -> Iterator[str]:
     """Run a foreign HTTP server with a fixed response. An empty body closes the connection."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -145,6 +145,7 @@ def stranger(status: int, body: bytes) -> Iterator[str]:
         def _answer(self) -> None:
             if body:
                 self.send_response(status)
+                self.send_header("Location", location)
                 self.end_headers()
                 self.wfile.write(body)
             self.close_connection = True
@@ -182,6 +183,16 @@ def test_foreign_response_maps_to_error_class(
 ) -> None:
     with stranger(status, body) as url, pytest.raises(kind, match=says):
         asyncio.run(HttpAccess(ApiClient(url)).call(operations.RESUME, bodies.ResumeBody()))
+
+
+def test_token_reaches_neither_a_web_proxy_nor_the_target_of_a_redirect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with stranger(409, PROBLEM) as other, stranger(302, b"<html>", other) as url:
+        monkeypatch.setenv("http_proxy", other)
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(Rejected, match="answered 302, and redirects are not followed"):
+            ApiClient(url, TOKEN).get("/status", {}, dict)
 
 
 WRONG_LINES: dict[str, tuple[list[str], str]] = {
