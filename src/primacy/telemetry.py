@@ -56,10 +56,11 @@ def _shown(value: Value) -> str:
             return str(value).lower()
         case float():
             return f"{value:.3f}"
-        case str() if not value.isprintable():  # A line break would look like another event.
-            escaped = (each if each.isprintable() else repr(each)[1:-1] for each in value)
-            return f'"{"".join(escaped)}"'
-        case str() if " " in value or not value:
-            return f'"{value}"'
+        case str() if " " in value or '"' in value or not value.isprintable() or not value:
+            # A line break would look like another event, and a quote like another field.
+            text = value.replace("\\", "\\\\").replace('"', '\\"')
+            if not text.isprintable():
+                text = "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+            return f'"{text}"'
         case _:
             return str(value)

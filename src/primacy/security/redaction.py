@@ -17,6 +17,7 @@ _WORDS = "passw(?:or)?d|passphrase|secret|token|api_?key|private_?key"
 _NAMES = rf"[\w.-]*(?:{_WORDS})[\w.-]*"
 # A string in double or in single quotes, with escaped or doubled quotes inside.
 _DOUBLE, _SINGLE = r'"(?:[^"\\\n]|\\.|"")*"', r"'(?:[^'\\\n]|\\.|'')*'"
+_QUOTED = re.compile(r'(?<==)"((?:[^"\\\n]|\\.)*)"')
 _VALUE = rf"""(?:{_DOUBLE}|{_SINGLE}|[^\s,;}}\]]+)"""
 # password = VALUE, or "api_key": VALUE
 _KEYED = re.compile(rf"(?i)(\b{_NAMES}[\"']?\s*[=:]\s*)(?!\s*$){_VALUE}")
@@ -56,6 +57,16 @@ class Redactor:
 
     def text(self, given: str) -> str:
         """Return the text without known secrets, and without values that look like secrets."""
+        return self._plain(_QUOTED.sub(self._unescaped, given) if "\\" in given else given)
+
+    def _unescaped(self, quoted: re.Match[str]) -> str:
+        """Clean a log's quoted value, in which escaped quotes would hide a secret's usual form."""
+        value = re.sub(r'\\(["\\])', r"\1", quoted[1])
+        if (cleaned := self._plain(value)) == value:
+            return quoted[0]
+        return '"' + re.sub(r'(["\\])', r"\\\1", cleaned) + '"'
+
+    def _plain(self, given: str) -> str:
         cleaned = self._known_secrets.sub(REMOVED, given) if self._known_secrets else given
         cleaned = _KEYED.sub(_without_value, cleaned)
         cleaned = _ARGUMENT.sub(lambda match: f'{match[1]}"{REMOVED}"', cleaned)

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from primacy.node import event_log
+from primacy.security.redaction import Redactor
 from primacy.telemetry import Event
 
 
@@ -31,3 +32,17 @@ def test_each_reason_for_holding_or_refusing_is_logged_once_in_ten_seconds(monke
     held = [Event("router-held", {"intent": each, "reason": "no primary"}) for each in ("rw", "ro")]
     refused = Event("router-refused", {"reason": "no primary within 10.0 s"})
     assert len(logged(monkeypatch, [*held, refused] * 500, 0.01)) == 2 * 3
+
+
+def test_a_value_cannot_pose_as_another_field():
+    assert str(Event("e", {"why": 'x" user="root'})) == r'e why="x\" user=\"root"'
+    assert str(Event("e", {"why": '"x', "path": "a\\b"})) == r'e why="\"x" path=a\b'
+    assert str(Event("e", {"why": "ends in \\", "next": "\n"})) == r'e why="ends in \\" next="\n"'
+
+
+def test_escaped_quotes_do_not_hide_a_secret_from_redaction():
+    for text in ('{"password": "hunter two"}', 'IDENTIFIED BY "hunter two"', 'is hunter"two\\'):
+        line = Redactor(['hunter"two\\']).text(str(Event("e", {"why": text, "node": "a"})))
+        assert "hunter" not in line
+        assert "two" not in line
+        assert line.endswith('" node=a')
