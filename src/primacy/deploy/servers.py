@@ -220,9 +220,6 @@ class Postgresql(Server):
                     "ALTER ROLE {} PASSWORD {}" if has_role else "CREATE ROLE {} LOGIN PASSWORD {}"
                 )
                 admin.execute(statement.format(Identifier(name), hashed))
-            if not has_role:
-                grant = SQL("GRANT SET ON PARAMETER session_replication_role TO {}")
-                admin.execute(grant.format(Identifier(name)))
             if admin.execute("SELECT FROM pg_database WHERE datname = %s", [name]).rowcount:
                 return not has_role
             admin.execute(SQL("CREATE DATABASE {0} OWNER {0}").format(Identifier(name)))

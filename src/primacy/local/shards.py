@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from primacy.coordination.api import Store
 from primacy.errors import NotFound, Rejected
 from primacy.local import gateway
-from primacy.local.cluster import run_blocking
-from primacy.local.engines import share_password
+from primacy.local.cluster import Cluster, run_blocking
+from primacy.local.engines import share_password, user
 from primacy.local.group import Group, local_group
 from primacy.local.options import ClusterOptions
 from primacy.node.store.access import store_of
@@ -78,6 +78,8 @@ def join(group: Group, new: list[str]) -> None:
                 shard = replace(shard, is_single_node=len(member.nodes) == 1)
                 if name not in group.record.restored and not await _is_shard(store, name):
                     await asyncio.to_thread(_copy_roles, group, name)
+                if name not in group.record.joined:
+                    await asyncio.to_thread(_allow_moves, member)
                 is_restored = name in group.record.restored and await is_waiting(store)
                 register = attach_shard if is_restored else add_shard
                 await register(store, url, shard, group.progress)
@@ -90,6 +92,19 @@ async def _is_shard(store: Store, name: str) -> bool:
         return name in (await read_map(store)).shards
     except NotFound:
         return False
+
+
+def _allow_moves(member: Cluster) -> None:
+    """Let a PostgreSQL shard's user suspend triggers and foreign keys, which moving rows needs."""
+    if member.config.cluster.engine != gateway.ENGINE:
+        return
+    from psycopg.sql import SQL, Identifier
+
+    from primacy.local.engines.postgresql import superuser
+
+    grant = SQL("GRANT SET ON PARAMETER session_replication_role TO {}")
+    with superuser(member.config, member.primary, options="-c synchronous_commit=on") as admin:
+        admin.execute(grant.format(Identifier(user(member.config))))
 
 
 def _copy_roles(group: Group, name: str) -> None:

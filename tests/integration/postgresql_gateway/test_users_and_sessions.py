@@ -57,6 +57,7 @@ def add_and_fill(site, cluster):
     database = Database(site.group, "postgresql")
     with superuser(cluster.config, cluster.primary, "app") as admin:
         admin.execute(f"ALTER ROLE app PASSWORD '{password}'")
+        admin.execute("GRANT SET ON PARAMETER session_replication_role TO app")
         admin.execute(statements_to_run(database.run(f"shard add s3 {url} --single-node", 2)))
     database.run(f"shard add s3 {url} --single-node")
     database.run("shard move s2 --to s3")

@@ -13,7 +13,7 @@ Start at `engine`. By subject, the modules are:
 - Standbys: standby, upstream, timelines, wal.
 - Replication slots: slots, user_slots, failover_slots.
 - Rejoining: diverged, wal_tail.
-- Repairs of a running server: maintenance, repairs.
+- Repairs of a running server: maintenance, repairs, old_grant.
 - Unlogged tables: unlogged, unlogged_queries, unlogged_survey.
 - Reading users' tables with their owners' rights: readers.
 - Copies: provisioning, first_user, seed, outbound, in_place, backup/.

@@ -82,6 +82,9 @@ END IF; END $$
 Single-user mode assigns OIDs from the system's range, which a later version may use itself.
 """
 
+MARK_NO_OLD_GRANT = f"COMMENT ON ROLE {AGENT_ROLE} IS 'Used by primacy. Keep this comment.'"
+"""Records that `old_grant.py` has nothing to do, in a place that backups and upgrades keep."""
+
 SECURE_SUBSCRIPTIONS = (
     "WITH changed AS (UPDATE pg_subscription SET subsynccommit = 'on'"
     " WHERE lower(subsynccommit) NOT IN ('on', 'remote_apply') RETURNING subname)"
@@ -126,7 +129,12 @@ def creations(settings: PostgresSettings) -> list[str]:
     """Return the statements that create missing roles. Each fails if its role exists."""
     # Existing data may lack the superuser. Without a password, it can use only the Unix socket.
     superuser = f'CREATE ROLE "{settings.superuser}" LOGIN SUPERUSER'
-    return [superuser, *(f"CREATE ROLE {name}" for name in verifiers(settings))]
+    return [superuser, *map(creation, verifiers(settings))]
+
+
+def creation(name: str) -> str:
+    """Return the SQL that creates one of primacy's roles, in a single transaction."""
+    return f"CREATE ROLE {name}" + (f"; {MARK_NO_OLD_GRANT}" if name == AGENT_ROLE else "")
 
 
 def alterations(settings: PostgresSettings) -> list[str]:

@@ -29,8 +29,7 @@ def creations(user: FirstUser) -> list[str]:
     name = f'"{user.name}"'
     return [
         _SKIP_SYSTEM_OIDS,
-        f"CREATE ROLE {name} LOGIN PASSWORD '{user.verifier}';"
-        f" GRANT SET ON PARAMETER session_replication_role TO {name}",  # For moves between shards.
+        f"CREATE ROLE {name} LOGIN PASSWORD '{user.verifier}'",
         f"CREATE DATABASE {name} OWNER {name}",
     ]
 

@@ -13,6 +13,7 @@ from itertools import dropwhile
 from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.old_grant import take_back_old_grant
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
@@ -69,6 +70,7 @@ class Repairs:
         """The wanted roles that the last round did not find."""
         self._left_over: set[str] = set()
         """The roles of removed nodes that the last round found."""
+        self._may_have_old_grant = True
 
     async def roles(self) -> list[Finding]:
         """Restore changed and dropped roles, create those of new nodes, and drop removed ones."""
@@ -79,7 +81,7 @@ class Repairs:
         deferred = (self._missing_roles - was_missing) & self._known_roles
         damaged = [name for name in wanted.keys() - deferred if present.get(name) != wanted[name]]
         for name in damaged:
-            create = [] if name in present else [f"CREATE ROLE {name}"]
+            create = [] if name in present else [catalog.creation(name)]
             await self._sql.value("; ".join(create + catalog.role_statements(name, wanted[name])))
         if restored := self._known_roles.intersection(damaged):
             message = f"these roles were changed or dropped, and are restored: {listed(restored)}"
@@ -92,6 +94,9 @@ class Repairs:
         for name in was_left & self._left_over:
             await catalog.disconnect(self._sql, "usesysid = to_regrole(%s)", name)
             await self._sql.value(f"DROP ROLE IF EXISTS {name}")
+        if self._may_have_old_grant:
+            await take_back_old_grant(self._server)
+            self._may_have_old_grant = False
         return []
 
     async def _renew_passwords(self, present: dict[str, str | None]) -> dict[str, str]:

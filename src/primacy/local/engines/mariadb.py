@@ -3,7 +3,6 @@
 This module is the `LocalEngine` of MariaDB, for `primacy up`. MySQL uses its functions too.
 """
 
-import shlex
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -90,11 +89,5 @@ def prepare(config: Config, primary: str) -> None:
         raise Unavailable(f"the server on {primary}: {error}", hint="See its error log.") from error
 
 
-def shell(config: Config) -> str:
-    address = stable_address(config, is_read=False)
-    client = config.cluster.engine
-    if tls := config.admin_tls():
-        verify = "mode=VERIFY_IDENTITY" if client == "mysql" else "verify-server-cert"
-        client += f" --ssl-{verify} --ssl-ca={shlex.quote(str(tls.ca_file))}"
-    login = f"-u {user(config)} -p{password(config)}"
-    return f"{client} -h {address.host} -P {address.port} {login} {DATABASE}"
+def shell(_config: Config) -> str:
+    return "primacy sql"

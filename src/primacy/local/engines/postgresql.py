@@ -3,7 +3,6 @@
 This module is the `LocalEngine` of PostgreSQL, for `primacy up`.
 """
 
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -77,9 +76,6 @@ def prepare(config: Config, primary: str) -> None:
         if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [user(config)]).rowcount:
             create = SQL("CREATE ROLE {} LOGIN CREATEDB PASSWORD {}")
             admin.execute(create.format(Identifier(user(config)), hashed))
-            if admin.info.server_version >= 150_000:  # For moving rows between shards.
-                grant = SQL("GRANT SET ON PARAMETER session_replication_role TO {}")
-                admin.execute(grant.format(Identifier(user(config))))
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
             admin.execute(f"CREATE DATABASE {DATABASE} OWNER {user(config)}")
 
@@ -89,5 +85,5 @@ def prepare(config: Config, primary: str) -> None:
             psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
 
 
-def shell(config: Config) -> str:
-    return f"psql {shlex.quote(url(config, is_read=False))}"
+def shell(_config: Config) -> str:
+    return "primacy sql"
