@@ -48,7 +48,7 @@ _SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
     | durability\.\w+ | cluster\.(dr_site|on_left_behind|minor_updates|cache_size)
-    | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
+    | tls\.(mode|extra_hosts) | cluster\.(insecure|unix_users) | api\.token_file
     | router\.\w+
     | etcd\.enabled
     | conflicts\.max_clock_skew_s

@@ -67,7 +67,10 @@ def adopt_live_settings(config: Config, newer: Config) -> bool:
         nodes = {n: config.nodes[n].model_copy(update={"delay_s": s}) for n, s in delays.items()}
         vars(config)["nodes"] = {**config.nodes, **nodes}
     if is_live:
-        vars(config).update(backup=newer.backup, notify=newer.notify, router=newer.router)
+        cluster = config.cluster.model_copy(update={"unix_users": newer.cluster.unix_users})
+        vars(config).update(
+            cluster=cluster, backup=newer.backup, notify=newer.notify, router=newer.router
+        )
     return is_live
 
 
@@ -79,7 +82,8 @@ def _is_live(change: Changed) -> bool:
     """Whether a change needs no restart. A delay can change, but cannot be turned on or off."""
     if change.key.endswith(".delay_s"):
         return all(each.isdigit() and int(each) for each in (change.before, change.after))
-    return change.key.startswith(("backup.", "notify.")) or change.key == "router.allow"
+    is_about_clients = change.key in ("router.allow", "cluster.unix_users")
+    return is_about_clients or change.key.startswith(("backup.", "notify."))
 
 
 def changed_delays(before: Config, after: Config) -> dict[NodeId, int]:

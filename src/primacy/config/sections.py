@@ -36,6 +36,7 @@ from primacy.model import Address, NodeId
 from primacy.net.allowed import parse_network
 from primacy.net.network import Mode, Network
 from primacy.net.tls import Tls
+from primacy.net.unix_users import ANYONE, EVERYONE, UNIX_USERS_FILE, UnixUsers, owners_of
 
 LEASE_TTL_FLOOR_S = 1.0
 """A shorter lease would not outlast an election in the store (heartbeats every ttl/20)."""
@@ -57,6 +58,7 @@ def _check_network(text: str) -> str:
 
 
 ClientNetwork = Annotated[str, Field(max_length=100), AfterValidator(_check_network)]
+UnixUser = Annotated[str, Field(max_length=256, pattern=r"^[^\s:,]+$")]
 SettingName = Annotated[
     str, Field(max_length=200, pattern=r"(?i)^[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+$")
 ]
@@ -101,7 +103,12 @@ class Cluster(Section):
     """The disaster-recovery site. Its nodes follow asynchronously and become primary only through
     `primacy promote`."""
     insecure: bool = False
-    """Allow listening on non-loopback addresses without TLS."""
+    """Allow listening on non-loopback addresses without TLS and without authentication. Whoever
+    reaches the ports, including every Unix user of the hosts, can then control the cluster."""
+    unix_users: Annotated[list[UnixUser], Field(max_length=1000)] = []
+    """Further Unix users, such as `["www-data", "1001"]`, who may use the ports that demand no
+    credential, and so control the cluster. `"*"` admits all. Root, the agent's user and the owner
+    of this file's directory always may. A change needs no restart."""
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")] = ""
     """Set by `primacy recover` and for a restored cluster. Nodes with another id are kept out."""
     epoch_floor: Annotated[int, Field(ge=0, lt=1 << 62)] = 0
@@ -395,7 +402,24 @@ class Config(Section):
     def network(self, name: str) -> Network:
         """How the processes of a node listen and connect."""
         tls = None if self.tls.mode == "off" else self.node_tls(name)
-        return Network(mode=self.tls.mode, tls=tls, listen_host=self.node(name).listen)
+        users = self.unix_users(self.state_dir(name) / UNIX_USERS_FILE)
+        listen = self.node(name).listen
+        return Network(mode=self.tls.mode, tls=tls, listen_host=listen, unix_users=users)
+
+    @property
+    def listed_unix_users(self) -> tuple[str, ...]:
+        return (EVERYONE,) if self.cluster.insecure else (*self.cluster.unix_users,)
+
+    def unix_users(self, path: Path | None = None) -> UnixUsers:
+        """Whom the ports admit without a credential. The file `path` has later changes."""
+        if self.tls.mode == "require":  # Every port demands a credential.
+            return ANYONE
+        return UnixUsers(self.listed_unix_users, owners_of(self.directory), str(path or ""))
+
+    @property
+    def has_anonymous_sql(self) -> bool:
+        """Whether the SQL ports admit clients that have no password."""
+        return self.engine.has_users_file and not self.users_path and self.tls.mode != "require"
 
     def admin_tls(self) -> Tls | None:
         """The credentials of a command on this host, or None if it connects without TLS."""

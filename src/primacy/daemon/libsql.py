@@ -17,6 +17,7 @@ from primacy.gateway.libsql.pool import Login, Pool
 from primacy.gateway.libsql.relay import Relay
 from primacy.net.allowed import FILE_NAME, AllowedClients
 from primacy.net.network import Admit
+from primacy.net.unix_users import ANYONE
 from primacy.node.components import Components
 from primacy.node.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.runtime.descriptors import allow_open_files
@@ -51,8 +52,9 @@ async def serve(parts: Components, port: ServicePort) -> None:
     # uvicorn takes a protocol class. It gets a function instead, which wraps the protocol in TLS
     # and in a filter that drops the requests which arrived while this process was frozen.
     arguments: dict[str, Any] = {}
+    users = network.unix_users if parts.config.has_anonymous_sql else ANYONE
     secured = network.secured(
-        lambda: _Protocol(**arguments), admit=Admit.CLIENTS, events=parts.events
+        lambda: _Protocol(unix_users=users, **arguments), admit=Admit.CLIENTS, events=parts.events
     )
     accept = dropping_stale_input(secured, parts.events)
 

@@ -33,6 +33,7 @@ from primacy.coordination.api import Store
 from primacy.daemon.watchdog import until_exit
 from primacy.model import NodeId
 from primacy.net.allowed import FILE_NAME, AllowedClients
+from primacy.net.unix_users import ANYONE
 from primacy.node.adapter import adapter_for
 from primacy.node.components import (
     Components,
@@ -286,6 +287,7 @@ def _router_of(parts: Components, store: Store, limits: ListenerLimits, shared: 
         hold_s=config.router.hold_s,
         limits=limits,
         allowed=AllowedClients(config.state_dir(node) / FILE_NAME, config.router.allow),
+        unix_users=config.network(node).unix_users if config.has_anonymous_sql else ANYONE,
         mode=mode,
         gate=shared.gate,
         siblings=shared.siblings,

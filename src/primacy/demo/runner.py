@@ -39,7 +39,7 @@ from primacy.demo.writers import WritersSpec
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.local.disks import SmallDisk, enter_namespace, needs_namespace
 from primacy.local.external_store import StoreRelayNetwork, check_store
-from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Network
+from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Namespaces, Network
 from primacy.local.nodes import LocalCluster
 from primacy.local.observer import ClusterObserver
 from primacy.local.options import Settings, merged
@@ -163,6 +163,8 @@ class Demo:
             if notice:
                 self._narrate("demo", notice)
         try:
+            if isinstance(network, Namespaces):
+                network.admit_only_root()
             yield network
         finally:
             network.close()

@@ -20,7 +20,7 @@ from primacy.config import Config, load
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.backups import wait_for_archive
 from primacy.local.engines import local_engine, prepare_login
-from primacy.local.forwarder import UNREACHABLE_FILE, stable_address
+from primacy.local.forwarder import UNREACHABLE_FILE, replace_outdated, stable_address
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions
 from primacy.local.processes import kill_all, send
@@ -161,6 +161,7 @@ class Cluster:
 
     def start(self, node: str | None = None, *, wait: bool = True) -> None:
         """Start a node, or all nodes that are down, and wait until they are in sync."""
+        run_blocking(asyncio.to_thread(replace_outdated, self.config))
         for name in self.nodes if node is None else [node]:
             self.processes.start(self._node(name))
         self._changed()

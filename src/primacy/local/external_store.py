@@ -38,9 +38,9 @@ class StoreRelayNetwork(RelayNetwork):
             return self._url
         return self._url.replace(LOOPBACK, self.seen(STORE, node), len(self._store.hosts))
 
-    def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
+    def open(self, ports: Mapping[NodeId, Collection[int]], private: Collection[int] = ()) -> None:
         relayed = [each.port for each in self._store.hosts if self._is_relayed]
-        super().open({**ports, STORE: relayed})
+        super().open({**ports, STORE: relayed}, private)
 
     def cut(self, sender: NodeId, receiver: NodeId, *, ports: Collection[int] = ()) -> None:
         if not self._is_relayed:

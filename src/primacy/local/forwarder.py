@@ -2,6 +2,7 @@
 
 The forwarder plays the part of a load balancer: it passes each connection to the router of a node
 that is running and not frozen or partitioned, so that the URL survives the loss of any node.
+The nodes see only the forwarder's Unix user, so it checks that of each client in their place.
 It imports the configuration only for its first client, since that doubles its memory.
 """
 
@@ -22,12 +23,14 @@ from primacy.clock import SystemClock
 from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
 from primacy.model import Address
+from primacy.net.http_refusal import LINGER_S, HttpRefusal
 from primacy.net.network import BACKLOG
+from primacy.net.unix_users import UNIX_USERS_HINT
 from primacy.runtime.descriptors import allow_open_files
-from primacy.runtime.features import NEWEST_LEVEL
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
 from primacy.runtime.processes import arguments_of
+from primacy.runtime.release import RELEASE
 
 if TYPE_CHECKING:
     from primacy.config import Config
@@ -38,7 +41,7 @@ UNREACHABLE_FILE = "unreachable"
 CHUNK_BYTES = 1 << 16
 OPEN_FILES = 65_536
 PORTS = ("rw", "ro", "http", "etcd")
-LEVEL_OPTION = f"-Xprimacy_level={int(NEWEST_LEVEL)}"
+RELEASE_OPTION = f"-Xprimacy_release={RELEASE}"
 """Python ignores this option. It shows which release a running process belongs to."""
 
 
@@ -50,13 +53,13 @@ def stable_address(config: "Config", *, is_read: bool = False, port: str = "") -
 
 
 def replace_outdated(config: "Config") -> None:
-    """Restart a forwarder of another release, which fails on settings that it does not know."""
+    """Restart a forwarder of another release, which does not know all settings and checks."""
     from primacy.local.processes import kill_all, processes_under
 
     path = config.directory / PORTS_FILE
     if not path.exists():
         return
-    if any(LEVEL_OPTION not in arguments_of(each.pid) for each in processes_under(path)):
+    if any(RELEASE_OPTION not in arguments_of(each.pid) for each in processes_under(path)):
         asyncio.run(kill_all(partial(processes_under, path), SystemClock()))
         stable_address(config)
 
@@ -94,7 +97,7 @@ def _start(module: str, path: Path, ports: list[int]) -> None:
         listeners = [stack.enter_context(_listen(path, each)) for each in ports]
         fds = [each.fileno() for each in listeners]
         subprocess.run(  # Returns when the process has forked into the background.
-            [sys.executable, "-P", LEVEL_OPTION, "-m", module, str(path), *map(str, fds)],
+            [sys.executable, "-P", RELEASE_OPTION, "-m", module, str(path), *map(str, fds)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -107,8 +110,16 @@ def _start(module: str, path: Path, ports: list[int]) -> None:
 async def _forward(
     directory: Path, port: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
+    from primacy.config import CONFIG_NAME
+
     with closing(writer):
-        for address in _routers(directory, port):
+        path = directory / CONFIG_NAME
+        config = _loaded(path, path.read_bytes())
+        needs_password = port != "etcd" and not config.has_anonymous_sql
+        if not needs_password and (reason := config.unix_users().refusal(writer.transport)):
+            await _refuse(port, reason, reader, writer)
+            return
+        for address in _routers(config, port):
             try:
                 replies, requests = await asyncio.open_connection(address.host, address.port)
             except OSError:
@@ -119,14 +130,30 @@ async def _forward(
             return
 
 
-def _routers(directory: Path, port: str) -> list[Address]:
-    from primacy.config import CONFIG_NAME
+async def _refuse(
+    port: str, reason: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Send the refusal that a node's port would, and give the client time to read it."""
+    from primacy.routing.refusals import Refusal
+    from primacy.routing.sqlprotocol import failure_frame
 
-    listed = directory / UNREACHABLE_FILE
+    with suppress(OSError):
+        async with asyncio.timeout(LINGER_S):
+            if port in ("rw", "ro"):
+                writer.write(failure_frame(Refusal.UNIX_USER, reason))
+                while await reader.read(CHUNK_BYTES):
+                    pass
+            else:
+                refusal = HttpRefusal(f"{reason}. {UNIX_USERS_HINT}")
+                refusal.connection_made(writer.transport)
+                while data := await reader.read(CHUNK_BYTES):
+                    refusal.data_received(data)
+
+
+def _routers(config: "Config", port: str) -> list[Address]:
+    listed = config.directory / UNREACHABLE_FILE
     skipped = listed.read_text().split() if listed.exists() else []
-    path = directory / CONFIG_NAME
-    nodes = _loaded(path, path.read_bytes()).nodes
-    return [getattr(node, port) for name, node in nodes.items() if name not in skipped]
+    return [getattr(node, port) for name, node in config.nodes.items() if name not in skipped]
 
 
 @lru_cache(maxsize=1)

@@ -38,8 +38,11 @@ class Network(Protocol):
         """Return the address at which `by` reaches `node`."""
         ...
 
-    def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
-        """Register each node's ports. Call it before starting any node."""
+    def open(self, ports: Mapping[NodeId, Collection[int]], private: Collection[int] = ()) -> None:
+        """Register each node's ports. Call it before starting any node.
+
+        A relay lets no other Unix user through to the ports in `private`.
+        """
         ...
 
     def inside(self, node: NodeId, argv: Sequence[str]) -> list[str]:
@@ -74,8 +77,8 @@ class Loopback:
         del node, by
         return LOOPBACK
 
-    def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
-        del ports
+    def open(self, ports: Mapping[NodeId, Collection[int]], private: Collection[int] = ()) -> None:
+        del ports, private
 
     def inside(self, node: NodeId, argv: Sequence[str]) -> list[str]:
         del node
@@ -98,6 +101,7 @@ class Namespaces:
             raise Rejected(f"cannot create network namespaces: {missing}", hint=_HINT)
         self._nodes = [NodeId(name) for name in names]
         self._tag = ""
+        self._is_private = False
         for _ in range(TRIES):
             self._net = f"10.{rng.randrange(64, 256)}.{rng.randrange(256)}"
             # The tag names this network's devices and namespaces, as `prm40ff` for 10.64.255.
@@ -121,8 +125,8 @@ class Namespaces:
         del by
         return self.host(node)
 
-    def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
-        del ports
+    def open(self, ports: Mapping[NodeId, Collection[int]], private: Collection[int] = ()) -> None:
+        del ports, private
 
     def inside(self, node: NodeId, argv: Sequence[str]) -> list[str]:
         return ["nsenter", f"--net=/run/netns/{self._namespace(node)}", "--", *argv]
@@ -144,6 +148,14 @@ class Namespaces:
         for node in self._nodes:
             run(self.inside(node, ["nft", "flush", "chain", "inet", "cut", "hears"]))
 
+    def admit_only_root(self) -> None:
+        """Keep this machine's other users out. A node cannot see the users of another namespace."""
+        chain = "chain {0} {{ type filter hook {0} priority 0; oifname {1} {2} reject; }}"
+        local = chain.format("output", self._tag, "meta skuid != 0")
+        routed = chain.format("forward", self._tag, "")  # For example, from a container.
+        run(["nft", "-f", "-"], given=f"table inet {self._tag} {{\n{local}\n{routed}\n}}\n")
+        self._is_private = True
+
     def close(self) -> None:
         """Remove the namespaces and the link, even if only some were created."""
         # The link goes first. Once the hub is gone, the kernel may remove it at any moment.
@@ -153,6 +165,9 @@ class Namespaces:
         for namespace in (*map(self._namespace, self._nodes), self._hub):
             if namespace in existing:
                 run(["ip", "netns", "delete", namespace])
+        if self._is_private:
+            self._is_private = False
+            run(["nft", "delete", "table", "inet", self._tag])
 
     # ---- Setup
 

@@ -108,8 +108,16 @@ class LocalCluster:
             self._create(merged(given, {"nodes": tables}, given))
         else:
             self.reload()
-        self.network.open({name: tuple(node.ports.values()) for name, node in self.nodes.items()})
+        self._open_network()
         self._write_node_configs()
+
+    def _open_network(self) -> None:
+        # Database servers connect to these as users of their own, and with a credential.
+        is_builtin = "pull_port" in next(iter(self.nodes.values())).ports
+        shared = ("clone_port", "pull_port" if is_builtin else "database_port")
+        ports = {name: node.ports for name, node in self.nodes.items()}
+        private = {each[key] for each in ports.values() for key in each if key not in shared}
+        self.network.open({name: tuple(each.values()) for name, each in ports.items()}, private)
 
     def new_node_table(self, name: str) -> dict[str, object]:
         """Reserve ports for a new node and return its table for the configuration file."""

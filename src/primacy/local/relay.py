@@ -11,6 +11,7 @@ disconnect.
 
 import asyncio
 import contextlib
+import os
 import sys
 from collections import deque
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from primacy.net.unix_users import UnixUsers
 from primacy.runtime.descriptors import allow_open_files
 
 HELD_BYTES_MAX = 1 << 20
@@ -40,6 +42,8 @@ class RelayPort(msgspec.Struct, frozen=True):
     """The client's host, as the server sees it."""
     target: str
     port: int
+    is_private: bool = False
+    """Whether only this user and root may connect. The server sees the relay's user, not theirs."""
 
 
 class Open(msgspec.Struct, frozen=True, tag=True):
@@ -113,7 +117,7 @@ class Side(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self._pair.forward()
+        self._pair.on_connection(self)
 
     def data_received(self, data: bytes) -> None:
         self._after_delay(lambda: self.held.extend(data))
@@ -173,6 +177,14 @@ class Pair:
 
     def delay_s(self, sender: Side) -> float:
         return self._relay.delays_s.get((sender.name, self.other(sender).name), 0.0)
+
+    def on_connection(self, side: Side) -> None:
+        assert side.transport is not None
+        is_checked = side is self.client and self._relay_port.is_private
+        if is_checked and UnixUsers((), (os.geteuid(),)).refusal(side.transport):
+            self._forget()
+        else:
+            self.forward()
 
     def forward(self) -> None:
         """Forward all data that no cut blocks. Called when an end changes, and after healing."""

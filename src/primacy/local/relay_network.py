@@ -73,7 +73,7 @@ class RelayNetwork:
         del node
         return list(argv)
 
-    def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
+    def open(self, ports: Mapping[NodeId, Collection[int]], private: Collection[int] = ()) -> None:
         relay_ports = [
             RelayPort(
                 client=client,
@@ -82,6 +82,7 @@ class RelayNetwork:
                 source=self.seen(client, server),
                 target=self.host(server),
                 port=port,
+                is_private=port in private,
             )
             for client, server in itertools.permutations(self._nodes, 2)
             for port in ports[server]

@@ -18,6 +18,7 @@ from primacy.net.threads import open_transport, resolve
 from primacy.net.tls import SNIFF_BYTES, Kind, Tls, TlsSession, is_client_hello, untrusted
 from primacy.net.tls_transport import TlsTransport, start_tls
 from primacy.net.tunnels import routed
+from primacy.net.unix_users import ANYONE, UnixUsers
 from primacy.telemetry import Event, Sink
 
 P = TypeVar("P", bound=asyncio.Protocol)
@@ -56,6 +57,8 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     tls: Tls | None = None
     listen_host: str = ""
     """The address to bind, if it differs from the advertised one."""
+    unix_users: UnixUsers = ANYONE
+    """Whom a port admits if it demands no credential. Its protocol sends the refusal."""
 
     @property
     def client_tls(self) -> Tls | None:

@@ -23,6 +23,7 @@ from primacy.net.keepalive import Keepalive, set_keepalive
 from primacy.net.names import is_literal
 from primacy.net.network import PLAIN, Network
 from primacy.net.tls_transport import identity_of
+from primacy.net.unix_users import GONE
 from primacy.net.versions import Versions
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
@@ -214,8 +215,12 @@ class TcpTransport:
 
     # ---- incoming -----------------------------------------------------------------------
 
-    def accepted(self, connection: "_Incoming") -> bool:
+    def accepted(self, connection: "_Incoming", transport: asyncio.Transport) -> bool:
         """Register a new connection. Return False if it must be closed."""
+        if reason := self._network.unix_users.refusal(transport):
+            if reason != GONE:
+                self.refuse(reason)
+            return False
         if len(self._incoming) >= CONNECTIONS_MAX:
             self.refuse("too many connections")
             return False
@@ -322,7 +327,7 @@ class _Incoming(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         set_options(transport)
-        if not self._owner.accepted(self):
+        if not self._owner.accepted(self, transport):
             transport.abort()
             return
         loop = asyncio.get_running_loop()

@@ -114,7 +114,7 @@ def router_digest(config: Config) -> str:
     router = config.router.model_copy(update={"allow": None})
     shown = config.model_copy(update={"router": router}).model_dump_json(
         include={"router", "tls", "nodes", "cluster", "store"},
-        exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": PLANNER_KEYS},
+        exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": {*PLANNER_KEYS, "unix_users"}},
         exclude_defaults=True,
     )
     return digest(shown)

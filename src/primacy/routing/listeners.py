@@ -26,6 +26,7 @@ from primacy.net.network import PLAIN, Admit
 from primacy.net.proxy import Ends
 from primacy.net.tls import Kind
 from primacy.net.tls_transport import TlsTransport, identity_of
+from primacy.net.unix_users import ANYONE, GONE, UnixUsers
 from primacy.replication.records import AppRouterRecord
 from primacy.routing.moving.mode import SessionMode
 from primacy.routing.pipe import ClientSide, ends_of
@@ -103,7 +104,9 @@ class Listeners:
         events: Sink,
         mode: SessionMode | None = None,
         remote: RemoteService | None = None,
+        unix_users: UnixUsers = ANYONE,
     ) -> None:
+        self._unix_users = unix_users
         self._remote = remote
         self._mode = mode
         self._context = context
@@ -181,7 +184,8 @@ class Listeners:
         Return the session that has to be woken when the socket changes, or None if there is none.
 
         An app router's control connection goes to `remote`. Any other connection is refused if
-        `router.allow` forbids it or a limit is reached, and otherwise gets a session.
+        its address or its Unix user is not admitted or a limit is reached, and otherwise gets a
+        session.
         """
         if arrival.forwarded is not None:  # Its transaction may hold locks that others wait for.
             side.limit_silence(self._context.silent_s)
@@ -195,6 +199,12 @@ class Listeners:
             reason = refusal_for(arrival.ends.client[0])
             self._events(Event("router-refused", {"reason": reason}))
             return self._refuse_with(side, arrival, Refusal.NOT_ALLOWED, reason)
+        if is_first_router and (reason := self._unix_users.refusal(side.transport)):
+            if reason == GONE:
+                side.abort()
+                return None
+            self._events(Event("router-refused", {"reason": reason}))
+            return self._refuse_with(side, arrival, Refusal.UNIX_USER, reason)
         if reason := self._take_place(purpose):
             return self._refuse_as_full(side, arrival, reason)
         session = self._new_session(side, arrival)
@@ -242,13 +252,16 @@ class Listeners:
     def is_router(self, side: ClientSide, header: Header) -> bool:
         """Whether the sender has a node's certificate or knows the cluster secret.
 
-        A router of release 0.1 shows neither, and is recognised by its source address.
+        A router of release 0.1 shows neither, and is recognised by its address and its Unix user.
         """
         if isinstance(side.transport, TlsTransport):
             holder = identity_of(side.transport)
             if holder is not None and holder.kind is Kind.NODE:
                 return True
-        elif header.proves(self._context.secret) or self._is_peer(ends_of(side).client[0]):
+        elif header.proves(self._context.secret) or (
+            self._is_peer(ends_of(side).client[0])
+            and not self._context.network.unix_users.refusal(side.transport)
+        ):
             return True
         self._events(Event("router-stranger", {"host": ends_of(side).client[0]}))
         return False

@@ -12,6 +12,7 @@ class Refusal(Enum):
     NO_DATABASE = "there is none to connect to now"
     TOO_MANY = "the router's own limit is reached"
     NOT_ALLOWED = "the client's address is not in router.allow"
+    UNIX_USER = "the client's Unix user is not in cluster.unix_users, and SQLite needs no password"
 
 
 RefusalEncoder = Callable[[Refusal, str], bytes]

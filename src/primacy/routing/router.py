@@ -32,6 +32,7 @@ from primacy.net import names
 from primacy.net.allowed import AllowedClients
 from primacy.net.network import PLAIN, Network
 from primacy.net.threads import refresh
+from primacy.net.unix_users import ANYONE, UnixUsers
 from primacy.replication.records import (
     DRAINED_PREFIX,
     PREFIX,
@@ -111,6 +112,8 @@ class RouterSettings:
     """The cluster secret, by which routers recognise each other without TLS."""
     limits: ListenerLimits = field(default_factory=ListenerLimits)
     allowed: AllowedClients = field(default_factory=lambda: AllowedClients(None))
+    unix_users: UnixUsers = ANYONE
+    """Whom the read-write and read-only ports admit. It is set if they demand no password."""
     mode: SessionMode | None = None
     """Moves the sessions of this router's own clients. Without it, their bytes pass through."""
     shared: Callable[[], ClusterSettings] | None = None
@@ -180,6 +183,7 @@ class Router:
                 events=self._events,
                 mode=mode,
                 remote=remote,
+                unix_users=self._settings.unix_users,
             )
             wanted = {
                 PortKind.RW: self._settings.rw,

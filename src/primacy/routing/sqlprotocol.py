@@ -7,6 +7,7 @@ import asyncio
 from typing import assert_never
 
 from primacy.net import allowed
+from primacy.net.unix_users import UNIX_USERS_HINT
 from primacy.routing.pacing import LoginWatcher, is_tls_handshake
 from primacy.routing.refusals import Refusal
 from primacy.routing.route import SWITCHOVER_HOLD_S, Destination
@@ -69,7 +70,8 @@ class SqliteSession(Session):
 
 def failure_frame(refusal: Refusal, message: str) -> bytes:
     what = message[:MESSAGE_CHARACTERS_MAX]
-    branch = Branch.REJECTED if refusal is Refusal.NOT_ALLOWED else Branch.UNAVAILABLE
+    is_final = refusal in (Refusal.NOT_ALLOWED, Refusal.UNIX_USER)
+    branch = Branch.REJECTED if is_final else Branch.UNAVAILABLE
     # The error answers no request, so its number is 0. The branch selects the driver's exception.
     return frame_of(Failure(0, branch, what, _hint(refusal)))
 
@@ -82,5 +84,7 @@ def _hint(refusal: Refusal) -> str:
             return "Close some connections, or raise router.max_connections."
         case Refusal.NOT_ALLOWED:
             return allowed.HINT
+        case Refusal.UNIX_USER:
+            return UNIX_USERS_HINT
         case _:
             assert_never(refusal)

@@ -1,4 +1,4 @@
-"""Decide whether an HTTP request is authorized, from its bearer token and Host header."""
+"""Decide whether an HTTP request is authorized, from its token, Host header and Unix user."""
 
 import hmac
 import ipaddress
@@ -9,6 +9,7 @@ from http import HTTPStatus
 
 import msgspec
 
+from primacy.net.unix_users import UNIX_USERS_HINT
 from primacy.security.tokens import Tokens
 
 BEARER = "bearer "
@@ -26,10 +27,12 @@ class Access:
     reads_need_token: bool = False
     read_tokens: Callable[[], Tokens] = Tokens
     """Returns the named and the revoked tokens, which `primacy token` manages in the store."""
+    unix_user_refusal: str = ""
+    """Why this request's client may do nothing without a token, or empty."""
 
     def read_refusal(self, authorization: str | None, host: str | None) -> Refusal | None:
         """Like `refusal`, for a request that changes nothing."""
-        if not self.reads_need_token:
+        if not (self.reads_need_token or self.unix_user_refusal):
             return None
         return self.refusal(authorization, host, is_read=True)
 
@@ -37,13 +40,16 @@ class Access:
         self, authorization: str | None, host: str | None, *, is_read: bool = False
     ) -> Refusal | None:
         """Return why a change is refused, given these two headers, or None if it is allowed."""
-        return (
-            self._without_token(host)
-            if self.token is None
-            else self._with_token(authorization, self.token, is_read=is_read)
-        )
+        if self.token is None:
+            return self._without_token(host)
+        if is_read and self.unix_user_refusal and not authorization:
+            hint = f"{UNIX_USERS_HINT} Otherwise send the API token."
+            return HTTPStatus.UNAUTHORIZED, self.unix_user_refusal, hint
+        return self._with_token(authorization, self.token, is_read=is_read)
 
     def _without_token(self, host: str | None) -> Refusal | None:
+        if self.unix_user_refusal:
+            return HTTPStatus.FORBIDDEN, self.unix_user_refusal, UNIX_USERS_HINT
         if self.reads_need_token:
             return HTTPStatus.FORBIDDEN, "no token is configured", "Set api.token_file."
         if not self.is_loopback:

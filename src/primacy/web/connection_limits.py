@@ -7,9 +7,12 @@ costs as much as a normal request.
 """
 
 import asyncio
+from typing import Any
 
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from primacy.net.unix_users import STATE_KEY, UnixUsers
 
 CONNECTIONS_MAX = 64
 """At this limit, a new connection evicts the one that has been idle longest.
@@ -33,6 +36,10 @@ class LimitedProtocol(H11Protocol):
     quiet_since_s = 0.0
     """The loop's time when the connection was made or its last response was completed."""
 
+    def __init__(self, *, unix_users: UnixUsers, **arguments: Any) -> None:  # Any: uvicorn's.
+        super().__init__(**arguments)
+        self._unix_users = unix_users
+
     @property
     def is_quiet(self) -> bool:
         """Whether no response is in progress.
@@ -46,6 +53,8 @@ class LimitedProtocol(H11Protocol):
     def connection_made(  # type: ignore[override]  # uvicorn narrows the transport, as it may.
         self, transport: asyncio.Transport
     ) -> None:
+        # The application decides, since health checks and requests with a token are open to all.
+        self.app_state = {STATE_KEY: self._unix_users.refusal(transport)}
         super().connection_made(transport)
         self.quiet_since_s = self.loop.time()
         if len(self.connections) > CONNECTIONS_MAX and not self._free_slot():

@@ -1,7 +1,7 @@
 """Serve the operator requests of `cluster.control.operations` over HTTP, and authorize them."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import Any, TypeVar
 
@@ -14,6 +14,7 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.net.unix_users import STATE_KEY
 from primacy.telemetry import Event, Sink
 from primacy.web.access import Access, Refusal
 from primacy.web.exchange import (
@@ -58,19 +59,20 @@ class Operations:
 
     # ---- Authorization
 
+    def access_of(self, request: Request) -> Access:
+        """The rules for this request's connection."""
+        refusal = request.scope.get("state", {}).get(STATE_KEY, "")
+        return replace(self.access, unix_user_refusal=refusal)
+
     def admit_reader(self, request: Request) -> None:
         """Raise `Refused` unless the client may read the cluster's state."""
-        headers = request.headers
-        self._refuse(
-            request, self.access.read_refusal(headers.get("authorization"), headers.get("host"))
-        )
+        access, header = self.access_of(request), request.headers.get
+        self._refuse(request, access.read_refusal(header("authorization"), header("host")))
 
     def admit(self, request: Request) -> None:
         """Log and raise `Refused` unless the client may change the cluster."""
-        headers = request.headers
-        self._refuse(
-            request, self.access.refusal(headers.get("authorization"), headers.get("host"))
-        )
+        access, header = self.access_of(request), request.headers.get
+        self._refuse(request, access.refusal(header("authorization"), header("host")))
 
     def _refuse(self, request: Request, refusal: Refusal | None) -> None:
         """Log the refusal and raise it as `Refused`. None means that the request is allowed."""

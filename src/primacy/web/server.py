@@ -151,7 +151,7 @@ class _ServerInstance:
         passes the same arguments, so the factory is built once.
         """
         if self._protocol_factory is None:
-            http = partial(LimitedProtocol, **arguments)
+            http = partial(LimitedProtocol, unix_users=self._network.unix_users, **arguments)
             secured = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
             self._protocol_factory = dropping_stale_input(secured, self._events)
         return self._protocol_factory()

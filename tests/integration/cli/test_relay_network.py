@@ -1,5 +1,6 @@
 """The demo's relay on real sockets, with one-way and two-way partitions."""
 
+import os
 import random
 import select
 import socket
@@ -81,9 +82,20 @@ def wire() -> Iterator[Wire]:
         port, unused = free_ports(2)
         network = RelayNetwork((A, B), random.Random())
         kept.callback(network.close)
-        network.open({A: (unused,), B: (port, unused)})
+        network.open({A: (unused,), B: (port, unused)}, private={port})
         listener = kept.enter_context(socket.create_server((network.host(B), port)))
         yield Wire(network, listener, port, kept)
+
+
+@pytest.mark.servers
+@pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: acting as another user needs root")
+def test_another_unix_user_does_not_reach_a_private_port(wire: Wire) -> None:
+    with socket.socket() as line:
+        os.fchown(line.fileno(), 1, -1)
+        line.connect((wire.network.seen(B, A), wire.port))
+        assert hears(line)
+        assert is_over(line)
+    assert is_silent(wire.listener)
 
 
 def test_source_address_matches_address_at_which_peer_is_reached(wire: Wire) -> None:

@@ -91,7 +91,10 @@ DegradeOption = Annotated[
 ]
 StateDirOption = Annotated[str, typer.Option(help="Parent of the nodes' data directories.")]
 InsecureOption = Annotated[
-    bool, typer.Option("--insecure", help="Use non-loopback addresses without TLS.")
+    bool,
+    typer.Option(
+        "--insecure", help="Use non-loopback addresses without TLS and without authentication."
+    ),
 ]
 TlsOption = Annotated[
     bool, typer.Option("--tls", help="Use TLS even if all nodes are on loopback.")

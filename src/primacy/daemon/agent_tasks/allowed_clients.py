@@ -1,10 +1,11 @@
-"""The agent's part in `router.allow`: it writes the file that `primacy.net.allowed` describes.
+"""The agent's part in `router.allow` and `cluster.unix_users`: it writes a file for each.
 
-The file lists the configured networks and the addresses of all nodes. It contains `null` if every
-client is allowed.
+`primacy.net.allowed` and `primacy.net.unix_users` read them. The first lists the configured
+networks and the addresses of all nodes, or contains `null` if every client is allowed.
 """
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 
@@ -16,6 +17,7 @@ from primacy.model import NodeId
 from primacy.net.allowed import FILE_NAME
 from primacy.net.names import known
 from primacy.net.threads import refresh
+from primacy.net.unix_users import UNIX_USERS_FILE
 from primacy.runtime.files import replace_file
 from primacy.telemetry import Event, Sink
 
@@ -24,11 +26,11 @@ REFRESH_S = 5.0
 
 
 class AllowedClientsFile:
-    """Keeps the file equal to the running configuration."""
+    """Keeps the files equal to the running configuration."""
 
     def __init__(self, config: Config, node: NodeId, clock: Clock, events: Sink) -> None:
         self._config = config
-        self._path = config.state_dir(node) / FILE_NAME
+        self._directory = config.state_dir(node)
         self._clock = clock
         self._events = events
         self._writing = asyncio.Lock()
@@ -42,10 +44,11 @@ class AllowedClientsFile:
             await self._clock.sleep(REFRESH_S)
 
     async def write(self) -> bool:
-        """Write the file if it differs, and return whether it is now current."""
+        """Write the files that differ, and return whether they are now current."""
         async with self._writing:
+            lists = {FILE_NAME: self._networks(), UNIX_USERS_FILE: self._config.listed_unix_users}
             try:
-                await asyncio.to_thread(self._replace, msgspec.json.encode(self._networks()))
+                await asyncio.to_thread(self._replace, lists)
             except OSError as error:
                 if str(error) != self._problem:
                     self._events(Event("security-not-applied", {"reason": str(error)}))
@@ -62,8 +65,10 @@ class AllowedClientsFile:
         node_ips = {str(ip_address(each.partition("%")[0])) for each in addresses}
         return [*allowed, *sorted(node_ips)]
 
-    def _replace(self, content: bytes) -> None:
-        with suppress(FileNotFoundError):
-            if self._path.read_bytes() == content:
-                return
-        replace_file(self._path, [content], mode=0o644)
+    def _replace(self, lists: Mapping[str, object]) -> None:
+        for name, listed in lists.items():
+            path, content = self._directory / name, msgspec.json.encode(listed)
+            with suppress(FileNotFoundError):
+                if path.read_bytes() == content:
+                    continue
+            replace_file(path, [content], mode=0o644)

@@ -13,29 +13,37 @@ from primacy.gateway.etcd import json_transport
 from primacy.gateway.etcd.grpc_transport import GO_AWAY, GrpcConnection
 from primacy.gateway.etcd.service import Service
 from primacy.gateway.etcd.watches import PROGRESS_S
+from primacy.net.http_refusal import HTTP2_START, HttpRefusal
 from primacy.net.network import BACKLOG, HANDSHAKE_S, Admit, Network
 from primacy.net.tcp import set_options
 from primacy.net.tls_transport import identity_of
+from primacy.net.unix_users import UNIX_USERS_HINT, UnixUsers
 from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.wait import wait_until
 from primacy.telemetry import Sink
 
 STATUS_EVERY_S = 2.0
 DRAIN_POLL_S = 0.2
-_HTTP2 = b"PRI"
-"""The start of HTTP/2's connection preface, and so of every gRPC connection."""
 
 
 class _Detector(asyncio.Protocol):
     """Reads a connection's first bytes, and hands it to the gRPC or the HTTP/1.1 protocol."""
 
-    def __init__(self, running: "Running", http: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(
+        self, running: "Running", http: Callable[[], asyncio.Protocol], users: UnixUsers
+    ) -> None:
+        self._users = users
         self._running = running
         self._http = http
         self._head = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        if reason := self._users.refusal(transport):
+            refusal = HttpRefusal(f"{reason}. {UNIX_USERS_HINT}")
+            transport.set_protocol(refusal)
+            refusal.connection_made(transport)
+            return
         self._running.connections.add(self._transport)
         set_options(self._transport)
         self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, self._transport.abort)
@@ -45,10 +53,10 @@ class _Detector(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._head += data
-        if len(self._head) < len(_HTTP2):
+        if len(self._head) < len(HTTP2_START):
             return
         self._timer.cancel()
-        is_grpc = self._head.startswith(_HTTP2)
+        is_grpc = self._head.startswith(HTTP2_START)
         if is_grpc:
             service = self._running.service
             protocol = GrpcConnection(service, identity_of(self._transport)).protocol()
@@ -123,7 +131,9 @@ async def serving(
         return response
 
     http = web.Server(handle, handler_cancellation=True, access_log=None)
-    secured = network.secured(lambda: _Detector(running, http), admit=Admit.CLIENTS, events=events)
+    secured = network.secured(
+        lambda: _Detector(running, http, network.unix_users), admit=Admit.CLIENTS, events=events
+    )
 
     def accept() -> asyncio.Protocol:
         if network.tls is not None:  # A client that offers both, such as curl, wants JSON.

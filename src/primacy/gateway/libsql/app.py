@@ -31,6 +31,7 @@ from primacy.gateway.libsql.pool import Login, Pool
 from primacy.gateway.libsql.relay import Call, Relay, Reply
 from primacy.net.allowed import HINT, AllowedClients, refusal_for
 from primacy.net.proxy import Ends
+from primacy.net.unix_users import STATE_KEY, UNIX_USERS_HINT
 
 BODY_BYTES_MAX = 16 << 20
 UPLOAD_BYTES_MAX = 128 << 20
@@ -76,6 +77,8 @@ class Gateway:
             case "GET" | "HEAD", "v2" | "v3" | "health":
                 return Reply(HTTPStatus.OK, b"")
             case "POST", ("v2/pipeline" | "v3/pipeline" | "v3/cursor") as path:
+                if reason := request.scope.get("state", {}).get(STATE_KEY):
+                    raise _error(HTTPStatus.FORBIDDEN, f"{reason}. {UNIX_USERS_HINT}")
                 call = Call(
                     is_cursor=path == "v3/cursor",
                     authorization=request.headers.get("authorization", ""),

@@ -93,7 +93,9 @@ class Dashboard:
 
     async def _session(self, request: Request) -> Response:
         """Return whether a page must ask for the token. This reveals nothing about the cluster."""
-        access = self._api.access
+        access = self._api.access_of(request)
+        if access.unix_user_refusal and access.token is None:  # There is nothing to ask for.
+            self._api.admit_reader(request)
         host = request.headers.get("host")
         # A refusal consists of an HTTP status, a message and a hint.
         refusal = None if access.token else access.refusal(None, host)

@@ -35,6 +35,7 @@ from primacy.net.proxy import Ends, header_in
 from primacy.net.silence import SilenceWatch
 from primacy.net.tls import SNIFF_BYTES, Kind, TlsSession, is_client_hello
 from primacy.net.tls_transport import TlsTransport, identity_of
+from primacy.net.unix_users import ANYONE, GONE, UNIX_USERS_HINT
 from primacy.net.versions import Versions
 from primacy.sqlwire.protocol import (
     LOGIN_BYTES_MAX,
@@ -144,6 +145,11 @@ class Connection(asyncio.Protocol):
         if peer and local and not self._listener.clients.admits(Ends(peer, local)):
             self._listener.note("sql-client-refused", self.client, refusal_for(peer[0]))
             self._refuse(Branch.REJECTED, refusal_for(peer[0]), HINT)
+            return
+        if refusal := self._listener.unix_users.refusal(transport):
+            if refusal != GONE:
+                self._listener.note("sql-client-refused", self.client, refusal)
+            self._refuse(Branch.REJECTED, refusal, UNIX_USERS_HINT)
             return
         refusal = self._listener.admit(self)
         if refusal:
@@ -476,6 +482,7 @@ class SqlListener:
         self._spec = spec
         self.network = spec.network
         self._needs_login = users is not None or spec.network.requires_tls
+        self.unix_users = ANYONE if self._needs_login else spec.network.unix_users
         self._table = UserTable(dict(users or {}), spec.user_changes_path)
         self.clients = AllowedClients(Path(spec.allowed_path) if spec.allowed_path else None)
         self._users_timer: asyncio.TimerHandle | None = None
