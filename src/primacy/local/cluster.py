@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -28,6 +29,7 @@ from primacy.local.readiness import cluster_problems, primary_problems, read_vie
 from primacy.local.relay_network import RelayNetwork
 from primacy.local.resize import resize
 from primacy.local.setup import prepared
+from primacy.local.start_failures import check_starts
 from primacy.local.watchdog import watched
 from primacy.model import NodeId
 from primacy.node.adapter import adapter_for
@@ -165,8 +167,16 @@ class Cluster:
         for name in self.nodes if node is None else [node]:
             self.processes.start(self._node(name))
         self._changed()
+
+        def problems(view: StoreView) -> list[str]:
+            data_nodes = (name for name in self._reachable() if name in config.data_nodes)
+            logs = {name: self.processes.nodes[name].log for name in data_nodes}
+            check_starts(view, logs, self._changed_s)
+            return self._unready(config, view)
+
         if wait:
-            self.wait_until_ready()
+            config = self.config
+            self._wait(problems)
 
     def resize(self, nodes: int | None) -> None:
         """Add or remove nodes, while the cluster runs, until it has this many."""
@@ -250,15 +260,13 @@ class Cluster:
 
     def wait_until_ready(self) -> str:
         """Wait until `url` works and all reachable replicas are in sync. Return the primary."""
-        config = self.config
+        return self._wait(partial(self._unready, self.config))
 
-        def problems(view: StoreView) -> list[str]:
-            unmet = cluster_problems(config, view, self._reachable(), self._changed_s)
-            if not unmet and view.primary is not None:
-                prepare_login(config, view.primary.node)
-            return unmet
-
-        return self._wait(problems)
+    def _unready(self, config: Config, view: StoreView) -> list[str]:
+        unmet = cluster_problems(config, view, self._reachable(), self._changed_s)
+        if not unmet and view.primary is not None:
+            prepare_login(config, view.primary.node)
+        return unmet
 
     def wait_until_archived(self) -> None:
         """If backups are on, wait until every write acknowledged so far can be restored."""

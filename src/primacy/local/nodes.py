@@ -281,9 +281,16 @@ class LocalCluster:
         self._ports.close()
 
 
+def log_tail(log: Path) -> list[str]:
+    """Return the last lines of an agent's log."""
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
+        return file.read().decode(errors="replace").splitlines()
+
+
 def _final_error(log: Path) -> str:
     """Return an agent's last error message without the events around it, or else its last line."""
-    lines = log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
+    lines = log_tail(log)
     # The line of an event begins with a timestamp.
     messages = "".join(f"\n{line}" for line in lines if not re.match(r"\d[\d.:TZ-]+ ", line))
     _, has_error, error = messages.rpartition("\nprimacy: ")

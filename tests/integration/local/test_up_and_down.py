@@ -123,3 +123,18 @@ def test_up_and_down_leave_a_real_deployment_alone(tmp_path):
     (tmp_path / "primacy.toml").write_text("# production")
     assert [exit_code_of([verb, "--dir", str(tmp_path)]) for verb in ("up", "down")] == [2, 2]
     assert (tmp_path / "primacy.toml").read_text() == "# production"
+
+
+def test_up_ends_with_the_error_of_a_server_that_cannot_start(shell):
+    """The module loads in the check of the configuration, and fails only in the server."""
+    (module := shell.directory / "functions.py").write_text(
+        "import sys\n"
+        "def register(connection):\n"
+        "    if 'server' in sys.argv[0]:\n"
+        "        raise SystemExit('the \"licence\" has expired')\n"
+    )
+    settings = ("--set", f"sqlite.functions=['{module}']", "--timeout", "280")
+    message = shell.run("up", "--nodes", "1", *settings, code=2)
+    assert "the database server of a cannot start" in message.splitlines()[-1]
+    assert 'the "licence" has expired' in message.splitlines()[-1]
+    assert shell.processes() == []

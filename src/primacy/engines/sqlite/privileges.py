@@ -52,7 +52,7 @@ def account_for(user: str, state_dir: Path) -> Account | None:
     reason = "there is no such user"
     if entry is not None:
         places = (state_dir, Path(__file__).parent, Path(sys.prefix), Path(sys.base_prefix))
-        closed = [each for place in places for each in _closed_to(entry.pw_uid, place.resolve())]
+        closed = [each for place in places for each in _closed_to(entry.pw_uid, place.absolute())]
         needed = _AGENT_NEEDS | (_DAC_READ_SEARCH if closed else 0)
         if _capabilities() & needed == needed and _is_mapped(entry.pw_uid):
             return Account(entry.pw_uid, entry.pw_gid, bool(closed))
@@ -101,9 +101,17 @@ def _entry(name: str) -> pwd.struct_passwd | None:
 
 
 def _closed_to(uid: int, place: Path) -> list[Path]:
-    """The directories on the way to `place` that the user neither owns nor may enter as "other"."""
-    stats = {each: each.stat() for each in (place, *place.parents) if each.exists()}
-    return [each for each, stat in stats.items() if stat.st_uid != uid and not stat.st_mode & 0o001]
+    """The directories on the way to `place` that the user neither owns nor may enter as "other".
+
+    The way includes the directory of each symbolic link, and the way to the link's target.
+    """
+    closed = []
+    for each in filter(Path.exists, (place, *place.parents)):
+        if each.is_symlink():
+            closed += _closed_to(uid, each.parent / each.readlink())
+        elif (stat := each.stat()).st_uid != uid and not stat.st_mode & 0o001:
+            closed.append(each)
+    return closed
 
 
 def _is_mapped(uid: int) -> bool:
