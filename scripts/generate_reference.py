@@ -14,12 +14,10 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
 import typer
-from new_cluster_values import ENGINE_TITLES, differences
 from pydantic import BaseModel
 
 import primacy
@@ -31,12 +29,6 @@ from primacy.interventions import SECTIONS, Row
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
-END_NOTICE = "<!-- End of the generated part. -->"
-CONFIGURATION_GUIDE = REFERENCE.parent / "manual/configuration-file.md"
-VALUES_OF_INIT = "../manual/configuration-file.md#values-in-a-new-cluster"
-DEFAULTS = f"""
-A default applies when the file lacks the key. Where it is marked with †, `primacy init` can write
-[another value]({VALUES_OF_INIT})."""
 ARGUMENTS = re.compile(r"^Args:\n((?: {4}.*\n?)+)", re.MULTILINE)
 PARAMETERS_HEADER = "\n| Parameter | Default | Description |\n| --- | --- | --- |"
 COMMON_OPTION_USES_MIN = 10
@@ -136,11 +128,6 @@ def allowed_values(schema: dict[str, Any]) -> str:
     return schema.get("type", "object").replace("object", "table")
 
 
-@cache
-def keys_of_init() -> frozenset[str]:
-    return frozenset(each.key for engine in ENGINE_TITLES for each in differences(engine))
-
-
 def section_lines(parent: type[BaseModel], prefix: str = "") -> Iterator[str]:
     for name, section in parent.model_fields.items():
         for model in (section.annotation, *get_args(section.annotation)):
@@ -157,8 +144,6 @@ def section_lines(parent: type[BaseModel], prefix: str = "") -> Iterator[str]:
                 default = "" if value in (None, "", [], {}) else f"`{json.dumps(value)}`"
                 if key in schema.get("required", ()):
                     default = "required"
-                if f"{title}.{key}" in keys_of_init():
-                    default += f" [†]({VALUES_OF_INIT})"
                 yield row(f"`{key}`", allowed_values(field), default, texts[key])
             yield from section_lines(model, f"{title}.")
 
@@ -284,22 +269,6 @@ def intervention_lines() -> Iterator[str]:
         yield from (row(*(cells[name] for name in columns)) for cells in entries)
 
 
-def value_cell(value: object) -> str:
-    return "Not set" if value in (None, "") else f"`{json.dumps(value).removesuffix('.0')}`"
-
-
-def new_cluster_lines() -> Iterator[str]:
-    engines: dict[tuple[str, ...], list[str]] = {}
-    for engine, title in ENGINE_TITLES.items():
-        for each in differences(engine):
-            written = f"{value_cell(each.written)} {each.condition}"
-            cells = (f"`{each.key}`", written, value_cell(each.default))
-            engines.setdefault(cells, []).append(title)
-    yield "| Key | `primacy init` writes | Default | Engines |\n| --- | --- | --- | --- |"
-    for cells, titles in sorted(engines.items()):
-        yield row(*cells, "All" if len(titles) == len(ENGINE_TITLES) else ", ".join(titles))
-
-
 def write_or_check(path: Path, text: str) -> None:
     if "--check" not in sys.argv:
         path.write_text(text)
@@ -310,7 +279,7 @@ def write_or_check(path: Path, text: str) -> None:
 def main() -> None:
     pages = {
         "commands": ("Commands", command_lines(typer.main.get_command(application()), "primacy")),
-        "configuration": ("Configuration keys", [DEFAULTS, *section_lines(Config)]),
+        "configuration": ("Configuration keys", section_lines(Config)),
         "python": ("Python API", python_lines()),
         "interventions": ("What primacy does by itself", intervention_lines()),
     }
@@ -318,10 +287,6 @@ def main() -> None:
         path = REFERENCE / f"{name}.md"
         text = re.sub(r"\n{3,}", "\n\n", "\n".join([f"# {title}\n", NOTICE, *lines])).strip() + "\n"
         write_or_check(path, text)
-    before, rest = CONFIGURATION_GUIDE.read_text().split(NOTICE)
-    _, after = rest.split(END_NOTICE)
-    table = "\n".join(new_cluster_lines())
-    write_or_check(CONFIGURATION_GUIDE, f"{before}{NOTICE}\n\n{table}\n\n{END_NOTICE}{after}")
 
 
 if __name__ == "__main__":

@@ -265,7 +265,7 @@ def test_an_empty_file_says_what_is_required() -> None:
 
 def test_one_data_node_cannot_have_a_replica_that_acknowledges() -> None:
     text = '[cluster]\nname = "x"\nengine = "mariadb"\n[nodes.a]\nhost = "127.0.0.1"'
-    assert "no replica" in mistakes(text)["durability.acks"]
+    assert "no replica" in mistakes(f"{text}\n[durability]\nacks = 1")["durability.acks"]
 
 
 def test_witnesses_alone_are_no_cluster() -> None:

@@ -30,5 +30,5 @@ def test_file_names_the_files_that_init_creates():
         name="shop", engine="sqlite", nodes=nodes, user="app", has_tls=True, has_token=True
     )
     written, shown = tomllib.loads(rendered(options)), tomllib.loads(SQLITE)
-    for section in ("tls", "api", "sqlite", "verify"):
+    for section in ("tls", "api", "sqlite"):
         assert written[section].items() <= shown[section].items()

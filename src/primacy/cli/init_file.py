@@ -1,8 +1,7 @@
 """Turns the options of `primacy init` into the text of a configuration file.
 
 `completed` fills in the options that follow from others, `rendered` writes the text, and `checked`
-parses it as a node would. The file spells out the settings that are recommended for a new cluster.
-They are not the defaults, because existing clusters must keep their behaviour.
+parses it as a node would. The file has only what the options and the hosts decide.
 
 A *preset* is a named set of durability settings with its recovery objectives. A *site* is a node's
 location, and `dr_site` the one that is kept for disaster recovery.
@@ -29,10 +28,9 @@ from primacy.config import (
     parse,
     port_keys,
 )
-from primacy.config.backup import NEW_CLUSTER_BACKUP
+from primacy.config.durability import WAIT_S
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
-from primacy.config.verify import NEW_CLUSTER_EVERY_S
 from primacy.node.seeding import Isolate
 from primacy.operations.backup.restored import restored_tables
 from primacy.security.bundles import TOKEN_FILE
@@ -55,8 +53,8 @@ class InitOptions:
     """(name, host) of each data node."""
     witnesses: tuple[tuple[str, str], ...] = ()
     profile: str = "default"
-    acks: int | str = 1
-    on_timeout: Literal["block", "degrade"] = "block"
+    acks: int | str | None = None
+    on_timeout: Literal["degrade"] | None = None
     state_dir: str = ""
     is_insecure: bool = False
     has_tls: bool = False
@@ -97,42 +95,26 @@ def rendered(options: InitOptions) -> str:
         "cluster": {
             "name": options.name,
             "engine": options.engine,
-            "profile": options.profile,
+            "profile": None if options.profile == "default" else options.profile,
             "state_dir": options.state_dir or None,
             "dr_site": options.dr_site or None,
             "seed": bool(options.source) or None,
             "insecure": options.is_insecure or None,
-            "on_left_behind": "refuse" if has_server else None,
-            "minor_updates": "automatic" if has_server else None,
             "cache_size": "automatic" if has_server and not is_local else None,
             **(options.restored or {}),
         },
         "store": {"url": options.store},
         "tls": {"mode": "require" if options.has_tls else None},
-        "router": {
-            "mode": "session" if engine and engine.router_mode == "session" else None,
-            **dict(engine.router_refusals if engine else ()),
-        },
         "api": {"token_file": TOKEN_FILE if options.has_token else None},
         "sqlite": {
-            "user": "auto" if options.engine == "sqlite" else None,
-            "users_file": USERS_FILE if options.user and options.engine == "sqlite" else None,
+            "users_file": USERS_FILE if options.user and options.engine == "sqlite" else None
         },
-        "verify": {"every_s": NEW_CLUSTER_EVERY_S},
-        "backup": {
-            "url": None if options.backup is None else parse_location(options.backup).url,
-            **({} if options.backup is None else NEW_CLUSTER_BACKUP),
-        },
+        "backup": {"url": None if options.backup is None else parse_location(options.backup).url},
         "notify": {"command": list(options.notify_command) or None},
-        "durability": {**_durability(options), "absent_failover": "refuse"},
+        "durability": _durability(options),
         **restored_tables(options.source),
         "nodes": dict(_node_tables(options)),
     }
-    if options.engine == "postgresql":
-        tables.setdefault("postgresql", {})["failover_slots"] = "all"
-    if options.engine == "mariadb" and options.source is None:
-        # Replicas would give a routine's definer privileges that the primary does not.
-        tables["mariadb"] = {"settings": {"automatic_sp_privileges": 0}}
     for key, file_name in options.files.items():
         section, _, setting = key.partition(".")
         tables.setdefault(section, {})[setting] = file_name
@@ -148,7 +130,8 @@ def rendered(options: InitOptions) -> str:
 def _durability(options: InitOptions) -> dict[str, object]:
     """Return `[durability]`, with a preset adjusted to the engine and to the locations."""
     if options.preset is None:
-        return {"acks": options.acks, "on_timeout": options.on_timeout}
+        wait_s = WAIT_S if options.acks == 0 else None  # This confirms the choice.
+        return {"acks": options.acks, "wait_s": wait_s, "on_timeout": options.on_timeout}
     preset = PRESETS[options.preset]
     engine = ENGINES.get(options.engine)
     settings = dict(preset.settings)

@@ -10,9 +10,6 @@ from primacy.config.base import Section
 from primacy.config.problems import Problem
 from primacy.errors import Rejected
 
-NEW_CLUSTER_BACKUP = {"prove_every_s": 7 * 86_400, "full_every_s": 6 * 86_400}
-"""What `primacy up` and `primacy init` set. The defaults are those of earlier releases."""
-
 
 class Backup(Section):
     """Base backups and continuous log archiving. Paths are relative to the configuration file."""
@@ -22,18 +19,16 @@ class Backup(Section):
     or `az://CONTAINER/PATH`. Setting it turns backups on."""
     every_s: Annotated[float, Field(ge=1, le=366 * 86_400)] = 86_400.0
     """Seconds between base backups."""
-    full_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 30 * 86_400.0
+    full_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 6 * 86_400.0
     """Seconds between the base backups that share no block with earlier ones; 0 means all.
-    If it is less than the retention period, one damaged object cannot ruin all backups.
-    `primacy up` and `primacy init` set it to six days."""
+    If it is less than the retention period, one damaged object cannot ruin all backups."""
     log_every_s: Annotated[float, Field(ge=0.1, le=60)] = 1.0
     """Seconds between uploads of the log. Losing every node loses about this much.
     While nothing is written, a bucket gets one upload a minute."""
     retention_days: Annotated[float, Field(ge=0, le=36_600)] = 7.0
     """Every point in this many days stays recoverable. The newest base backup is always kept."""
-    prove_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 0.0
-    """Seconds between the test restores of the newest backup on a replica; 0 means never.
-    `primacy up` and `primacy init` set it to a week."""
+    prove_every_s: Annotated[float, Field(ge=0, le=366 * 86_400)] = 7 * 86_400.0
+    """Seconds between the test restores of the newest backup on a replica; 0 means never."""
     key_file: str = ""
     """File with the key that encrypts a new archive: 16 to 512 characters, mode 0600."""
     credentials_file: str = ""

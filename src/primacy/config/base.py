@@ -1,6 +1,6 @@
 """The base class of configuration sections."""
 
-from typing import Annotated, get_args
+from typing import Annotated, Self, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
@@ -14,6 +14,13 @@ class Section(BaseModel):
     model_config = ConfigDict(
         strict=True, extra="forbid", frozen=True, allow_inf_nan=False, defer_build=True
     )
+
+    def with_default(self, key: str, value: object) -> Self:
+        """Return a copy in which `key` has `value`, unless the file sets it."""
+        copy = self.model_copy()
+        if key not in self.model_fields_set:
+            vars(copy)[key] = value
+        return copy
 
     @model_validator(mode="before")
     @classmethod

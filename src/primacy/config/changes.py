@@ -176,6 +176,9 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         for name, delay_s in after.delays_s.items()
         if name in before.active_nodes and not allow_nodes
     ]
+    if before.acks and not after.acks and "acks" not in after.durability.model_fields_set:
+        rule = "no replica would be left to acknowledge writes. To accept that, write acks = 0"
+        problems.append(Problem("durability.acks", ABSENT, rule))
     old_s = before.lease_ttl_s
     new_s = after.lease_ttl_s
     if max(old_s, new_s) > LEASE_FACTOR_MAX * min(old_s, new_s):
@@ -222,7 +225,10 @@ def _loads_code(variable: str) -> bool:
 def is_reload(changed: list[Changed]) -> bool:
     """Whether running servers can load all of these changes, so that the primary need not move."""
     sections = tuple(f"{each.section}." for each in ENGINE_KEYS.values() if each.reloads)
-    is_reloadable = bool(changed) and all(each.key.startswith(sections) for each in changed)
+    keys = [each.key for each in changed]
+    is_reloadable = bool(keys) and all(
+        key.startswith(sections) or key == "router.direct_clients" for key in keys
+    )
     return is_reloadable and not needs_server_restart(changed)
 
 

@@ -83,10 +83,6 @@ class EngineKeys:
     # Code of optional features. Empty if the engine lacks the feature.
     session_mode: str = ""
     """Its `SessionMode` class, for `router.mode = "session"`."""
-    router_mode: str = "tcp"
-    """The `router.mode` that `init` and `up` choose."""
-    router_refusals: tuple[tuple[str, str], ...] = ()
-    """The keys of `[router]` that `init` and `up` set against lost writes, each with its value."""
     adoption_source: str = ""
     """Its `Source` class, for `primacy adopt`."""
     adoption_replica: str = ""
@@ -143,8 +139,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         reader="primacy.operations.verify.mysql:reader_for",
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
-        router_mode="session",
-        router_refusals=(("unreplicated_writes", "strict"), ("replace_table_select", "refuse")),
         local="primacy.local.engines.mariadb",
         deployed="primacy.deploy.servers:MariaDb",
         drill_connect="primacy.health.drill.connections:connect_mysql",
@@ -175,8 +169,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         reader="primacy.operations.verify.mysql:reader_for",
         router_session="primacy.routing.mysql:MySqlSession",
         session_mode="primacy.routing.moving.mysql.session:MySqlMode",
-        router_mode="session",
-        router_refusals=(("unreplicated_writes", "strict"),),
         local="primacy.local.engines.mysql",
         deployed="primacy.deploy.servers:MySql",
         drill_connect="primacy.health.drill.connections:connect_mysql",
@@ -207,8 +199,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         reader="primacy.operations.verify.postgresql:reader_for",
         router_session="primacy.routing.postgresql:PostgresSession",
         session_mode="primacy.routing.moving.postgresql.session:PostgresMode",
-        router_mode="session",
-        router_refusals=(("interrupted_commits", "wait"),),
         local="primacy.local.engines.postgresql",
         deployed="primacy.deploy.servers:Postgresql",
         drill_connect="primacy.health.drill.connections:connect_postgresql",

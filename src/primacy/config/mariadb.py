@@ -64,6 +64,10 @@ class BinlogServer(Section):
         """`settings` with normalised names, as text."""
         return {normalised(name): str(value) for name, value in self.settings.items()}
 
+    @property
+    def has_certificate(self) -> bool:
+        return any(is_one_of(name, ["ssl_cert"]) for name in self.settings)
+
     def problems(self, *, has_tls: bool = False) -> Iterator[Problem]:
         """Yield every setting that must not be used as it is written."""
         if self.binlog_format == "statement" and not self.accept_replica_divergence:

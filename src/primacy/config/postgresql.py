@@ -10,16 +10,9 @@ from pydantic_core import PydanticCustomError
 
 from primacy.config.base import Section
 from primacy.config.problems import Problem
+from primacy.engines.postgresql.hba import Rule, parse_rules
 from primacy.engines.postgresql.parameters import RESERVED, STANDBY_MINIMUMS
 
-# `_RULE` matches a line of pg_hba.conf such as `host app,"my db" all 10.0.0.0/24 md5`, which may
-# end with options. A `_FIELD` is one name, and a `_LIST` has the databases or the users.
-_FIELD = r'(?:"[^"]*"|[^\s",@#][^\s",#]*)'
-_LIST = rf"{_FIELD}(?:,{_FIELD})*"
-_RULE = re.compile(
-    rf"host(?:ssl|nossl|gssenc|nogssenc)? +{_LIST} +{_LIST} +(?P<address>[\w.:/-]+)"
-    r' +(?P<method>[a-z][\w-]*)(?: +\w+=(?:"[^"]*"|[^\s"]+))*'
-)
 _METHODS = ("scram-sha-256", "md5", "password", "cert", "ldap", "radius", "gss", "pam", "reject")
 
 Settings = dict[str, str | int | float | bool]
@@ -31,18 +24,18 @@ def _invalid(reason: str) -> PydanticCustomError:
 
 def _check_rule(text: str) -> str:
     rule = text.replace("\t", " ").strip()
-    match = _RULE.fullmatch(rule)
-    if match is None or not rule.isprintable() or rule.endswith("\\"):
+    parsed = Rule.parse(rule)
+    if parsed is None or not rule.isprintable() or rule.endswith("\\"):
         raise _invalid("must be one line: host DATABASE USER ADDRESS[/BITS] METHOD [NAME=VALUE...]")
-    if match["method"] in ("trust", "ident"):
+    if parsed.method in ("trust", "ident"):
         raise _invalid(
-            f"{match['method']} is not allowed, because every client of the router has the router's"
+            f"{parsed.method} is not allowed, because every client of the router has the router's"
             " address. Use scram-sha-256"
         )
-    if match["method"] not in _METHODS:
+    if parsed.method not in _METHODS:
         raise _invalid(f"the method must be one of {', '.join(_METHODS)}")
     # Unless it is a host name or a keyword, the address must be a network with a prefix length.
-    if re.search(r"[:/]|^[\d.]+$", address := match["address"]):
+    if re.search(r"[:/]|^[\d.]+$", address := parsed.address):
         try:
             ipaddress.ip_network(address if re.search(r"/\d+$", address) else "", strict=False)
         except ValueError:
@@ -82,38 +75,32 @@ class Postgresql(Section):
     """More arguments for `initdb`, such as `--locale=en_US.UTF-8`. `--waldir` is refused."""
     clone_mb_s: Annotated[int, Field(ge=0, le=1024)] = 200
     """The rate limit of `pg_basebackup` in megabytes per second. 0 means no limit."""
-    failover_slots: Literal["requested", "all"] = "requested"
+    failover_slots: Literal["requested", "all"] = "all"
     """Which logical slots are synchronised to the replicas on version 17 and later: those whose
-    consumers ask for it, or all. `primacy init` writes `all`."""
+    consumers ask for it, or all."""
     hba: Annotated[
         list[Annotated[str, Field(max_length=2000), AfterValidator(_check_rule)]],
         Field(max_length=1000),
     ] = ["host all all all scram-sha-256"]
     """The `pg_hba.conf` rules for clients. Connections through a router have the address of the
-    database's own host, so `trust` and `ident` are not allowed."""
+    database's own host, so `trust` and `ident` are not allowed, and a rule that would mistake them
+    for local ones needs `router.allow`. The superuser is admitted only by a rule that names it."""
     settings: Annotated[Settings, Field(max_length=1000), AfterValidator(_check_settings)] = {}
     """Server parameters. `primacy config apply` reloads or restarts the servers as needed."""
 
-    def address_rules(self) -> list[str]:
-        """The rules that apply only to some addresses, without their options."""
-        matches = filter(None, map(_RULE.fullmatch, self.hba))
-        return [
-            each.string[: each.end("method")]
-            for each in matches
-            if each["address"] not in ("all", "0.0.0.0/0", "::/0", "::0/0")
-        ]
+    def address_rules(self) -> list[Rule]:
+        """The rules that apply only to some addresses."""
+        everywhere = ("all", "0.0.0.0/0", "::/0", "::0/0")
+        return [each for each in parse_rules(self.hba) if each.address not in everywhere]
 
     def session_mode_problems(self) -> Iterator[Problem]:
         """Find the login methods that depend on the client's own connection to the server."""
-        for rule in self.hba:
-            match = _RULE.fullmatch(rule)
-            if match is None or match["method"] == "reject":
-                continue
-            is_bound = match["method"] in ("cert", "gss") or rule.startswith("hostgssenc")
-            if is_bound or re.search(r" clientcert=", rule[match.end("method") :]):
+        for rule in parse_rules(self.hba):
+            is_bound = rule.method in ("cert", "gss") or rule.kind == "hostgssenc"
+            if rule.method != "reject" and (is_bound or " clientcert=" in rule.options):
                 yield Problem(
                     "postgresql.hba",
-                    repr(rule[: match.end("method")]),
+                    repr(rule.without_options),
                     "a router in session mode cannot pass on a client's certificate or Kerberos"
                     ' ticket. Use scram-sha-256 without clientcert, or set router.mode = "tcp"',
                 )

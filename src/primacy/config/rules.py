@@ -17,6 +17,7 @@ from primacy.config.mysql import node_name_problems
 from primacy.config.problems import Problem
 from primacy.config.regions import region_problems, region_warnings
 from primacy.config.sections import NODES_MAX, Config
+from primacy.engines.postgresql.hba import covers
 from primacy.replication.topology import way_up
 
 
@@ -66,6 +67,7 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         yield Problem("durability.ack_on", repr(ack_on), rule)
     yield from _foreign_problems(config)
     yield from _session_mode_problems(config)
+    yield from _access_rule_problems(config)
 
 
 def _session_mode_problems(config: Config) -> Iterator[Problem]:
@@ -75,6 +77,25 @@ def _session_mode_problems(config: Config) -> Iterator[Problem]:
         rule = f'{config.cluster.engine} has no session mode. Use "tcp"'
         yield Problem("router.mode", "'session'", rule)
     yield from config.postgresql.session_mode_problems()
+
+
+def _access_rule_problems(config: Config) -> Iterator[Problem]:
+    """Reject a rule for some addresses that the routers would defeat, unless they check those."""
+    hosts = [config.nodes[name].listen or config.nodes[name].host for name in config.data_nodes]
+    if config.router.allow is not None or all(map(is_loopback, hosts)):
+        return
+    sources = ["127.0.0.1" if each in ("0.0.0.0", "::") else each for each in hosts]
+    for rule in config.postgresql.address_rules():
+        try:
+            is_defeated = rule.method == "reject" or any(covers([rule.address], s) for s in sources)
+        except ValueError:  # The rule or a node has a name.
+            is_defeated = True
+        if is_defeated:
+            why = (
+                "the server sees every client of a router at its own address, so this rule would"
+                " keep none out. List the clients' networks in router.allow"
+            )
+            yield Problem("postgresql.hba", repr(rule.without_options), why)
 
 
 def _foreign_problems(config: Config) -> Iterator[Problem]:

@@ -17,7 +17,7 @@ from primacy.config.backup import Backup
 from primacy.config.base import Seconds, Section
 from primacy.config.conflicts import Conflicts
 from primacy.config.durability import Durability
-from primacy.config.engines import EngineKeys, engine_named, port_keys
+from primacy.config.engines import ENGINE_KEYS, EngineKeys, engine_named, port_keys
 from primacy.config.etcd import Etcd
 from primacy.config.mariadb import MariaDb
 from primacy.config.mysql import MySql
@@ -89,16 +89,17 @@ class Cluster(Section):
     """Among equally advanced replicas, promote one in this location, regardless of priority."""
     return_to_preferred: bool = False
     """Switch over to the preferred location once the cluster has been stable for a minute."""
-    on_left_behind: Literal["warn", "refuse"] = "warn"
+    on_left_behind: Literal["warn", "refuse"] = "refuse"
     """What a switchover without `--force` does if a logical slot or unreplicated data would stay on
-    the former primary. `primacy init` writes `refuse`, except for SQLite, which has neither.
+    the former primary.
     PostgreSQL's unlogged tables are emptied in either case."""
-    minor_updates: Literal["manual", "automatic"] = "manual"
-    """Whether the servers are restarted in turn when a package update has replaced their programs
-    within a major version. `primacy init` writes `automatic`, except for SQLite."""
+    minor_updates: Literal["manual", "automatic"] = "automatic"
+    """Whether the servers of PostgreSQL, MySQL or MariaDB are restarted in turn when a package
+    update has replaced their programs within a major version."""
     cache_size: Literal["default", "automatic"] = "default"
     """With `automatic`, each node sizes the caches of PostgreSQL, MySQL or MariaDB from the memory
-    of its host or container, unless you set them. `primacy init` writes that for these engines."""
+    of its host or container, unless you set them. That assumes a host of the node's own, so
+    `primacy init` writes it unless the nodes are on loopback."""
     dr_site: Annotated[str, Field(pattern=SITE)] = ""
     """The disaster-recovery site. Its nodes follow asynchronously and become primary only through
     `primacy promote`."""
@@ -130,25 +131,26 @@ ROUTER_PROCESSES_MAX = 32
 class Router(Section):
     """The router that serves each node's read-write and read-only ports."""
 
-    mode: Literal["tcp", "session"] = "tcp"
+    mode: Literal["tcp", "session"] = "session"
     """`session` keeps clients connected and moves their sessions to the new primary or another
     replica. `tcp` passes bytes through, and ends connections when their server changes.
-    `primacy init` writes `session`, except for SQLite. The router can refuse statements only in
-    that mode."""
+    The router can refuse statements only in session mode. The default is `tcp` for SQLite, and if
+    `postgresql.hba` asks for a certificate or Kerberos, or a MySQL or MariaDB server has a
+    certificate of its own."""
     drain_s: Annotated[float, Field(ge=0.1, le=20)] = 5.0
     """In session mode, the seconds that open transactions get to finish before a switchover or a
     replica's restart. New ones wait meanwhile."""
     custom_settings: Annotated[list[SettingName], Field(max_length=1000)] | None = None
     """In session mode on PostgreSQL, all custom settings that applications set under a computed
     name, such as `app.tenant`. Without this list, a session that may have set one cannot move."""
-    unreplicated_writes: Literal["allow", "refuse", "strict"] = "allow"
+    unreplicated_writes: Literal["allow", "refuse", "strict"] = "strict"
     """In session mode on MariaDB and MySQL, what to do with statements that replicas would not
     reproduce. `refuse` covers writes under `sql_log_bin = 0` and added columns with volatile
-    defaults, and `strict` all kinds that the router knows. `primacy init` writes `strict`."""
-    replace_table_select: Literal["allow", "refuse"] = "allow"
+    defaults, and `strict` all kinds that the router knows."""
+    replace_table_select: Literal["allow", "refuse"] = "refuse"
     """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
-    destroy the old table if the primary fails meanwhile. `primacy init` writes `refuse`."""
-    interrupted_commits: Literal["allow", "wait"] = "allow"
+    destroy the old table if the primary fails meanwhile."""
+    interrupted_commits: Literal["allow", "wait"] = "wait"
     """On PostgreSQL, what to do after a commit was cancelled or terminated while it waited for
     replicas. `wait` holds all replies on the read-write port until the replicas have it. With
     `allow`, a retry can be confirmed and then lost in a failover."""
@@ -156,6 +158,10 @@ class Router(Section):
     """The addresses and networks, such as `10.0.1.0/24`, from which clients may connect. The
     cluster's own hosts always may. Unless it is set, every address may. A change needs no
     restart."""
+    direct_clients: Annotated[list[ClientNetwork], Field(max_length=100)] = []
+    """On PostgreSQL, the addresses and networks from which clients may bypass the routers, and
+    connect to the primary's `database_port`. The reply gate does not protect them, so a failover
+    can lose a retry that was confirmed to them."""
     hold_s: Annotated[float, Field(ge=0, le=3600)] = 10.0
     """Seconds that a new connection waits while there is no primary; 0 refuses it at once."""
     max_connections: Annotated[int, Field(ge=1, le=100_000)] | None = None
@@ -245,16 +251,44 @@ class Config(Section):
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""
 
-    # Only `primacy promote` may make a node of the disaster-recovery site primary.
     @model_validator(mode="after")
-    def _hold_back_dr_site(self) -> "Config":
+    def _derive_defaults(self) -> "Config":
+        # Only `primacy promote` may make a node of the disaster-recovery site primary.
         for name in self.dr_nodes:
             self.nodes[name] = self.nodes[name].model_copy(update={"never_promote": True})
+        # The model is frozen, so the derived values are written to its `__dict__`.
+        if len(self.active_nodes) < 2:
+            vars(self)["durability"] = self.durability.with_default("acks", 0)
+        if not self._allows_session_mode():
+            vars(self)["router"] = self.router.with_default("mode", "tcp")
         return self
+
+    def _allows_session_mode(self) -> bool:
+        """Whether a router can take over the clients' logins and their encryption."""
+        engine = ENGINE_KEYS.get(self.cluster.engine)
+        # A router has no certificate without `[tls]`, so clients would fall back to plain text.
+        has_own_certificate = self.mariadb.has_certificate or self.mysql.has_certificate
+        needs_tcp = has_own_certificate or any(self.postgresql.session_mode_problems())
+        return engine is not None and bool(engine.session_mode) and not needs_tcp
+
+    @property
+    def is_asynchronous_unasked(self) -> bool:
+        """Whether `acks = 0` may be left from the time when the cluster had a single node.
+
+        `wait_s` has a meaning only for asynchronous replicas, so it shows that they are intended.
+        """
+        durability = self.durability
+        is_confirmed = "wait_s" in durability.model_fields_set
+        return durability.acks == 0 and len(self.active_nodes) > 1 and not is_confirmed
 
     @property
     def has_reply_gate(self) -> bool:
         return self.cluster.engine == "postgresql" and self.router.interrupted_commits == "wait"
+
+    @property
+    def updates_servers(self) -> bool:
+        """Whether the cluster restarts its servers by itself after a minor update."""
+        return self.cluster.minor_updates == "automatic" and not self.engine.is_builtin
 
     @property
     def lease_ttl_s(self) -> float:

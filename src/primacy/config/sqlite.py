@@ -23,9 +23,9 @@ class Sqlite(Section):
     users_file: str = ""
     """File of SQL users, readable only by its owner. Without it, the server also accepts anonymous
     clients, unless `tls.mode` is `require`."""
-    user: str = ""
-    """The Unix user of the server when the agent runs as root. `auto`, which `primacy init`
-    writes, means `primacy` if that user exists and `nobody` otherwise."""
+    user: str = "auto"
+    """The Unix user of the server when the agent runs as root. `auto` means `primacy` if that user
+    exists, and otherwise an ID that belongs to no account. An empty name means root."""
     connections_max: Annotated[int, Field(ge=1, le=100_000)] = 1000
     """Client connections per node."""
     readers: Annotated[int, Field(ge=1, le=64)] = 8

@@ -29,7 +29,6 @@ from rich.table import Table
 
 from primacy.clock import SystemClock
 from primacy.config import PROFILES
-from primacy.config.engines import engine_named
 from primacy.demo.database import DemoDatabase, database_of
 from primacy.demo.faults import regions
 from primacy.demo.faults.catalogue import DISK, NETWORK, REGION, FaultSchedule, build_schedule
@@ -206,7 +205,6 @@ class Demo:
         return merged(
             {"store": {"url": self._options.store}} if self._options.store else {},
             {"cluster": cluster, "durability": {"acks": self._options.acks}},
-            {"router": {"mode": engine_named(self._options.engine).router_mode}},
             regions.SETTINGS if self._has_regions else {},
             tomllib.loads(database_of(self._options.engine).settings),
         )

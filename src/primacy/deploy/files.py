@@ -19,6 +19,8 @@ ADDED_SECTIONS = ("backup",)
 """Keys may be added to these sections. Other changes are left to `primacy config apply`."""
 REPLACED_SECTIONS = ("notify",)
 """These sections may change in any way. Only a host's administrator is allowed to set them."""
+UPGRADE_KEYS = {"router": {"direct_clients"}, "cluster": {"unix_users"}}
+"""Keys that an upgrade may add, because the release before it cannot apply them."""
 
 
 @dataclass(slots=True)
@@ -56,7 +58,9 @@ def _is_newer(ours: FileState, theirs: FileState, facts: Facts) -> bool:
     return ours.modified_s + facts.clock_offset_s + facts.clock_error_s > theirs.modified_s
 
 
-def new_sections(text: str, local: Mapping[str, FileState], facts: Facts) -> list[str]:
+def new_sections(
+    text: str, local: Mapping[str, FileState], facts: Facts, *, is_upgrade: bool
+) -> list[str]:
     """Return the sections in which `text` differs, if it may replace the host's configuration."""
     own_file, their_file = local.get(CONFIG_NAME), facts.files.get(Path(facts.config_path).name)
     if own_file is None or their_file is None or not _is_newer(own_file, their_file, facts):
@@ -64,9 +68,10 @@ def new_sections(text: str, local: Mapping[str, FileState], facts: Facts) -> lis
     ours, theirs = tomllib.loads(text), tomllib.loads(facts.config_text)
 
     def is_allowed(section: str) -> bool:
-        if section in ADDED_SECTIONS:
-            return bool(theirs.get(section, {}).items() <= ours.get(section, {}).items())
-        return section in REPLACED_SECTIONS
+        old, new = theirs.get(section, {}), ours.get(section, {})
+        is_for_upgrade = is_upgrade and new.keys() - old <= UPGRADE_KEYS.get(section, set())
+        may_grow = section in ADDED_SECTIONS or is_for_upgrade
+        return section in REPLACED_SECTIONS or (may_grow and old.items() <= new.items())
 
     changed = [name for name in sorted({*ours, *theirs}) if ours.get(name) != theirs.get(name)]
     return changed if all(map(is_allowed, changed)) else []

@@ -25,6 +25,7 @@ import msgspec
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.policy import Policy
 from primacy.config import Config
+from primacy.config.durability import UNASKED, WAIT_S
 from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
 from primacy.deploy.facts import Facts, FileState, Installation, ServerProgram, Service
@@ -32,6 +33,7 @@ from primacy.deploy.files import FilePlan, new_sections, plan_files
 from primacy.deploy.remote import RELEASES
 from primacy.deploy.servers import Needs
 from primacy.health.doctor.checks import CLOCK_SKEW_MAX_S
+from primacy.operations.config_sync import parsed
 
 PROGRAM_BYTES = 500 << 20
 DATA_BYTES_MIN = 1 << 30
@@ -166,7 +168,7 @@ def plan_hosts(
             if goal.wanted_on(host):
                 _plan_nodes(goal, host, host_facts, plan)
                 problems += _plan_prerequisites(goal, host, host_facts, plan)
-                problems += _plan_files(goal, host, host_facts, plan)
+                problems += _plan_files(goal, host, facts, plan)
                 problems += _plan_seed(goal, host, facts, plan)
                 problems += _check_disk_space(goal, host_facts, plan)
                 problems += _check_config_file(goal, host_facts, facts)
@@ -177,6 +179,7 @@ def plan_hosts(
             plan.sections = []  # The hosts' files must stay equal.
     if goal.mode == "deploy":
         obstacles += [*_check_clocks(facts), *_check_versions(goal, facts)]
+        obstacles += _check_durability(goal, facts)
     return plans, obstacles
 
 
@@ -278,10 +281,15 @@ def _plan_nodes(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> None:
                 plan.switches[node] = new_installation
 
 
-def _plan_files(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Problems:
-    plan.files = plan_files(goal.named_files, goal.files, facts)
+def _plan_files(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
+    plan.files = plan_files(goal.named_files, goal.files, facts[host])
     if not goal.only:
-        plan.sections = new_sections(goal.text, goal.files, facts)
+        is_upgrade = any(
+            service.installation != goal.installation_on(each)
+            for each in facts.values()
+            for service in each.services.values()
+        )
+        plan.sections = new_sections(goal.text, goal.files, facts[host], is_upgrade=is_upgrade)
     if any(goal.config.node(node).database for node in goal.nodes_on(host)):
         for file in plan.files.missing:
             if file.key != "sqlite.extensions":  # SQLite adds a suffix to their names.
@@ -469,6 +477,23 @@ def _check_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle
                 "Install the same major version on all hosts. If a host has several, name the"
                 " programs in the configuration.",
             )
+
+
+def _check_durability(goal: Goal, facts: Mapping[str, Facts]) -> list[Obstacle]:
+    """Stop at `acks = 0` on a host, unless its file or the one here shows that it is intended."""
+    ours = goal.config
+    if goal.only or (ours.durability.acks == 0 and "wait_s" in ours.durability.model_fields_set):
+        return []
+    for host, each in facts.items():
+        config = parsed(each.config_text, ours.directory)[0] if each.config_text else ours
+        if config is not None and config.is_asynchronous_unasked:
+            how = " in a copy of the file, and give that to `primacy config apply`"
+            remedy = (
+                f"Set acks = 1{how if each.config_text else ''}. To accept such losses instead, add"
+                f" wait_s = {WAIT_S:g} to [durability] in the file here."
+            )
+            return [Obstacle(host, UNASKED, remedy)]
+    return []
 
 
 def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:

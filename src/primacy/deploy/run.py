@@ -425,14 +425,19 @@ class Deployment:
         new = [
             node for node in host_plan.starts if self._goal.service_name(node) not in facts.services
         ]
-        text = self._goal.text if host_plan.bundles and self._goal.only else facts.config_text
+        text = self._goal.text if host_plan.bundles and self._goal.only else self._text_on(host)
         remedy = "Correct this on the host, or in the configuration file."
-        return [
+        obstacles = [
             Obstacle(host, f"{node} cannot run: {problem}", remedy)
             for node in (*new, *host_plan.switches)
             for problem in await self._task(
-                host, tasks.check, text=text or self._goal.text, node=node, is_new=node in new
+                host, tasks.check, text=text, node=node, is_new=node in new
             )
+        ]
+        return obstacles or [
+            Obstacle(host, *each)
+            for node in host_plan.switches
+            for each in await self._task(host, tasks.cut_off, text=text, node=node)
         ]
 
     def _service(self, host: str, node: str) -> dict[str, str]:
@@ -487,6 +492,7 @@ class Deployment:
                     level=target.level,
                     compares=plan.needs_comparison(self._goal, self._facts[host], node),
                     timeout_s=self._options.timeout_s,
+                    text=self._goal.text if self._plans[host].sections else "",
                 )
             except Unavailable as error:
                 undo = " `primacy deploy --rollback` returns the upgraded nodes."

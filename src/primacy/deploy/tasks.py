@@ -99,6 +99,16 @@ async def check(*, config: str, text: str, node: str, is_new: bool) -> list[str]
     return [str(each) for each in problems]
 
 
+async def cut_off(*, config: str, text: str, node: str) -> list[tuple[str, str]]:
+    """Return which clients of the running node this installation would refuse, with remedies."""
+    parsed = parse(tomllib.loads(text), Path(config).parent)[0]
+    if parsed is None or parsed.cluster.engine != "postgresql" or not parsed.node(node).database:
+        return []
+    from primacy.deploy.direct_clients import cut_off_clients
+
+    return await cut_off_clients(parsed, node, SystemClock())
+
+
 @asynccontextmanager
 async def _control(config: Config) -> AsyncIterator[ControlContext]:
     async with store_of(config) as store, singles_of(config) as singles:
@@ -165,10 +175,12 @@ async def switch(  # noqa: PLR0913 - all are keywords.
     level: int,
     timeout_s: float,
     compares: bool = False,
+    text: str = "",
 ) -> None:
     """Restart the node from the interpreter `target`, under the rules of a rolling restart.
 
-    With `compares`, a primary hands over only after all copies have compared equal.
+    With `compares`, a primary hands over only after all copies have compared equal. The file is
+    replaced by `text`, if any, just before the restart, since only `target` may understand it.
 
     `level` is the highest feature level that `target` supports, and `service` the node's unit.
     """
@@ -193,6 +205,8 @@ async def switch(  # noqa: PLR0913 - all are keywords.
                     hint="The node was not changed.",
                 )
             _report(f"restarting {node}")
+            if text and text != read_text(Path(config)):
+                replace_config(Path(config), text)
             await asyncio.to_thread(
                 remote.switch, python=target, config=config, node=node, service=service
             )
@@ -228,9 +242,10 @@ async def reconfigure(
             return "" if await cluster_level(store) >= Level.V6 else "a node is not upgraded yet"
 
         await _wait(obstacle, timeout_s, SEE_STATUS)
-    if digest(read_text(path)) != base:
-        raise Rejected(f"{path} has changed meanwhile", hint="Run the command again.")
-    replace_config(path, text)
+    if (present := read_text(path)) != text:
+        if digest(present) != base:
+            raise Rejected(f"{path} has changed meanwhile", hint="Run the command again.")
+        replace_config(path, text)
     if is_last:
         loaded = load(path)
         async with store_of(loaded) as store:
@@ -331,6 +346,7 @@ def main() -> None:
     request = json.load(sys.stdin)
     tasks: tuple[Callable[..., object], ...] = (
         check,
+        cut_off,
         status,
         switch,
         reconfigure,

@@ -8,9 +8,7 @@ from typing import Any
 
 from primacy.backup.location import parse_location
 from primacy.config import DEFAULT_ENGINE, NODES_MAX
-from primacy.config.backup import NEW_CLUSTER_BACKUP
-from primacy.config.engines import engine_named
-from primacy.config.verify import NEW_CLUSTER_EVERY_S
+from primacy.config.durability import WAIT_S
 from primacy.errors import Rejected
 from primacy.local.engines import local_engine
 from primacy.node.seeding import Isolate
@@ -96,19 +94,10 @@ class ClusterOptions:
                 "state_dir": ".",
                 "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
             },
-            "durability": {"acks": min(1, len(self.names) - 1), "absent_failover": "refuse"},
-            "verify": {"every_s": NEW_CLUSTER_EVERY_S},
             "router": {"processes": ROUTER_PROCESSES},
         }
-        if engine_named(engine).router_mode == "session":
-            defaults["router"]["mode"] = "session"
-        # These make the router refuse writes that would not be replicated.
-        for key, choice in engine_named(engine).router_refusals:
-            defaults["router"][key] = choice
-        if not engine_named(engine).is_builtin:
-            defaults["cluster"] |= {"on_left_behind": "refuse", "minor_updates": "automatic"}
-        if self.requested().get("backup", {}).get("url"):
-            defaults["backup"] = dict(NEW_CLUSTER_BACKUP)
+        if self.settings.get("durability", {}).get("acks") == 0:
+            defaults["durability"] = {"wait_s": WAIT_S}  # This confirms the choice.
         if self.store_only:
             defaults["nodes"] = {name: {"database": False} for name in self.names}
         # These are the server's settings on which restored data depends.

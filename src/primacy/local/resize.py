@@ -65,12 +65,19 @@ async def _grow(
     change = NodeChange(
         action="add",
         nodes={name: processes.new_node_table(name) | role for name in names},
-        # A cluster that gets its first replicas becomes synchronous.
-        acks=1 if len(config.nodes) == 1 and config.durability.acks == 0 else None,
+        acks=_acks_after_growth(config),
     )
     await change_nodes(
         processes.config_path, change, prepare=prepare, report=start_announced, timeout_s=timeout_s
     )
+
+
+def _acks_after_growth(config: Config) -> int | None:
+    """`primacy up` has no --acks, so a single node's 0 becomes 1, and that of several is kept."""
+    if config.durability.acks != 0 or config.store.only:
+        return None
+    is_chosen = len(config.nodes) > 1 or "wait_s" in config.durability.model_fields_set
+    return 0 if is_chosen else 1
 
 
 def _move_aside(state_dir: Path) -> None:

@@ -92,7 +92,9 @@ def route_policy(config: Config) -> RoutePolicy:
         drain_s=config.router.effective_drain_s,
         refuses_unreplicated=config.router.unreplicated_writes != "allow",
         refuses_hazards=config.router.unreplicated_writes == "strict",
-        refuses_replacement=config.router.replace_table_select == "refuse",
+        refuses_replacement=(
+            config.cluster.engine == "mariadb" and config.router.replace_table_select == "refuse"
+        ),
     )
 
 
@@ -109,13 +111,16 @@ def router_digest(config: Config) -> str:
     """Return a digest of the router's settings.
 
     A change restarts the router and disconnects its clients. The digest therefore omits keys that
-    only the planner reads, `router.allow`, and default values, which a later release may add.
+    only the planner reads, and the lists of clients. It includes default values, so that a router
+    does not keep those of an earlier release.
     """
-    router = config.router.model_copy(update={"allow": None})
-    shown = config.model_copy(update={"router": router}).model_dump_json(
+    shown = config.model_dump_json(
         include={"router", "tls", "nodes", "cluster", "store"},
-        exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": {*PLANNER_KEYS, "unix_users"}},
-        exclude_defaults=True,
+        exclude={
+            "nodes": {"__all__": PLANNER_KEYS},
+            "cluster": {*PLANNER_KEYS, "unix_users"},
+            "router": {"allow", "direct_clients"},
+        },
     )
     return digest(shown)
 

@@ -266,11 +266,12 @@ _LEVELS_OF_KEYS = {
 
 async def _require_levels(store: Store, plan: Plan) -> None:
     """Refuse a file with a setting that the cluster's feature level does not allow yet."""
-    if plan.after.router.mode == "session":
+    written = plan.after.router.model_dump(exclude_unset=True)
+    if written.get("mode") == "session":
         await require_level(store, Level.V4, 'router.mode = "session"')
     if plan.after.router.allow is not None:
         await require_level(store, Level.V5, "router.allow")
-    if plan.after.router.unreplicated_writes == "strict":
+    if written.get("unreplicated_writes") == "strict":
         await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
     if UNCONDITIONAL in plan.after.backup.url:
         await require_level(store, Level.V8, f"{UNCONDITIONAL} in backup.url")

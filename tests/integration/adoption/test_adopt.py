@@ -163,6 +163,23 @@ def test_a_backup_of_a_busy_replica_repeats_no_transaction(source):
     check_nodes(source, range(1, 1501))
 
 
+@pytest.mark.parametrize("source", [Postgres], indirect=True)
+def test_adoption_stops_if_the_cluster_would_admit_or_refuse_other_roles(source):
+    source.admin(
+        "CREATE ROLE staff; CREATE USER dba SUPERUSER PASSWORD 'x' IN ROLE staff",
+        "CREATE USER cron PASSWORD 'x'; CREATE USER unable",
+    )
+    rules = ["host all +staff all reject", "host all,replication admin,app,dba all scram-sha-256"]
+    (source.data / "pg_hba.conf").write_text("\n".join(rules) + "\n")
+    source.admin("SELECT pg_reload_conf()")
+    with source.connect(user="admin"):
+        refusal = str(begin(source, "--dry-run", code=2)["must_change"])
+    assert "would admit them: cron, dba" in refusal
+    assert "which log in as admin: 127.0.0.1" in refusal
+    with source.connect(user="admin"):
+        begin(source, "--dry-run", "--set=postgresql.hba=['host all admin,app all scram-sha-256']")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("source", [Postgres], indirect=True)
 def test_cancel_frees_the_slots_and_an_unclean_stop_is_no_cutover(source):

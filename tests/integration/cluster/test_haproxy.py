@@ -82,7 +82,7 @@ def balancer(live: Live) -> Iterator[Balancer]:
     for node in live.cluster.nodes.values():
         letter = node.name.upper()
         config = config.replace(f"{letter}_HOST", node.address("api_port").host)
-        for name in ("DATABASE_PORT", "API_PORT"):
+        for name in ("RW_PORT", "RO_PORT", "API_PORT"):
             config = config.replace(f"{letter}_{name}", str(node.ports[name.lower()]))
     primary, replicas = free_ports(2)
     config = config.replace("*:5000", f"127.0.0.1:{primary}")

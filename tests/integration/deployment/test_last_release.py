@@ -134,6 +134,33 @@ def test_processes_and_units_of_the_earlier_release_work_with_the_new_files(site
         assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
 
 
+@pytest.mark.release
+def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(site, tmp_path):
+    servers.directory("postgresql")
+    admin = site.admin
+    site.add_hosts()
+    url = deploy_earlier_release(site, "postgresql --acks 0", tmp_path, "0.8.0")
+    direct = url.replace(":3307", ":3306") + "&target_session_attrs=read-write"
+    before = site.programs()
+    with site.writing(direct):
+        assert "durability.acks is 0" in site.refusal("primacy deploy --check")
+        admin.sh("sed 's/^acks = 0/acks = 1/' primacy.toml >new.toml")
+        admin.sh("primacy config apply new.toml")
+
+        refusal = site.refusal("primacy deploy")
+        assert "bypass the routers on port 3306: app at 10.0.0.100" in " ".join(refusal.split())
+        assert site.programs() == before
+        admin.sh("""sed -i 's/^.router.$/&\\ndirect_clients = ["10.0.0.100"]/' primacy.toml""")
+        admin.sh("primacy deploy")
+    assert all(programs.isdisjoint(before[name]) for name, programs in site.programs().items())
+    assert "To do: nothing" in admin.sh("primacy deploy --check")
+    text = (admin.home / "primacy.toml").read_text()
+    assert {host.sh("cat /etc/primacy/primacy.toml") for host in site.hosts.values()} == {text}
+    other = site.hosts[min(site.hosts.keys() - {site.status()["primary"]})]
+    login = direct.replace("verify-full", "require").replace("sslrootcert=tls/ca.crt&", "")
+    assert "no pg_hba.conf entry" in other.sh(f"psql '{login}' -c 'SELECT 1' 2>&1 || true")
+
+
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 def test_upgrade_of_mariadb_never_promotes_a_replica_that_lacks_rows(site, release, tmp_path):
     def sql(node, statements):

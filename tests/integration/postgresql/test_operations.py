@@ -16,6 +16,7 @@ from tests.integration.postgresql.conftest import (
     query,
     start_cluster,
 )
+from tests.integration.postgresql.direct import is_asked_for_password
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -52,6 +53,29 @@ def test_settings_are_checked_and_then_reloaded_or_restarted(cluster):
     assert done.returncode == 0, done
     cluster.wait_until_ready()
     assert on_all(cluster, "SHOW max_connections") == ["120"] * 3
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("address", ["all", "127.0.0.0/8"])
+def test_only_listed_networks_bypass_the_routers_also_after_a_switchover(address):
+    rules = [f"host all all {address} scram-sha-256"]
+    with start_cluster({"postgresql": {"hba": rules}}) as cluster:
+        replica = cluster.replicas[0]
+        port = cluster.config.node(replica).database_port
+        with psycopg.connect(cluster.url, port=port, autocommit=True) as reader:
+            cluster.switchover(replica)
+            with pytest.raises(psycopg.OperationalError):
+                reader.execute("SELECT 1")
+        assert not is_asked_for_password(cluster, replica)
+        assert query(cluster.url, "SELECT NOT pg_is_in_recovery()")
+
+        document = tomlkit.parse(cluster.config_path.read_text())
+        document["router"]["direct_clients"] = ["127.0.0.8/31"]
+        (path := cluster.config_path.with_name("new.toml")).write_text(tomlkit.dumps(document))
+        assert command(cluster, "config", "apply", path).returncode == 0
+        assert cluster.primary == replica
+        assert is_asked_for_password(cluster, replica)
+        assert not is_asked_for_password(cluster, replica, source="127.0.0.10")
 
 
 def test_alter_system_cannot_turn_synchronous_replication_off(cluster):

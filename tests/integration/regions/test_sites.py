@@ -88,6 +88,7 @@ def test_promotion_with_a_majority_shows_the_loss_and_the_old_site_rejoins():
         assert_writable_on(cluster, "c")
         cluster.start()
         assert {each["count"] for each in as_json(cluster, "status")["diverged"]} == {20}
+        until(lambda: as_json(cluster, "status")["durability"]["acks"] == 1, "synchronous commits")
 
 
 @pytest.mark.soak

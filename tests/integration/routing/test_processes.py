@@ -18,6 +18,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 from tests.freezing import freeze
 from tests.integration.postgresql.conftest import admin, start_cluster
+from tests.integration.postgresql.direct import is_asked_for_password
 from tests.integration.sessions.mysql_support import mysql_cluster, opened, rows
 from tests.integration.sessions.support import last_epoch, succeed, url_at
 from tests.polling import until
@@ -157,6 +158,15 @@ def test_the_direct_url_reaches_the_primary_without_a_router(cluster):
     own = {name: login[name] for name in ("user", "password", "dbname")}
     with psycopg.connect(printed, **own) as connection:
         assert connection.info.port == cluster.config.node(cluster.primary).database_port
+
+
+def test_other_hosts_and_the_superuser_are_refused_on_the_primarys_own_port(cluster):
+    primary, replica = cluster.primary, cluster.replicas[0]
+    assert is_asked_for_password(cluster, primary, source="127.0.0.1")
+    assert not is_asked_for_password(cluster, primary)
+    assert is_asked_for_password(cluster, replica)
+    for node in (primary, replica):
+        assert not is_asked_for_password(cluster, node, "postgres", source="127.0.0.1")
 
 
 @pytest.mark.release

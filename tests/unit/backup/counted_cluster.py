@@ -18,7 +18,6 @@ from tests.unit.operations.evidences import evidence
 from primacy.backup.clock_steps import ClockWatch
 from primacy.backup.directory import PAGE_OBJECTS, Stored
 from primacy.cluster.features import LEVEL_KEY
-from primacy.config.backup import NEW_CLUSTER_BACKUP
 from primacy.config.loader import parse
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Jobs
@@ -145,7 +144,7 @@ class CountedCluster:
         tree = {
             "cluster": {"name": "shop", "id": "ab", "engine": "sqlite", "secret_file": "secret"},
             "nodes": nodes,
-            "backup": {"url": "s3://model/archive", **NEW_CLUSTER_BACKUP, **backup},
+            "backup": {"url": "s3://model/archive", **backup},
         }
         self.config, problems = parse(tree, directory)
         assert not problems, problems

@@ -22,7 +22,7 @@ from primacy.backup.sharing import is_second_copy_due
 from primacy.backup.splitting import BLOCK_BYTES, Cut
 from primacy.backup.storage import Storage
 from primacy.backup.uploading import remove_unfinished
-from primacy.config.backup import NEW_CLUSTER_BACKUP, Backup
+from primacy.config.backup import Backup
 from primacy.engines.archiving import Target
 from primacy.errors import Conflict, Corrupt
 
@@ -81,9 +81,9 @@ def test_a_full_backup_is_taken_when_it_is_due_and_later_ones_descend_from_it(da
 
 def test_new_cluster_always_has_two_backups_that_share_no_object(archive, database, monkeypatch):
     """A day is one second of the log here. Only the first day has a single backup."""
-    settings = Backup(**NEW_CLUSTER_BACKUP)
+    settings = Backup()
     assert settings.keeps_two_copies
-    assert not Backup().keeps_two_copies
+    assert not Backup(full_every_s=30 * 86_400).keeps_two_copies
     monkeypatch.setattr(retention, "DAY_S", 1)
     full_count = 0
     for day in range(30):

@@ -44,5 +44,19 @@ def test_only_missing_and_outdated_files_are_copied(file, ours, theirs, expected
 )
 def test_outdated_file_cannot_undo_a_setting(theirs, ours, sections):
     facts = empty("a", config_text=theirs, files={"primacy.toml": FileState("", 150)})
-    assert new_sections(ours, {"primacy.toml": NEW}, facts) == sections
-    assert new_sections(ours, {"primacy.toml": OLD}, facts) == []
+    assert new_sections(ours, {"primacy.toml": NEW}, facts, is_upgrade=False) == sections
+    assert new_sections(ours, {"primacy.toml": OLD}, facts, is_upgrade=False) == []
+
+
+@pytest.mark.parametrize(
+    ("added", "is_upgrade", "sections"),
+    [
+        ('direct_clients = ["10.0.0.0/8"]', True, ["router"]),
+        ('direct_clients = ["10.0.0.0/8"]', False, []),
+        ('direct_clients = ["10.0.0.0/8"]\nhold_s = 1', True, []),
+    ],
+)
+def test_upgrade_brings_the_keys_that_the_hosts_cannot_apply_yet(added, is_upgrade, sections):
+    facts = empty("a", config_text=TEXT, files={"primacy.toml": FileState("", 150)})
+    ours = f"{TEXT}[router]\n{added}"
+    assert new_sections(ours, {"primacy.toml": NEW}, facts, is_upgrade=is_upgrade) == sections

@@ -271,3 +271,27 @@ def test_new_cluster_needs_one_major_version():
     assert decide(host("a", "15.9"), host)[1] == []
     (problem,) = decide(host("a", "18.1"), host)[1]
     assert problem.startswith("db1: its database server is of version 18")
+
+
+ASYNCHRONOUS = TEXT + "[durability]\nacks = 0\n"
+
+
+@pytest.mark.parametrize(
+    ("here", "on_hosts", "stops"),
+    [
+        (ASYNCHRONOUS, ASYNCHRONOUS, True),
+        (ASYNCHRONOUS, "", True),
+        (TEXT, ASYNCHRONOUS, True),
+        (ASYNCHRONOUS + "wait_s = 3\n", ASYNCHRONOUS, False),
+        (ASYNCHRONOUS + "wait_s = 3\n", "", False),
+        (ASYNCHRONOUS, ASYNCHRONOUS + "wait_s = 0\n", False),
+        (ASYNCHRONOUS, TEXT, False),
+    ],
+)
+def test_deployment_stops_at_an_unconfirmed_acks_of_zero(here, on_hosts, stops):
+    def host(node):
+        upgraded = msgspec.structs.replace(running(node, OLD), config_text=on_hosts)
+        return upgraded if on_hosts else empty(node)
+
+    problems = decide(host("a"), host, goal(here))[1]
+    assert ["durability.acks is 0" in each for each in problems] == [True] * stops

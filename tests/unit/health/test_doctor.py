@@ -58,13 +58,10 @@ def with_quota(percent):
 
 
 def with_rule(rule):
-    return {
-        "cluster": {"engine": "postgresql"},
-        "postgresql": {"hba": [rule]},
-        "router": {"interrupted_commits": "wait"},
-    }
+    return {"cluster": {"engine": "postgresql"}, "postgresql": {"hba": [rule]}}
 
 
+WITHOUT_GATE = {"cluster": {"engine": "postgresql"}, "router": {"interrupted_commits": "allow"}}
 SUBSCRIPTION = Finding("writers", "critical", "s does not wait", "Alter s.", is_problem=True)
 CASES = [
     ("", {"jobs": [MOVE, changed(MOVE, kind=base_job.KIND, state="failed")]}),
@@ -108,7 +105,7 @@ CASES = [
     ("backup", {"verified_s": None}),
     ("backup", {"archived_s": NOW_S - 600}),
     ("backup", {"verified_s": NOW_S - 9 * DAY_S}),
-    ("copies", {"comparison": None}),
+    ("copies", {"comparison": None, "settings": {"verify": {"every_s": 0}}}),
     ("copies", {"comparison": compared(at_s=NOW_S - 31 * DAY_S)}),
     ("copies", {"comparison": compared(result="incomplete", reason="it does not answer")}),
     ("copies", {"comparison": changed(compared(), unchecked=(Unchecked(table="t", reason="r"),))}),
@@ -124,7 +121,7 @@ CASES = [
     ("processes", {"vitals": {"saturated_router": (2, 8)}}),
     ("processes", {"vitals": {"failed_tasks": ["repair (KeyError: 'slot')"]}}),
     ("notifications", {"settings": {"notify": {"webhook_file": ""}}}),
-    ("retries", {"settings": {"cluster": {"engine": "postgresql"}}}),
+    ("retries", {"settings": WITHOUT_GATE}),
     ("store-space", {"stores": with_quota(80)}),
     ("", {"stores": with_quota(79)}),
     ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),

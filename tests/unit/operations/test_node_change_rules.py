@@ -59,7 +59,7 @@ def test_edits_keep_comments_and_can_be_repeated():
 
 
 def test_joining_node_does_not_count_for_durability():
-    after, change = request("add", NEW, edited(TEXT, {}, acks="all"))
+    after, change = request("add", NEW, edited(TEXT, {}, {"acks": "all"}))
     joining = policy(config(change.first_text(change.text)))
     assert (joining.acks, joining.ack_nodes, after.acks) == (2, tuple("abc"), 3)
 
@@ -121,3 +121,54 @@ def test_node_that_missed_changes_takes_the_nodes_but_no_program(tmp_path):
     assert "hooks.role_changed" in offer(text + '[hooks]\nrole_changed = ["true"]\n')[1]
     assert offer(text) == (True, "")
     assert "primacy node" in str(refusals(config(TEXT), config(text))[0])
+
+
+SINGLE = HEAD + TABLES[0]
+SINGLE_OF_INIT = SINGLE + '[durability]\nacks = 0\non_timeout = "block"\n'
+"""As releases up to 0.8.0 wrote it."""
+REPLICAS = {name: {"host": HOSTS[name]} for name in "bc"}
+
+
+def grown(text, nodes=REPLICAS, override=None, **more):
+    after, change = request("add", nodes, text, **more)
+    checks.check_durability(after, change, [], override=override)
+    return after, config(change.first_text(text))
+
+
+def test_single_node_becomes_synchronous_once_its_replicas_have_joined():
+    after, joining = grown(SINGLE)
+    assert (config(SINGLE).acks, joining.acks, after.acks) == (0, 0, 1)
+    assert grown(SINGLE, {"b": REPLICAS["b"]})[0].acks == 1
+
+
+def test_growth_stops_at_an_acks_of_zero_until_it_is_confirmed_or_changed():
+    with pytest.raises(Rejected, match="Add --acks 1, or --acks 0"):
+        grown(SINGLE_OF_INIT)
+    assert grown(SINGLE_OF_INIT, acks=1)[0].acks == 1
+    assert grown(SINGLE_OF_INIT, override=1)[0].acks == 0
+    _, change = request("add", REPLICAS, SINGLE_OF_INIT, acks=0)
+    confirmed = change.final_text(change.first_text(SINGLE_OF_INIT))
+    assert grown(confirmed, NEW)[0].acks == 0
+
+
+@pytest.mark.parametrize("keys", [{"purpose": "analytics"}, {"voter": False}, {"database": False}])
+@pytest.mark.parametrize("text", [SINGLE, SINGLE_OF_INIT])
+def test_node_that_cannot_acknowledge_needs_no_decision(text, keys):
+    assert grown(text, {"b": REPLICAS["b"] | keys})[0].acks == 0
+
+
+def test_shrinking_to_one_node_is_no_choice_of_asynchronous_replication():
+    with pytest.raises(Rejected, match="pass --acks 0"):
+        request("remove", "bc")
+    _, change = request("remove", "bc", acks=0)
+    first = change.first_text(TEXT)
+    with pytest.raises(Rejected, match="Add --acks 1"):
+        grown(change.final_text(first))
+    assert not config(change.restored_text(first)).durability.model_fields_set
+
+
+def test_default_of_acks_does_not_fall_to_zero_unasked():
+    two = HEAD + TABLES[0] + TABLES[1]
+    reserved = two + 'purpose = "analytics"\n'
+    assert [each.key for each in refusals(config(two), config(reserved))] == ["durability.acks"]
+    assert refusals(config(two), config(reserved + "[durability]\nacks = 0\n")) == []

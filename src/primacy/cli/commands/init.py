@@ -183,8 +183,8 @@ def init(  # noqa: PLR0913 - one parameter per option.
         dr_site=dr_site,
         profile=profile,
         preset=preset,
-        acks=_acks(acks, len(node)),
-        on_timeout="degrade" if degrade else "block",
+        acks=int(acks) if acks and acks.isdecimal() else acks,
+        on_timeout="degrade" if degrade else None,
         state_dir=state_dir,
         is_insecure=insecure,
         has_tls=tls,
@@ -403,9 +403,3 @@ def _write_user(config: Config, name: str, password: str) -> None:
 def _write_new(path: Path, text: str, *, mode: int) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     create_file(path, text.encode(), mode=mode)
-
-
-def _acks(given: str | None, data_node_count: int) -> int | str:
-    if given is None:
-        return min(1, data_node_count - 1)
-    return int(given) if given.isdecimal() else given

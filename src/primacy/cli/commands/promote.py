@@ -64,7 +64,7 @@ def promote(  # noqa: PLR0913 - one parameter per option.
         unit = f"primacy-{cluster.cluster.name}-{plan.node}"
         start = "primacy up" if is_local(cluster.directory) else f"systemctl start {unit}"
         echo(f"Promoted. Start {plan.node} with `{start}`, then add replicas:")
-        echo("  primacy node add NAME=HOST NAME=HOST --acks 1")
+        echo("  primacy node add NAME=HOST NAME=HOST")
     elif plan.is_done:
         echo(f"Promoted: {plan.node} accepts writes.")
 

@@ -49,4 +49,4 @@ def recover(
         echo_json(msgspec.to_builtins(result))
     elif result.is_done:
         echo(f"Recovered with cluster id {result.cluster_id}. Start {node}, then add nodes:")
-        echo("  primacy node add NAME=HOST NAME=HOST --acks 1")
+        echo("  primacy node add NAME=HOST NAME=HOST")

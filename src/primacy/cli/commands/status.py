@@ -88,6 +88,8 @@ def _print_direct_urls(config: Config, *, is_json: bool) -> None:
     from primacy.deploy.servers import server_of
 
     urls = server_of(config).direct_urls(config)
+    if not config.router.direct_clients:
+        complain("note: the primary refuses other hosts until router.direct_clients lists them.")
     if is_json:
         return echo_json({f"{client}_url": url for client, url in urls.items()})
     echo(f"libpq: {urls['libpq']}\nJDBC: {urls['jdbc']}")

@@ -138,6 +138,7 @@ def _mariadb_options(settings: MariaDbSettings) -> list[Option]:
         ("max_binlog_size", str(BINARY_LOG_BYTES_MAX), "the end of the log is found quickly"),
         ("enforce_storage_engine", "InnoDB", "other engines diverge after a crash"),
         ("sql_mode", SQL_MODE, "the default, but ENGINE=MyISAM becomes InnoDB and no error"),
+        ("automatic_sp_privileges", "OFF", "replicas would grant what the primary does not"),
         ("performance_schema", "OFF", "memory and start time"),
         ("skip_slave_start", "ON", "a thread started too early throws the relay log away"),
         ("slave_net_timeout", "2", "a silent primary is noticed"),

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from primacy.engines.postgresql import hba
 from primacy.engines.postgresql.initial_settings import initial_settings
 from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED
 from primacy.engines.postgresql.settings import AGENT_ROLE, READERS, PostgresSettings, node_role
@@ -225,8 +226,12 @@ def render_hba(settings: PostgresSettings, role: Role) -> str:
     roles = ",".join([AGENT_ROLE, *map(node_role, settings.others)])
     rules.append(f"{kind} all,replication {roles} all {method}")
     rules += [f"local all +{READERS} trust", f"host all +{READERS} all reject"]
-    if role.is_open or not role.is_primary:
-        rules += settings.hba
+    configured = hba.with_superuser_refused(hba.parse_rules(settings.hba), settings.superuser)
+    if not role.is_primary:
+        rules += map(str, configured)
+    elif role.is_open:
+        hosts = role.bound or [settings.listen_host]
+        rules += map(str, hba.with_bypass_refused(configured, settings.direct_clients, hosts))
     return HEADER + "".join(f"{rule}\n" for rule in rules)
 
 

@@ -156,6 +156,8 @@ class PostgresSettings:
     cache_sizes: Mapping[str, str] = field(default_factory=dict)
     """Defaults that suit this host's memory."""
     hba: Sequence[str] = DEFAULT_HBA
+    direct_clients: Sequence[str] = ()
+    """The networks from which clients may reach the primary without a router."""
     clone_mb_s: int = 0
     """The limit on the rate of a clone, or 0 for none."""
     network: Network = field(default_factory=Network)

@@ -17,14 +17,13 @@ def check_address_rules(evidence: Evidence) -> Iterator[Finding]:
     config = evidence.config
     rules = config.postgresql.address_rules() if config.engine.section == "postgresql" else []
     if rules:
-        shown = "; ".join(rules[:RULES_SHOWN_MAX])
+        shown = "; ".join(each.without_options for each in rules[:RULES_SHOWN_MAX])
         if len(rules) > RULES_SHOWN_MAX:
             shown += "; ..."
         yield warning(
             "PostgreSQL sees every client of a router at the database's own address, so these"
             f" rules of postgresql.hba cannot tell such clients apart: {shown}",
-            "Write `all` as their address, and list the clients' networks in router.allow. Close"
-            " the database port to other hosts with a firewall.",
+            "Write `all` as their address, and list the clients' networks in router.allow.",
         )
     if (allowed := config.router.allow) is None:
         yield ok("router.allow is not set, so the routers admit every address")

@@ -30,7 +30,6 @@ def check_retries(evidence: Evidence) -> Iterator[Finding]:
         yield warning(
             "the reply gate is off, so a failover can lose a retry that was confirmed after a"
             " cancelled commit",
-            'Set router.interrupted_commits = "wait" with `primacy config apply`, once all nodes'
-            " are upgraded.",
+            'Set router.interrupted_commits = "wait" with `primacy config apply`.',
         )
     yield ok("the reply gate is turned on")

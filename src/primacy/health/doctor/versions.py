@@ -61,7 +61,7 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
         )
     elif len(versions) > 1 and not (is_upgrading or replaced_nodes):
         remedy = _UPGRADE
-        if evidence.config.cluster.minor_updates == "automatic":
+        if evidence.config.updates_servers:
             is_minor = len(set(map(series_of, versions))) == 1
             remedy = "Install the same update on every host." if is_minor else _UPGRADE
         yield warning(f"the nodes run different versions: {', '.join(sorted(versions))}", remedy)
@@ -112,7 +112,7 @@ def _of_replaced(evidence: Evidence, status: NodeStatus) -> Finding:
         is_newer = series_of(installed) > series_of(running)
         if is_newer and evidence.config.engine.capabilities.replicates_across_versions:
             remedy = upgrade
-    elif evidence.config.cluster.minor_updates == "automatic" and is_minor_update(status):
+    elif evidence.config.updates_servers and is_minor_update(status):
         step = next_step(evidence)
         remedy = step.remedy if isinstance(step, Wait) else UNDER_WAY
         if isinstance(step, Wait) and remedy != UNDER_WAY:

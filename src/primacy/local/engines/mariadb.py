@@ -16,13 +16,7 @@ if TYPE_CHECKING:
 
 ALLOW_TRIGGERS = {"log_bin_trust_function_creators": 1}
 """Lets the application's user create triggers, which moving rows between shards needs."""
-SETTINGS = {
-    "mariadb": {
-        "innodb_buffer_pool_mb": 32,
-        # Replicas would give a routine's definer privileges that the primary does not.
-        "settings": {**ALLOW_TRIGGERS, "automatic_sp_privileges": 0},
-    }
-}
+SETTINGS = {"mariadb": {"innodb_buffer_pool_mb": 32, "settings": ALLOW_TRIGGERS}}
 TIMEOUT_S = 10
 
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 SETTINGS = {
     "postgresql": {
-        "failover_slots": "all",
         "initdb_options": ["--wal-segsize=1"],
         # With mmap, a cluster that is killed and deleted leaves nothing behind in /dev/shm.
         "settings": {"shared_buffers": "32MB", "dynamic_shared_memory_type": "mmap"},

@@ -10,8 +10,7 @@ from urllib.parse import urlsplit
 from primacy.config import Config
 from primacy.node.adapter import adapter_for
 
-SETTINGS: dict[str, object] = {"sqlite": {"user": "auto"}}
-"""Under root, `auto` runs the server as the Unix user `primacy`, or without one as `nobody`."""
+SETTINGS: dict[str, object] = {}
 
 
 def url(config: Config, *, is_read: bool) -> str:

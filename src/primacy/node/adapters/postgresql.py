@@ -269,6 +269,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         parameters=section.settings,
         cache_sizes=postgresql_caches(config, node),
         hba=section.hba,
+        direct_clients=config.router.direct_clients,
         clone_mb_s=section.clone_mb_s,
         marks_all_slots=section.failover_slots == "all",
         has_reply_gate=config.has_reply_gate,

@@ -28,7 +28,7 @@ import psycopg
 from psycopg import pq
 
 from primacy.clock import Clock
-from primacy.config import Config
+from primacy.config import Config, is_loopback
 from primacy.engines.directory import Mark, new_incarnation
 from primacy.engines.postgresql import catalog, driver, risks
 from primacy.engines.postgresql.config_file import (
@@ -41,6 +41,7 @@ from primacy.engines.postgresql.config_file import (
     write_owned,
 )
 from primacy.engines.postgresql.connection import PINNED_NAMES
+from primacy.engines.postgresql.hba import parse_rules
 from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, STANDBY_MINIMUMS
 from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version, find_bin_dir
 from primacy.engines.postgresql.seed import remove_epoch_comments
@@ -83,6 +84,27 @@ UNION SELECT 'any other member of its Patroni cluster'
 WHERE (pg_stat_file('patroni.dynamic.json', true)).size IS NOT NULL
 ORDER BY 1"""
 """Lists the source's standbys. One that is down is known only from its slot, or from Patroni."""
+_CLIENTS_OF_ROLE = """
+SELECT DISTINCT host(client_addr) FROM pg_stat_activity
+WHERE usename = %s AND backend_type = 'client backend' AND client_addr IS NOT NULL
+  AND application_name <> 'primacy adopt'"""
+_KEPT_OFF_THE_NETWORK = """
+SELECT rolname FROM pg_authid AS role
+WHERE rolcanlogin AND rolpassword IS NOT NULL AND rolname <> %s AND NOT coalesce((
+  SELECT auth_method <> 'reject' FROM pg_hba_file_rules WITH ORDINALITY
+  WHERE type <> 'local' AND database <> '{replication}'
+    AND CASE WHEN auth_method = 'reject'
+      THEN type = 'host' AND 'all' = ANY (database) AND address IN ('all', '0.0.0.0')
+      ELSE %s OR address !~ '^(127\\.|::1$|localhost$|samehost$)' END
+    AND EXISTS (
+      SELECT FROM unnest(user_name) AS name WHERE CASE left(name, 1)
+        WHEN '+' THEN pg_has_role(role.oid, to_regrole(quote_ident(substr(name, 2))), 'member')
+        WHEN '/' THEN rolname ~ substr(name, 2)
+        ELSE name IN ('all', rolname) END)
+  ORDER BY ordinality LIMIT 1), false)
+ORDER BY 1"""
+"""Lists the roles with a password that no rule admits from another host, or from any host if the
+second parameter is true. It leaves out the role that the first names."""
 # Whether the last record replayed is a shutdown checkpoint at or after the given position. Only a
 # shutdown checkpoint has no active transaction id. The 200 bytes allow for its own record.
 _AT_SHUTDOWN = (
@@ -99,7 +121,8 @@ def _parameters(url: SourceUrl, **changes: str) -> dict[str, str]:
     login = {"host": url.host, "port": str(url.port), "user": url.user, "password": url.password}
     if url.ca_file:
         login |= {"sslmode": "verify-full", "sslrootcert": url.ca_file}
-    login |= {"dbname": "postgres", "connect_timeout": "10"} | libpq_keepalive()
+    login |= {"dbname": "postgres", "connect_timeout": "10", "application_name": "primacy adopt"}
+    login |= libpq_keepalive()
     return login | changes
 
 
@@ -170,6 +193,7 @@ class PostgresSource(Source):
             yield Finding(f"{self.url.user} is not a superuser", remedy)
         else:
             yield from self._server_findings()
+            yield from self._access_findings()
             yield from self._data_findings()
 
     def _server_findings(self) -> Iterator[Finding]:
@@ -221,6 +245,24 @@ class PostgresSource(Source):
                 f"pg_hba.conf and these settings are not carried over: {'; '.join(lost)}",
                 "Put what you need in postgresql.hba and postgresql.settings.",
                 is_blocking=False,
+            )
+
+    def _access_findings(self) -> Iterator[Finding]:
+        """Find the roles that the cluster would admit or refuse although the source does not."""
+        section = self.config.postgresql
+        if not any(each.names(section.superuser) for each in parse_rules(section.hba)):
+            rule = json.dumps(f"host all {section.superuser} all scram-sha-256")
+            yield from about(
+                self._column(_CLIENTS_OF_ROLE, section.superuser),
+                f"the cluster would refuse these clients, which log in as {section.superuser}",
+                f"Give them another role, or add {rule} to postgresql.hba.",
+            )
+        if "hba" not in section.model_fields_set:
+            is_local = all(is_loopback(each.host) for each in self.config.nodes.values())
+            yield from about(
+                self._column(_KEPT_OFF_THE_NETWORK, section.superuser, is_local),
+                "pg_hba.conf keeps these roles off the network, but the cluster would admit them",
+                "Remove their passwords, or write the rules that you want in postgresql.hba.",
             )
 
     def _data_findings(self) -> Iterator[Finding]:

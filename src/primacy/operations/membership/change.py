@@ -43,20 +43,35 @@ class NodeChange(msgspec.Struct, frozen=True, kw_only=True):
         if self.action not in ("add", "remove"):
             return edited(text, self.nodes)
         tables = {name: table | {"passive": True} for name, table in self.nodes.items()}
-        return edited(text, tables, acks=self.acks if self.action == "remove" else None)
+        return edited(text, tables, self._durability if self.action == "remove" else {})
 
     def final_text(self, text: str) -> str:
         """The file when the change is complete, given the one from `first_text`."""
         if self.action == "remove":
             return edited(text, dict.fromkeys(self.nodes))
-        return self.active_text(text, acks=self.acks) if self.action == "add" else text
+        return self._active_text(text, self._durability) if self.action == "add" else text
 
-    def active_text(self, text: str, *, acks: int | str | None) -> str:
-        return edited(text, {name: {"passive": None} for name in self.nodes}, acks=acks)
+    def restored_text(self, text: str) -> str:
+        """The file after a cancelled removal, given the one from `first_text`."""
+        before = tomllib.loads(self.text).get("durability", {})
+        return self._active_text(text, {key: before.get(key) for key in self._durability})
+
+    def _active_text(self, text: str, durability: Table) -> str:
+        return edited(text, {name: {"passive": None} for name in self.nodes}, durability)
+
+    @property
+    def _durability(self) -> Table:
+        """The keys that `acks` sets. A single node has no choice, so its 0 is not confirmed."""
+        if self.acks != 0:
+            return {} if self.acks is None else {"acks": self.acks}
+        before = checked(self.text, Path())
+        if self.action == "remove" and len(set(before.active_nodes) - self.nodes.keys()) < 2:
+            return {"acks": 0, "wait_s": None}
+        return {"acks": 0, "wait_s": before.durability.wait_s}
 
 
-def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | None = None) -> str:
-    """Update node tables, keeping comments. None deletes a node or a key.
+def edited(text: str, nodes: Mapping[str, Table | None], durability: Table | None = None) -> str:
+    """Update node tables and `[durability]`, keeping comments. None deletes a node or a key.
 
     `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect. The
     edit is also made to a plain dictionary, against which the text from tomlkit is checked.
@@ -66,7 +81,7 @@ def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | No
     document = tomlkit.parse(text)
     expected = tomllib.loads(text)
     for each in (document, expected):
-        _edit(each, nodes, acks)
+        _edit(each, nodes, durability)
     if expected == tomllib.loads(text):
         return text
     version = expected["cluster"].get("nodes_version", 0) + 1
@@ -78,7 +93,7 @@ def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | No
     return tomlkit.dumps(expected)  # tomlkit misplaces a new table among top-level dotted keys.
 
 
-def _edit(document: Any, nodes: Mapping[str, Table | None], acks: int | str | None) -> None:
+def _edit(document: Any, nodes: Mapping[str, Table | None], durability: Table | None) -> None:
     for name, table in nodes.items():
         if table is None:
             document["nodes"].pop(name, None)
@@ -86,8 +101,8 @@ def _edit(document: Any, nodes: Mapping[str, Table | None], acks: int | str | No
             document["nodes"][name] = table
         else:
             update_table(document["nodes"][name], table)
-    if acks is not None:
-        document.setdefault("durability", {})["acks"] = acks
+    if durability:
+        update_table(document.setdefault("durability", {}), durability)
 
 
 def update_table(table: Any, values: Table) -> None:

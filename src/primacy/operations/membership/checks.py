@@ -12,6 +12,7 @@ None. `checked` parses a text and raises if it is invalid.
 from collections.abc import Collection
 
 from primacy.config import Config
+from primacy.config.durability import UNASKED
 from primacy.errors import Conflict, NotFound, Rejected
 from primacy.model import NodeId
 from primacy.operations.membership.change import NodeChange, checked, edited
@@ -40,10 +41,10 @@ def check_request(config: Config, change: NodeChange) -> Config:
                 acks,
                 staying,
                 f"Add a node first, or pass --acks {len(staying) - 1}. Writes then have fewer"
-                " copies, and are lost if those are, until you add nodes and raise it again.",
+                " copies, and are lost if those are, until you add nodes.",
             )
         # The file must be valid without these nodes. None as a node's table removes it.
-        checked(edited(change.text, dict.fromkeys(change.nodes), acks=acks), config.directory)
+        checked(edited(change.text, dict.fromkeys(change.nodes), {"acks": acks}), config.directory)
     first = change.first_text(change.text)
     checked(first, config.directory)
     return checked(change.final_text(first), config.directory)
@@ -94,6 +95,8 @@ def check_durability(
             "--acks would have no effect, because `primacy durability set` overrides the file",
             hint="Run `primacy durability reset` first, or leave out --acks.",
         )
+    if change.action == "add" and override is None and after.is_asynchronous_unasked:
+        raise Rejected(UNASKED, hint="Add --acks 1, or --acks 0 to accept such losses.")
     if change.action in ("add", "replace"):
         return
     if override is not None:

@@ -33,7 +33,7 @@ from primacy.model import NodeId
 from primacy.node.store.access import roster
 from primacy.operations.config_sync import is_node_change, parsed
 from primacy.operations.membership import records
-from primacy.operations.membership.change import JOB_GROUP, checked, update_table
+from primacy.operations.membership.change import JOB_GROUP, Table, checked, update_table
 from primacy.operations.membership.checks import require_raft
 from primacy.replication.records import (
     CONFIG_KEY,
@@ -102,7 +102,7 @@ async def plan_promotion(config: Config, text: str, context: ControlContext) -> 
     if not snapshot.has_majority or snapshot.primary is None:
         plan = _with_loss(plan, config, snapshot)
     if plan.method == "recover":
-        changed = [f"{plan.node} becomes a cluster of one, with a new cluster id and acks = 0"]
+        changed = [f"{plan.node} becomes a cluster of one, with a new cluster id"]
     else:
         after = checked(promoted_text(text, config, plan), config.directory)
         changed = [str(each) for each in changes(config, after) if "nodes_version" not in each.key]
@@ -186,10 +186,11 @@ def promoted_text(text: str, config: Config, plan: Promotion) -> str:
         update_table(document["nodes"][name], dict.fromkeys(("voter", "never_promote", "upstream")))
     if plan.method == "failover":
         survivors = {*config.candidates, *config.dr_nodes} - set(plan.lost_nodes)
-        document.setdefault("durability", {})
-        update_table(
-            document["durability"], {"acks": min(config.acks, len(survivors) - 1), "ack_from": None}
-        )
+        values: Table = {"acks": min(config.acks, max(1, len(survivors) - 1)), "ack_from": None}
+        if config.acks and len(survivors) == 1:
+            # With `acks = 0`, the cluster would stay asynchronous when the lost nodes return.
+            values["on_timeout"] = "degrade"
+        update_table(document.setdefault("durability", {}), values)
     # Drop the objectives that the remaining nodes cannot meet.
     for problem in parsed(tomlkit.dumps(document), config.directory)[1]:
         if problem.key in ("durability.rpo_s", "durability.rto_s"):

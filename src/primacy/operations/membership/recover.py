@@ -183,13 +183,15 @@ def _recovered_text(text: str, config: Config, plan: Recovery) -> str:
     tables[plan.node] = dict.fromkeys(
         ("never_promote", "upstream", "voter", "passive", "purpose", "delay_s")
     )
-    document: Any = tomlkit.parse(edited(text, tables, acks=0))
+    document: Any = tomlkit.parse(edited(text, tables))
     version = config.cluster.nodes_version + lineage.NODES_VERSION_GAP
     values: Table = {"id": plan.cluster_id, "nodes_version": version, "dr_site": None}
     if config.node(plan.node).site != config.cluster.preferred_site:
         values |= dict.fromkeys(("preferred_site", "return_to_preferred"))
     update_table(document["cluster"], values)
-    update_table(document.get("durability", {}), dict.fromkeys(("ack_from", "rpo_s", "rto_s")))
+    # Without `acks`, commits wait for a replica again as soon as there is one.
+    outdated = ("acks", "ack_from", "rpo_s", "rto_s")
+    update_table(document.get("durability", {}), dict.fromkeys(outdated))
     text = tomlkit.dumps(document)
     checked(text, config.directory)
     return text

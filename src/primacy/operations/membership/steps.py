@@ -102,10 +102,10 @@ class NodeJob:
                 activate = Step("Update the configuration", final, is_irreversible=True)
                 return [record, announce, join, copy, vote, activate]
             case "remove":
-                restore = partial(change.active_text, acks=self._before.durability.acks)
+                restore = partial(self._publish, change.restored_text)
                 return [
                     record,
-                    Step("Announce the removal", first, undo=partial(self._publish, restore)),
+                    Step("Announce the removal", first, undo=restore),
                     Step(f"Move the primary role and the sync set off {names}", self._drain),
                     Step("Update the voters", self._leave, undo=self._stay),
                     Step("Update the configuration", final, is_irreversible=True),

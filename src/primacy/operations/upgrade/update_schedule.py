@@ -31,7 +31,7 @@ async def schedule_updates(
     gate = FeatureGate(parts.config.state_dir(parts.node))
     jobs = Jobs(store, parts.clock)
     previous_step = None
-    while parts.config.cluster.minor_updates == "automatic":
+    while parts.config.updates_servers:
         await parts.clock.sleep(CHECK_EVERY_S)
         step = None
         try:

@@ -93,8 +93,8 @@ def test_a_value_cannot_leave_its_quotes():
 def test_only_an_open_primary_admits_clients_and_counts_acknowledgements():
     fields = {"is_primary": True, "epoch": 7, "acks": 1, "excluded": frozenset("c")}
     closed, opened = Role(**fields), Role(**fields, is_open=True)
-    assert "host all all all" not in render_hba(SETTINGS, closed)
-    assert "host all all all" in render_hba(SETTINGS, opened)
+    assert "host all all " not in render_hba(SETTINGS, closed)
+    assert "host all all samehost scram-sha-256" in render_hba(SETTINGS, opened)
     assert "standby_names = '\"primacy:closed\"'" in render_config(SETTINGS, closed, 15)
     assert "standby_names = 'ANY 1 (\"b:ack:7\")'" in render_config(SETTINGS, opened, 15)
 
