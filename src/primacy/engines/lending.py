@@ -15,11 +15,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from primacy.engines.private_ids import PROOF_IDS, private_id
 from primacy.engines.programs import Owner, run_briefly
 from primacy.errors import Unavailable
 
 PROOF_USERS = ("primacy-proof", "nobody", "daemon")
-"""In the order of preference. `primacy deploy` creates the first."""
+"""`primacy deploy` creates the first. The others only lend their user ID; see `proof_owner`."""
 
 
 class ProofOwner(NamedTuple):
@@ -29,16 +30,23 @@ class ProofOwner(NamedTuple):
     gid: int
 
 
-def proof_owner(live: Owner) -> ProofOwner | None:
-    """Choose a user who shares no ID with the live server's, or None if this is not root."""
+def proof_owner(live: Owner, *, needs_account: bool = False) -> ProofOwner | None:
+    """Choose IDs that no other program has, or None if this is not root. `live` are the server's.
+
+    On a host without the proofs' own user, these belong to no account. A program that
+    `needs_account` gets a shared user's ID instead, with a group of its own. The group keeps that
+    user's other processes from tracing it, and the caller must keep them from its files.
+    """
     if os.geteuid() != 0:
         return None
-    for name in PROOF_USERS:
+    for name in PROOF_USERS if needs_account else PROOF_USERS[:1]:
         with suppress(KeyError):
             account = pwd.getpwnam(name)
-            # `live` is the user ID and the group ID of the live server.
-            if live is None or (account.pw_uid != live[0] and account.pw_gid != live[1]):
-                return ProofOwner(account.pw_uid, account.pw_gid)
+            gid = account.pw_gid if name == PROOF_USERS[0] else private_id(PROOF_IDS)
+            if live is None or (account.pw_uid != live[0] and gid != live[1]):
+                return ProofOwner(account.pw_uid, gid)
+    if not needs_account:
+        return ProofOwner(number := private_id(PROOF_IDS), number)
     raise Unavailable(
         "this host has no user for the server of a test restore",
         hint=f"Run `useradd --system {PROOF_USERS[0]}`.",
@@ -57,7 +65,7 @@ def lent(owner: Owner, program: str, *directories: Path) -> Iterator[Owner]:
     if owner is None or not _can_search(owner, *needed):
         if isinstance(owner, ProofOwner):
             raise Unavailable(
-                f"the user {pwd.getpwuid(owner.uid).pw_name} cannot reach {' or '.join(needed)}",
+                f"the test restore's user, ID {owner.uid}, cannot reach {' or '.join(needed)}",
                 hint="Let that user enter the directories above them.",
             )
         yield None

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import re
 import subprocess
 from pathlib import Path
 
@@ -45,6 +46,10 @@ def commands(cluster, folder):
 
 def may(owner, test, path):
     assert path.exists()
+    return passes(owner, test, path)
+
+
+def passes(owner, test, path):
     user, group = owner
     done = subprocess.run(
         ["test", test, path], user=user, group=group, extra_groups=[], check=False
@@ -84,19 +89,30 @@ def check_servers_certificate(cluster):
 
 
 def check_proofs_user(cluster, sockets, data, monkeypatch):
-    """The programs of a proof reach neither the live server's socket nor its data and keys."""
+    """The programs of a proof reach neither the live server's socket nor its data and keys.
+
+    The shared users in turn reach neither their data nor their socket.
+    """
     owners, spawn = set(), programs._spawn  # noqa: SLF001 - every program starts here.
+    shared = [pwd.getpwnam(name)[2:4] for name in ("nobody", "daemon")]
+    exposed = []
 
     def noting(argv, *, owner, **options):
+        process = spawn(argv, owner=owner, **options)
         if "restrict" in options:
             owners.add(owner)
-        return spawn(argv, owner=owner, **options)
+            [fd] = options["pass_fds"]
+            places = [Path(f"/proc/self/fd/{fd}").readlink(), f"/proc/{process.pid}/fd/{fd}"]
+            places += re.findall(r"--unix-socket-directories=(\S+)", " ".join(argv))
+            exposed.extend(path for path in places for ids in shared if passes(ids, "-r", path))
+        return process
 
     monkeypatch.setattr(programs, "_spawn", noting)
     node = cluster.replicas[0]
     cluster.wait_until_archived()
     proof = prove(cluster.config, node, state(cluster).newest_backup)
     assert proof.is_success, proof
+    assert exposed == []
     [owner] = owners
     live = cluster.config.state_dir(node)
     for test, path in (("-x", sockets), ("-x", data), ("-r", "tls/server.pem")):

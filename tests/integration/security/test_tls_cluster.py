@@ -223,12 +223,16 @@ def test_history_names_who_changed_the_cluster(cluster):
     assert (resume["action"], resume["who"]) == ("POST /resume", "HTTP client 127.0.0.1")
 
 
-def test_the_server_does_not_run_as_root(cluster):
+def test_the_server_runs_neither_as_root_nor_as_a_shared_user(cluster):
     state_dir = cluster.config.state_dir("a")
     if os.geteuid() == 0 and account_for("auto", state_dir) is None:
         pytest.skip("unavailable: this environment does not let root change users")
     status = Path(f"/proc/{int((state_dir / 'run/db.pid').read_text())}/status").read_text()
-    assert "0" not in status.partition("Uid:")[2].split()[:4]
+    ids = {each for kind in ("Uid:", "Gid:") for each in status.partition(kind)[2].split()[:4]}
+    assert "0" not in ids
+    if os.geteuid() == 0:
+        assert "65534" not in ids
+        assert (state_dir / "data/db.sqlite").stat().st_uid not in (0, 65534)
 
 
 @pytest.mark.soak

@@ -1,6 +1,7 @@
 """A program that works on archived data stays inside its directory."""
 
 import os
+import pwd
 import socket
 import struct
 import sys
@@ -41,9 +42,10 @@ def test_program_writes_only_inside_and_cannot_connect(tmp_path):
 @pytest.mark.servers
 @pytest.mark.skipif(os.geteuid() != 0, reason="unavailable: needs root")
 def test_a_proof_runs_neither_as_the_live_servers_user_nor_as_root(tmp_path):
-    first = proof_owner(None)
-    second = proof_owner(first)
+    first = proof_owner(None, needs_account=True)
+    second = proof_owner(pwd.getpwuid(first.uid)[2:4], needs_account=True)
     assert len({0, first.uid, second.uid}) == 3
+    assert not {0, 1, 65534} & {*proof_owner(None), first.gid, second.gid}
     (closed := tmp_path / "closed").mkdir(mode=0o700)
     with pytest.raises(Unavailable, match="cannot reach"), lent(second, "/bin/sh", closed / "data"):
         pass

@@ -14,11 +14,13 @@ from pathlib import Path
 
 import msgspec
 
+from primacy.engines.private_ids import SQLITE_IDS, private_id
 from primacy.errors import Rejected, Unavailable
 from primacy.runtime.systems import is_linux
 
 AUTO = "auto"
-AUTO_USERS = ("primacy", "nobody")
+AUTO_USER = "primacy"
+"""If this user does not exist, `auto` means an ID that belongs to no account."""
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _PR_SET_PDEATHSIG = 1
@@ -48,14 +50,14 @@ def account_for(user: str, state_dir: Path) -> Account | None:
     """
     if not user or os.geteuid() != 0 or not is_linux():
         return None
-    entry = next(filter(None, map(_entry, AUTO_USERS if user == AUTO else (user,))), None)
     reason = "there is no such user"
-    if entry is not None:
+    if (ids := _ids_of(user)) is not None:
+        uid, gid = ids
         places = (state_dir, Path(__file__).parent, Path(sys.prefix), Path(sys.base_prefix))
-        closed = [each for place in places for each in _closed_to(entry.pw_uid, place.absolute())]
+        closed = [each for place in places for each in _closed_to(uid, place.absolute())]
         needed = _AGENT_NEEDS | (_DAC_READ_SEARCH if closed else 0)
-        if _capabilities() & needed == needed and _is_mapped(entry.pw_uid):
-            return Account(entry.pw_uid, entry.pw_gid, bool(closed))
+        if _capabilities() & needed == needed and _is_mapped(uid):
+            return Account(uid, gid, bool(closed))
         reason = f"it may not enter {closed[0]}" if closed else "this process may not change users"
     if user == AUTO:
         return None
@@ -93,11 +95,12 @@ def drop_privileges(account: Account, page: Path) -> None:
         raise Unavailable("the guard exited during startup", hint="The agent starts it again.")
 
 
-def _entry(name: str) -> pwd.struct_passwd | None:
+def _ids_of(user: str) -> tuple[int, int] | None:
     try:
-        return pwd.getpwnam(name)
+        entry = pwd.getpwnam(AUTO_USER if user == AUTO else user)
     except KeyError:
-        return None
+        return (number := private_id(SQLITE_IDS), number) if user == AUTO else None
+    return entry.pw_uid, entry.pw_gid
 
 
 def _closed_to(uid: int, place: Path) -> list[Path]:

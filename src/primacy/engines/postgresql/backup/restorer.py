@@ -37,7 +37,7 @@ from primacy.engines.archiving import (
     abridged,
     prepared_warnings,
 )
-from primacy.engines.lending import proof_owner
+from primacy.engines.lending import ProofOwner, proof_owner
 from primacy.engines.postgresql import sequences, unlogged, unlogged_queries
 from primacy.engines.postgresql.backup import tablespaces
 from primacy.engines.postgresql.backup.chunks import WalChunk
@@ -119,6 +119,7 @@ class PostgresRestorer:
         """`chosen` returns the directory that an upgrade has chosen for a major version."""
         self._chosen = chosen
         self._bin_dir = bin_dir
+        self._unix_user = unix_user
         self._owner = _owner(unix_user)
         self._configured = configured or {}
         self._periods: Sequence[Settings] = ()
@@ -127,6 +128,8 @@ class PostgresRestorer:
     def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
         """Write the base backup to `output`, after checking the installed major version."""
         output.mkdir(mode=0o700, exist_ok=True)
+        if isinstance(self._owner, ProofOwner):
+            output.parent.chmod(0o700)  # Other programs may have the user ID that owns the data.
         self._require_version(info.details["version"], output)
         unpack_tar(base, output)
 
@@ -202,7 +205,8 @@ class PostgresRestorer:
 
     def prepare_for_proof(self) -> None:
         """Under root, run a test restore as another user than the live server's."""
-        self._owner = proof_owner(self._owner)
+        # In single-user mode, the server looks up its user's name.
+        self._owner = proof_owner(self._owner, needs_account=True)
 
     def opened(self, info: BaseInfo, output: Path) -> AbstractContextManager[object]:
         """Run a server on the restored data for the duration of a block."""
@@ -233,6 +237,11 @@ class PostgresRestorer:
             )
 
     def _server(self, pgdata: Path) -> ScratchServer:
+        if self._owner is None and os.geteuid() == 0:
+            raise Rejected(
+                f"PostgreSQL does not run as root, and the user {self._unix_user} does not exist",
+                hint=f"Run `useradd --system {self._unix_user}`, or restore as an ordinary user.",
+            )
         bin_dir = self._chosen(data_version(pgdata)) or self._bin_dir
         return ScratchServer(
             pgdata=pgdata,
@@ -244,10 +253,10 @@ class PostgresRestorer:
 
 
 def _owner(unix_user: str) -> Owner:
-    """Under root, choose the user for the server, which refuses to run as root."""
-    for name in (unix_user, "nobody") if os.geteuid() == 0 else ():
+    """Under root, return the IDs of the server's user, if it exists."""
+    if os.geteuid() == 0:
         with suppress(KeyError):
-            account = pwd.getpwnam(name)
+            account = pwd.getpwnam(unix_user)
             return account.pw_uid, account.pw_gid
     return None
 

@@ -105,14 +105,18 @@ class ScratchServer:
 
     @contextmanager
     def serving(self, superuser: str) -> Iterator["Access"]:
-        """Run a server with several connections, on a socket that only this user can reach."""
+        """Run a server with several connections, on a socket that only `owner` can reach."""
         from primacy.engines.postgresql.readers import Access
 
         with ExitStack() as stack:
-            private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
+            outer = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
+            (private := outer / "run").mkdir(mode=0o700)
             (private / "hba.conf").write_text("local all all trust\n")
             if self.owner:
+                # The way in needs both IDs, since other programs may share one of them.
                 os.chown(private, *self.owner)
+                os.chown(outer, -1, self.owner[1])
+                outer.chmod(0o710)
             argv = [str(self.bin_dir / "postgres"), "-D", DIRECTORY, *self.options(), *_NO_WORKERS]
             argv += [f"--unix-socket-directories={private}", f"--hba-file={private}/hba.conf"]
             stack.enter_context(self.without_overrides())
