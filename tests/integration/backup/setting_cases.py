@@ -193,6 +193,8 @@ BINLOG = SimpleNamespace(
         "mhnsw_default_distance",
         "innodb_ddl_buffer_size",
     },
+    for_clients={"sql_mode": "PIPES_AS_CONCAT", "default_time_zone": "+09:00"},
+    clients_question="SELECT @@global.sql_mode, @@global.time_zone, @@character_set_server",
     section=binlog_section,
     writes=binlog_writes,
     change=[
@@ -275,6 +277,8 @@ def postgresql_warnings(warnings):
 
 
 POSTGRESQL = SimpleNamespace(
+    for_clients={"timezone": "Asia/Tokyo", "datestyle": "ISO, DMY"},
+    clients_question="SELECT '1/2/2020 UTC'::timestamptz::text",
     values=PARAMETERS,
     always={"track_commit_timestamp"},
     section=lambda *_: {},

@@ -71,6 +71,7 @@ def test_restore_equals_the_original_under_random_settings(engine, tmp_path, out
     chosen = {
         name: case.values[name] for name in known if name in case.always or rng.random() < 0.6
     }
+    chosen |= case.for_clients
     section = {"settings": chosen, "user": "nobody"} | case.section(engine, rng, outside, chosen)
     with start(engine, more={engine: section}, backup=archive, nodes=1) as cluster:
         with superuser_session(cluster) as connection:
@@ -83,6 +84,7 @@ def test_restore_equals_the_original_under_random_settings(engine, tmp_path, out
         admin(cluster, *case.reach_outside(engine, outside))
         cluster.wait_until_archived()
         questions = [sql for t in ("before", "after", "changed") for sql in case.questions(t)]
+        questions.append(case.clients_question)
         expected = fetch(cluster, questions), case.dump(cluster, fetch)
     assert all(expected[0].values())
     shutil.rmtree(outside)
@@ -95,9 +97,9 @@ def test_restore_equals_the_original_under_random_settings(engine, tmp_path, out
     case.check_warnings(restored["warnings"])
     # The new cluster gets the settings that the data depends on from the restore.
     rest = {name: text for name, text in chosen.items() if name not in restored["settings"]}
-    assert not rest.keys() & {*variables.RECORDED, *parameters.RECORDED}
+    assert not rest.keys() & {*variables.RECORDED, *parameters.RECORDED, *case.for_clients}
     more = {engine: section | {"settings": rest}}
-    with start(engine, more=more, source=output, nodes=1) as cluster:
+    with start(engine, more=more, source=output, nodes=1, isolate=False) as cluster:
         assert (fetch(cluster, questions), case.dump(cluster, fetch)) == expected
         with superuser_session(cluster) as connection:
             assert execute(connection, ["SELECT id FROM elsewhere"]) == [7]

@@ -57,6 +57,13 @@ LIMITS = _names("""
 """With a lower value, a statement that succeeded on the primary can fail."""
 
 RECORDED = STORED | MEANING | LIMITS
+FOR_CLIENTS = _names("""
+    auto_increment_increment auto_increment_offset autocommit completion_type default_time_zone
+    lc_time_names sql_auto_is_null sql_generate_invisible_primary_key sql_mode
+    sql_require_primary_key transaction_isolation
+""")
+"""No replay needs these options, but they decide what a restored cluster's clients get. The archive
+records those that the configuration sets."""
 ZONE = "system_time_zone"
 """Recorded as the name of the host's zone, which the time zone SYSTEM stands for."""
 

@@ -22,6 +22,16 @@ FILE_NAME = "primacy_settings.json"
 INCLUDES_DEPTH_MAX = 10
 """The server's own limit."""
 
+DECIDE_RESULTS = frozenset(
+    """
+    array_nulls bytea_output datestyle default_text_search_config default_transaction_isolation
+    extra_float_digits intervalstyle lc_monetary lc_numeric lc_time quote_all_identifiers
+    row_security search_path standard_conforming_strings timezone timezone_abbreviations
+    transform_null_equals xmlbinary xmloption
+    """.split()  # noqa: SIM905 - a list of words is easier to read than quoted lines.
+)
+"""The built-in settings that an import and a restore pass on. Any user may set them."""
+
 # The beginnings of the names of PostgreSQL's groups of settings that affect results.
 _GROUPS = (
     "Client Connection Defaults / Locale",

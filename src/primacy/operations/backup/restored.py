@@ -46,17 +46,21 @@ def restored_settings(source: str | Path | None) -> dict[str, Any]:
 
 
 def restored_tables(source: str | Path | None) -> dict[str, Any]:
-    """The engine's settings on which restored data depends, as tables of the configuration.
+    """The engine's settings on which restored data or query results depend, as TOML tables.
 
     The file could name any setting, so only those that an archive may record are taken.
     """
-    from primacy.engines.mariadb.variables import trusted
+    from primacy.engines.mariadb.variables import FOR_CLIENTS, trusted
     from primacy.engines.postgresql.backup.parameters import RECORDED
+    from primacy.engines.postgresql.initial_settings import DECIDE_RESULTS
 
     copy = None if source is None else read_companion(Path(source))
     if copy is None or copy.engine == "sqlite":
         return {}
-    allowed = RECORDED if copy.engine == "postgresql" else trusted(copy.settings)
+    if copy.engine == "postgresql":
+        allowed = {*RECORDED, *DECIDE_RESULTS}
+    else:
+        allowed = {*trusted(copy.settings), *FOR_CLIENTS}
     settings = {name: text for name, text in copy.settings.items() if name in allowed}
     return {copy.engine: {"settings": settings}} if settings else {}
 

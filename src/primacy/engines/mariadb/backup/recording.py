@@ -10,7 +10,7 @@ from pathlib import Path
 from primacy.engines.archiving import Settings
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.option_names import bare
-from primacy.engines.mariadb.variables import OWN_LIBRARIES, RECORDED, ZONE
+from primacy.engines.mariadb.variables import FOR_CLIENTS, OWN_LIBRARIES, RECORDED, ZONE
 
 _LIBRARIES = (
     "SELECT DISTINCT PLUGIN_LIBRARY AS name FROM information_schema.PLUGINS"
@@ -29,7 +29,8 @@ def read_settings(sql: Connection, configured: Mapping[str, str]) -> Settings:
     The name of the host's time zone is added under `ZONE`, if `/etc/localtime` is a link to one.
     The libraries that primacy loads itself are left out.
     """
-    values = values_of(sql)
+    given = {name.removeprefix("loose_"): text for name, text in configured.items()}
+    values = values_of(sql) | {name: text for name, text in given.items() if name in FOR_CLIENTS}
     _, has_zone_name, zone = str(Path("/etc/localtime").resolve()).partition("/zoneinfo/")
     libraries = (str(each["name"]) for each in rows(sql, _LIBRARIES))
     configured_names = set(map(bare, configured))

@@ -45,6 +45,7 @@ from primacy.engines.postgresql.backup.names import CATALOG_QUERY
 from primacy.engines.postgresql.backup.records import HEAP, PAGE_BYTES, TRANSACTION, WalRange
 from primacy.engines.postgresql.config_file import Role
 from primacy.engines.postgresql.connection import connect_blocking, socket_login
+from primacy.engines.postgresql.initial_settings import DECIDE_RESULTS
 from primacy.engines.postgresql.programs import Programs, data_version
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.timelines import History, format_lsn, parse_lsn
@@ -173,11 +174,13 @@ class PostgresBackupSource:
         return history.position(int([own_lsn, *standby_lsns][role.acks]))
 
     def settings(self) -> Settings:
-        """Return the server's current settings that matter to a replay of its WAL."""
+        """Return the settings that matter to a replay of the WAL, or to a restored cluster."""
         with self._connect() as sql:
             values = dict(sql.execute(_SETTINGS, [[*replayed.RECORDED, replayed.LIBRARIES]]))
         libraries = values.pop(replayed.LIBRARIES).replace(",", " ").split()
-        configured = sorted(values.keys() & self._settings.parameters.keys())
+        given = {name.lower(): str(each) for name, each in self._settings.parameters.items()}
+        values |= {name: text for name, text in given.items() if name in DECIDE_RESULTS}
+        configured = sorted(values.keys() & given.keys())
         return Settings(values=values, configured=tuple(configured), libraries=tuple(libraries))
 
     def unlogged_tables(self) -> list[str]:
