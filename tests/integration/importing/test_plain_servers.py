@@ -36,6 +36,14 @@ INSERT INTO units (name) VALUES ('foot');
 INSERT INTO jobs VALUES ('postgres');
 CREATE TABLE lengths (unit int REFERENCES units);
 INSERT INTO lengths VALUES (2)"""
+SERVER_WIDE = (
+    "TimeZone = 'Asia/Tokyo'",
+    "DateStyle = SQL, DMY",
+    "IntervalStyle = iso_8601",
+    'search_path = public, "A b"',
+)
+RESULTS = """
+SELECT '1/2/2020 UTC'::timestamptz::text, '1 day'::interval::text, current_setting('search_path')"""
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +74,9 @@ def offer_extension(bin_dir, script):
 def test_configuration_rows_arrive_and_the_login_cannot_reach_the_host(source, bin_dir, tmp_path):
     offer_extension(bin_dir, EXTENSION)
     source.as_provider(SCHEMA)
+    for setting in SERVER_WIDE:
+        source.provider("-c", f"ALTER SYSTEM SET {setting}", "-c", "SELECT pg_reload_conf()")
+    source.as_provider("ALTER DATABASE shop SET IntervalStyle = sql_standard")
     record = Record(source=parse_source(source.url()), is_offline=True)
     with plain_server(bin_dir) as server:
         login = {"host": str(server.folder), "port": str(server.port), "user": "postgres"}
@@ -90,6 +101,11 @@ def test_configuration_rows_arrive_and_the_login_cannot_reach_the_host(source, b
         with psycopg.connect(server.url(), autocommit=True) as copy:
             contents = "SELECT array_agg(name ORDER BY id), nextval('units_id_seq') FROM units"
             assert copy.execute(contents).fetchone() == (["metre", "foot", "yard"], 4)
+            assert copy.execute(RESULTS).fetchone() == (
+                "01/02/2020 09:00:00 JST",
+                "1 0:00:00",
+                'public, "A b"',
+            )
             assert copy.execute("TABLE jobs").fetchall() == []
             with pytest.raises(psycopg.errors.InsufficientPrivilege):
                 copy.execute("GRANT pg_execute_server_program TO admin")

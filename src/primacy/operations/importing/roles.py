@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from primacy.engines.postgresql.settings import READERS
+from primacy.operations.importing import server_settings
 from primacy.operations.importing.catalog import USER_SCHEMAS
 from primacy.operations.importing.record import Record, has_loader, read_ledger, write_ledger
 from primacy.operations.importing.servers import (
@@ -116,7 +117,13 @@ class Roles:
         self._roles = source.execute(_ROLES).fetchall()
         """Each row has the name, the connection limit, the expiry, and then the `_ATTRIBUTES`."""
         self._members = source.execute(_MEMBERS).fetchall()
-        self._settings = source.execute(_SETTINGS).fetchall()
+        server_wide = dict(server_settings.differing(source, admin))
+        self._hidden = [name for name, text in server_wide.items() if text is None]
+        # The server's settings come first, so that those of the database replace them.
+        self._settings = [
+            ("", True, name, it) for name, it in server_wide.items() if it is not None
+        ]
+        self._settings += source.execute(_SETTINGS).fetchall()
         self._grants = source.execute(_GRANTS).fetchall()
         [(self._owner, *self._database)] = source.execute(_DATABASE).fetchall()
         self._ledger = read_ledger(admin, record)
@@ -190,6 +197,8 @@ class Roles:
         for role, _, name, _ in self._settings:
             if not self._can_set(name):
                 yield f"the setting {name} of {role or 'the database'}"
+        for name in self._hidden:
+            yield f"the server's setting {name}, which the login's own hides"
 
     def _can_grant(self, role: str, member: str) -> bool:
         """Whether `member` is new and `role` is new or predefined, and neither is reserved."""

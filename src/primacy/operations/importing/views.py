@@ -9,16 +9,13 @@ from collections.abc import Sequence
 
 import psycopg
 
+from primacy.engines.postgresql.initial_settings import DECIDE_RESULTS
 from primacy.engines.seed import Report
 from primacy.operations.importing.catalog import Relation
 from primacy.operations.importing.servers import Connection, composed, reason_of
 
 _LOGINS_SETTINGS = """
-SELECT name, reset_val FROM pg_settings WHERE lower(name) IN (
-  'timezone', 'timezone_abbreviations', 'datestyle', 'intervalstyle', 'extra_float_digits',
-  'bytea_output', 'lc_monetary', 'lc_numeric', 'lc_time', 'default_text_search_config',
-  'xmlbinary', 'xmloption', 'array_nulls', 'transform_null_equals', 'standard_conforming_strings',
-  'quote_all_identifiers', 'row_security', 'search_path')
+SELECT name, reset_val FROM pg_settings WHERE lower(name) = ANY (%s)
 UNION ALL SELECT option_name, current_setting(option_name)
 FROM pg_db_role_setting, pg_options_to_table(setconfig)
 WHERE setrole = (SELECT oid FROM pg_roles WHERE rolname = session_user) AND option_name ~ '[.]'
@@ -40,7 +37,7 @@ def refresh(
     views = [each for each in found if each.kind == "m"]
     if not views:
         return []
-    for setting in source.execute(_LOGINS_SETTINGS):
+    for setting in source.execute(_LOGINS_SETTINGS, [sorted(DECIDE_RESULTS)]):
         copy.execute("SELECT pg_catalog.set_config(%s, %s, true)", setting)
     for view in views:
         copy.execute(composed("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.sql))
