@@ -77,7 +77,7 @@ class Plain:
 
 class MariaDb(Plain):
     engine = "mariadb"
-    options = ("--innodb-log-file-size=8M",)
+    options = ("--innodb-log-file-size=8M", "--character-set-server=utf8mb4")
     change_source = (
         "CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {port}, MASTER_USER = 'admin',"
         " MASTER_PASSWORD = '{password}'"
@@ -129,7 +129,12 @@ class MariaDb(Plain):
 
 class MySql(MariaDb):
     engine = "mysql"
-    options = ("--gtid-mode=ON", "--enforce-gtid-consistency", "--mysqlx=OFF")
+    options = (
+        "--gtid-mode=ON",
+        "--enforce-gtid-consistency",
+        "--mysqlx=OFF",
+        "--character-set-server=utf8mb4",
+    )
     change_source = (
         "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {port},"
         " SOURCE_USER = 'admin', SOURCE_PASSWORD = '{password}', GET_SOURCE_PUBLIC_KEY = 1"

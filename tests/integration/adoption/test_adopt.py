@@ -1,6 +1,7 @@
 """Adopts real servers under a write load with the command line, and leaves primacy again."""
 
 import random
+import re
 import shutil
 import tomllib
 from contextlib import ExitStack
@@ -34,10 +35,27 @@ from primacy.local.engines.postgresql import superuser
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import merged
 from primacy.net.tls import Identity, Kind
+from primacy.operations.adoption.api import SourceUrl
+from primacy.operations.adoption.mariadb import MariaDbSource
 from primacy.runtime.ports import PortBlocks
 from primacy.security.authority import Authority, chain_pem
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+
+def change_settings(source):
+    """Return a query whose result has changed, and the options that the adoption then needs."""
+    if source.engine == "postgresql":
+        with (source.data / "postgresql.conf").open("a") as file:
+            file.write("DateStyle = 'SQL, DMY'\nsearch_path = 'public, \"A=b\"'\napp.tenant = 7\n")
+        source.stop()
+        source.start("--TimeZone=Asia/Tokyo")
+        parts = "'1/2/2020 UTC'::timestamptz, current_setting('search_path')"
+        return f"SELECT concat({parts}, current_setting('app.tenant', true))", []
+    source.admin("SET GLOBAL time_zone = '+09:00', GLOBAL sql_mode = 'PIPES_AS_CONCAT'")
+    remedies = [each["remedy"] for each in begin(source, "--dry-run", code=2)["must_change"]]
+    settings = [re.match(r'Set (\S+) = (".*?")', each).groups() for each in remedies]
+    return "SELECT FROM_UNIXTIME(0) || 'x'", [f"--set={key}={text}" for key, text in settings]
 
 
 @pytest.mark.parametrize("source", [MariaDb, Postgres, MySql], indirect=True)
@@ -69,9 +87,13 @@ def test_adopt_under_load_and_leave(source):
         (finding,) = begin(source, "--dry-run", code=2)["must_change"]
         assert finding["problem"].endswith("shop.`far-off`")
         source.query("DROP TABLE `far-off`")
+        source.admin("CREATE ROLE staff", "CREATE USER `o'``%s`, gone ACCOUNT LOCK")
+        source.admin("ALTER USER `o'``%s` ACCOUNT UNLOCK")
+    question, options = change_settings(source)
+    answer = source.query(question)
 
     with writing(source) as acknowledged, source.connect() as idle:
-        assert begin(source)["state"] == "following"
+        assert begin(source, *options)["state"] == "following"
         if source.engine == "mariadb":
             signals = "information_schema.global_status WHERE variable_name = 'COM_SIGNAL'"
             assert source.admin(f"SELECT variable_value FROM {signals}") == ["0"]
@@ -88,14 +110,20 @@ def test_adopt_under_load_and_leave(source):
         with pytest.raises(DRIVER_ERRORS):
             idle.cursor().execute("SELECT 1")
     assert result["source_state"] == ("stopped" if is_postgres else "read-only")
-    with pytest.raises(DRIVER_ERRORS, match=r"read-only|Connection refused"):
+    with pytest.raises(DRIVER_ERRORS, match=r"read-only|account is locked|Connection refused"):
         source.query("INSERT INTO ledger VALUES (0)")
     check_nodes(source, acknowledged)
     source.stop()
+    if not is_postgres:
+        source.start()
+        with pytest.raises(DRIVER_ERRORS, match=r"read-only|account is locked"):
+            source.query("INSERT INTO ledger VALUES (0)")
+        source.stop()
 
     cluster = cluster_of(source)
     port = cluster.config.node(primary := cluster.wait_until_ready()).rw_port
     source.query("INSERT INTO later VALUES (7)", port=port)
+    assert source.query(question, port=port) == answer
     if not is_postgres:
         events = source.query("SELECT status FROM information_schema.events", port=port)
         assert events == ["DISABLED"]
@@ -145,6 +173,21 @@ def test_a_write_that_bypasses_read_only_abandons_the_cutover(source):
         blocker.cursor().execute("LOCK TABLES ledger WRITE")
         primacy(source, "adopt", "--cutover")
     check_nodes(source, [0, *acknowledged])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [MariaDb], indirect=True)
+def test_only_the_accounts_that_a_cutover_has_locked_are_unlocked(source):
+    source.admin("CREATE USER gone ACCOUNT LOCK")
+    locked = "SELECT User FROM mysql.global_priv WHERE Priv LIKE '%locked\":true%' ORDER BY 1"
+    before, position = source.admin(locked), source.admin("SELECT @@gtid_binlog_pos")
+    adopted = MariaDbSource(SourceUrl.parse(source.url), None, SystemClock())
+    for is_abandoned in (True, False):
+        notice = adopted.make_fence_last()
+        assert source.admin(locked) == ["app", *before]
+        adopted.unfence() if is_abandoned else source.admin(notice.partition("there: ")[2])
+        assert source.admin(locked) == before
+    assert source.admin("SELECT @@gtid_binlog_pos") == position
 
 
 @pytest.mark.soak

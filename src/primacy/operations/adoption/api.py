@@ -169,9 +169,13 @@ class Source(ABC):
     def check_fenced(self, position: str) -> None:
         """Raise `Conflict` if the server may have accepted a write since `fence`."""
 
+    def make_fence_last(self) -> str:
+        """Keep a restart from ending the fence. Returns what the owner must know, if anything."""
+        return ""
+
     @abstractmethod
     def unfence(self) -> str:
-        """Undo `fence` if possible, and describe the server's state in a sentence."""
+        """Undo both steps of fencing if possible, and describe the server's state in a sentence."""
 
 
 class Replica(ABC):

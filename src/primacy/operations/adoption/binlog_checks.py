@@ -7,6 +7,7 @@ otherwise. A wrong engine, version or account is reported alone.
 
 import json
 import re
+import time
 from collections.abc import Iterator, Mapping
 
 from primacy.engines.mariadb.config_file import SQL_MODE
@@ -36,10 +37,10 @@ SELECT DISTINCT CONVERT(BINARY SUBSTRING_INDEX(name, '/', 1) USING filename) AS 
 FROM information_schema.innodb_sys_tablespaces WHERE name LIKE '%/%' AND filename LIKE '/%'"""
 """Lists the tables whose files are outside the data directory. It avoids the column CREATE_OPTIONS,
 for which MariaDB would open every view and call users' functions."""
-_SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
+SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
 _MYSQL_PRIVILEGES = {"SELECT", "PROCESS", "SUPER", "EVENT", "REPLICATION SLAVE", "BACKUP_ADMIN"}
-# The cluster's defaults. A source that differs in the file format cannot be copied, while one that
-# differs in behaviour only gets a warning.
+# The cluster's defaults. A source that differs in the file format cannot be copied, and one that
+# differs in behaviour would give its clients other results after the cutover.
 _FILE_FORMAT = {
     "lower_case_table_names": "0",
     "innodb_page_size": "16384",
@@ -51,7 +52,20 @@ _BEHAVIOUR = {
     "tx_isolation": "REPEATABLE-READ",
     "transaction_isolation": "REPEATABLE-READ",
     "auto_increment_increment": "1",
+    "auto_increment_offset": "1",
+    "autocommit": "ON",
+    "block_encryption_mode": "aes-128-ecb",
+    "default_week_format": "0",
+    "div_precision_increment": "4",
+    "innodb_ft_enable_stopword": "ON",
+    "innodb_ft_min_token_size": "3",
+    "lc_time_names": "en_US",
+    "ngram_token_size": "2",
 }
+_DEFAULT_COLLATION = (
+    "SELECT default_collate_name FROM information_schema.character_sets"
+    " WHERE character_set_name = @@global.character_set_server"
+)
 # The variables that have another name in an option file.
 _OPTION_NAMES = {"time_zone": "default_time_zone", "tx_isolation": "transaction_isolation"}
 
@@ -120,7 +134,7 @@ def _mariadb(connection: Connection) -> Iterator[Finding]:
     )
     own_user = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
     yield from about(
-        column(connection, query, read_only_admin, _SYSTEM_USERS, own_user),
+        column(connection, query, read_only_admin, SYSTEM_USERS, own_user),
         "these accounts could still write to the source after the cutover",
         "Run REVOKE READ_ONLY ADMIN ON *.* FROM each of them.",
     )
@@ -165,7 +179,7 @@ def _contents(connection: Connection) -> Iterator[Finding]:
         is_blocking=False,
     )
     accounts = rows(
-        connection, "SELECT User, Host FROM mysql.user WHERE User NOT RLIKE %s", _SYSTEM_USERS
+        connection, "SELECT User, Host FROM mysql.user WHERE User NOT RLIKE %s", SYSTEM_USERS
     )
     # A host name has a letter and, unlike an IPv6 address, no colon.
     by_host_name = [row for row in accounts if re.fullmatch(r"[^:]*[a-z][^:]*", str(row["Host"]))]
@@ -183,7 +197,9 @@ def _settings(
     """Compare the variables that matter most to the files and to applications."""
     defaults = {**_FILE_FORMAT, **_BEHAVIOUR}
     defaults["sql_mode"] = MYSQL_SQL_MODE if engine == "mysql" else SQL_MODE
-    if column(connection, "SELECT 1 FROM information_schema.events LIMIT 1"):
+    defaults["group_concat_max_len"] = "1024" if engine == "mysql" else "1048576"
+    defaults["collation_server"] = str(value(connection, _DEFAULT_COLLATION))
+    if column(connection, "SELECT 1 FROM information_schema.events WHERE status = 'ENABLED'"):
         # The scheduler's setting matters only if there are events.
         defaults["event_scheduler"] = "OFF"
     for name, default in defaults.items():
@@ -192,6 +208,13 @@ def _settings(
         if actual != default and option not in configured:
             yield Finding(
                 f"{name} is {actual!r} on the source and {default!r} in the cluster",
-                f"Set {engine}.settings.{option} = {json.dumps(actual)}.",
-                is_blocking=name in _FILE_FORMAT,
+                f"Set {engine}.settings.{option} = {json.dumps(actual)}"
+                + ("." if name in _FILE_FORMAT else f", or {json.dumps(default)} to change it."),
             )
+    zone, follows_host = variables["system_time_zone"], variables["time_zone"] == "SYSTEM"
+    if follows_host and zone not in time.tzname and "default_time_zone" not in configured:
+        yield Finding(
+            f"the source uses its host's time zone, {zone}, and this host has {time.tzname[0]}",
+            f'Set {engine}.settings.default_time_zone to the source\'s zone, or to "SYSTEM" to'
+            " change it.",
+        )

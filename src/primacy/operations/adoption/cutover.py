@@ -74,7 +74,7 @@ class Coordinator:
                 return
 
     async def cut_over(self, within_s: float, warn: Report) -> None:
-        """Fence the source and commit. After a failure, `warn` receives the source's state."""
+        """Fence the source and commit. `warn` is told of the source's state."""
         source = self._source
         self.paused_at_s = self._clock.now_s()
         try:
@@ -83,9 +83,12 @@ class Coordinator:
             await to_its_end(source.check_fenced, position)
             if len({each.position for each in reports}) > 1:
                 raise Conflict("the nodes stopped at different positions", hint="Try again.")
+            notice = await to_its_end(source.make_fence_last)
         except BaseException:
             warn(f"the cutover was abandoned. {await self._undo()}")
             raise
+        if notice:
+            warn(notice)
         try:
             await self._send("commit", reports[0].position, tuple(each.copy for each in reports))
         except PrimacyError as error:

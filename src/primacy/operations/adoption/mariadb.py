@@ -14,7 +14,7 @@ from pathlib import Path
 from primacy.engines.clone_wire import PIECE_BYTES
 from primacy.engines.mariadb.clone import BINLOG_INFO, backup_place, backup_position, prepare_backup
 from primacy.engines.mariadb.config_file import ESCAPES
-from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.connection import Connection, quoted, rows, value
 from primacy.engines.mariadb.data_checks import obstacles, refuse
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import advanced, parse_list
@@ -27,7 +27,14 @@ from primacy.model import NodeId
 from primacy.node.adapters.mariadb import mariadb_settings
 from primacy.operations.adoption.api import Finding
 from primacy.operations.adoption.binlog import CHECK_S, BinlogReplica, BinlogSource, connected
+from primacy.operations.adoption.binlog_checks import SYSTEM_USERS
 from primacy.runtime.threads import to_its_end
+
+_UNLOCKED_ACCOUNTS = (
+    "SELECT User, Host FROM mysql.global_priv WHERE User NOT RLIKE %s AND User <> %s"
+    " AND NOT JSON_CONTAINS(Priv, '{\"is_role\": true}')"
+    " AND NOT JSON_CONTAINS(Priv, '{\"account_locked\": true}') ORDER BY 1, 2"
+)
 
 
 class MariaDbSource(BinlogSource):
@@ -36,6 +43,32 @@ class MariaDbSource(BinlogSource):
     position_query = "SELECT @@global.gtid_binlog_pos"
     read_only_statement = "SET GLOBAL read_only = %s"
     password_bytes_max = 96
+    _locked = ""
+    """The accounts that `make_fence_last` has locked, as SQL."""
+
+    def make_fence_last(self) -> str:
+        """Lock the applications' accounts, because MariaDB cannot persist `read_only`."""
+        with connected(self.url) as connection:
+            own_user = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
+            accounts = rows(connection, _UNLOCKED_ACCOUNTS, SYSTEM_USERS, own_user)
+        self._locked = ", ".join(f"{quoted(it['User'])}@{quoted(it['Host'])}" for it in accounts)
+        self._alter_accounts("LOCK")
+        return self._locked and (
+            "a restart would make the source writable, so its accounts are locked. To undo that,"
+            " run there: SET STATEMENT sql_log_bin = 0"
+            f" FOR ALTER USER {self._locked} ACCOUNT UNLOCK"
+        )
+
+    def unfence(self) -> str:
+        state = super().unfence()
+        self._alter_accounts("UNLOCK")
+        return state
+
+    def _alter_accounts(self, action: str) -> None:
+        if self._locked:
+            with connected(self.url) as connection:
+                rows(connection, "SET SESSION sql_log_bin = 0")  # The copies must not get it.
+                rows(connection, f"ALTER USER IF EXISTS {self._locked} ACCOUNT {action}")
 
     def copy_findings(self, backup: Path | None) -> Iterator[Finding]:
         remedy = (

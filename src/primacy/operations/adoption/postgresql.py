@@ -30,7 +30,7 @@ from psycopg import pq
 from primacy.clock import Clock
 from primacy.config import Config, is_loopback
 from primacy.engines.directory import Mark, new_incarnation
-from primacy.engines.postgresql import catalog, driver, risks
+from primacy.engines.postgresql import catalog, driver, initial_settings, risks
 from primacy.engines.postgresql.config_file import (
     Role,
     conninfo,
@@ -50,6 +50,7 @@ from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.timelines import History
 from primacy.engines.postgresql.wal import Wal
 from primacy.engines.postgresql.wal_tail import WalTail
+from primacy.engines.programs import server_owner
 from primacy.engines.seed import Report
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Incarnation, NodeId
@@ -73,6 +74,13 @@ _OVERRIDDEN_SETTINGS = (
     "SELECT lower(name) FROM pg_settings WHERE sourcefile ~ 'auto.conf$'"
     f" UNION ALL SELECT lower(name) {_CONFIGURED_PATH} AND sourcefile ~ 'auto.conf$'"
 )
+_SERVER_WIDE_SETTINGS = """
+SELECT lower(name) || '=' || setting FROM (
+  SELECT name, setting, seqno FROM pg_file_settings
+  WHERE error IS NULL AND sourcefile !~ 'auto.conf$'
+  UNION ALL SELECT name, setting, NULL FROM pg_settings WHERE source = 'command line') AS given
+ORDER BY seqno"""
+"""A later row overrides an earlier one. The settings of ALTER SYSTEM are copied with the data."""
 _REPLICAS = """
 SELECT format('%s at %s', application_name, coalesce(host(client_addr), 'a local socket'))
 FROM pg_stat_replication WHERE state <> 'backup' AND pid NOT IN (
@@ -225,7 +233,7 @@ class PostgresSource(Source):
         names = changed.keys() - {name.lower() for name in section.settings}
         names = {name for name in names if not RESERVED.fullmatch(name)}
         # Of the rest, those of ALTER SYSTEM are kept, because postgresql.auto.conf is copied with
-        # the data. The others are lost, because primacy writes its own configuration file.
+        # the data. primacy writes its own configuration file, with only those that decide results.
         kept = names.intersection(self._column(_OVERRIDDEN_SETTINGS))
         if kept:
             yield Finding(
@@ -240,7 +248,7 @@ class PostgresSource(Source):
                 "Run `primacy certs init` and set tls.mode.",
                 is_blocking=False,
             )
-        if lost := [changed[name] for name in sorted(names - kept)]:
+        if lost := [changed[name] for name in sorted(names - kept - self._kept_settings().keys())]:
             yield Finding(
                 f"pg_hba.conf and these settings are not carried over: {'; '.join(lost)}",
                 "Put what you need in postgresql.hba and postgresql.settings.",
@@ -319,6 +327,16 @@ class PostgresSource(Source):
             on_line=lambda line: report(f"copied {line.strip()}"),
         )
         passfile.unlink()
+        pgdata, kept = incoming / settings.layout.pgdata.name, await to_its_end(self._kept_settings)
+        await to_its_end(initial_settings.keep_settings, pgdata, kept, settings.owner)
+
+    def _kept_settings(self) -> dict[str, str]:
+        """Return the source's settings that decide query results, which the cluster keeps."""
+        section = self.config.postgresql
+        programs = find_bin_dir(section.bin_dir and str(self.config.directory / section.bin_dir))
+        given = dict(each.split("=", 1) for each in self._column(_SERVER_WIDE_SETTINGS))
+        owner = server_owner(section.user)
+        return initial_settings.affecting_results(given, str(programs / "postgres"), owner)
 
     def _slots(self, nodes: list[NodeId]) -> list[str]:
         return [_slot(postgres_settings(self.config, node)) for node in nodes]

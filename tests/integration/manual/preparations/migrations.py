@@ -17,7 +17,8 @@ def adopt_mariadb(reader):
     servers.directory("mariadb")
     reader.sh(f"""
         (umask 077; echo secret >admin.password)
-        start_mariadb source --bind-address=127.0.0.1 --port=3306 --log-bin=binlog --server-id=9
+        start_mariadb source --bind-address=127.0.0.1 --port=3306 --log-bin=binlog --server-id=9 \\
+            --character-set-server=utf8mb4
         mariadb -S /tmp/source/socket -e "
             CREATE USER admin@'127.0.0.1' IDENTIFIED BY 'secret';
             GRANT ALL ON *.* TO admin@'127.0.0.1';
