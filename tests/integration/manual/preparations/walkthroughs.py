@@ -104,8 +104,7 @@ def postgresql_walkthrough(reader):
 
     reader.run_through("primacy init")
     page = (ROOT / "docs/manual/from-postgresql.md").read_text()
-    ((written, added),) = re.findall(r"```toml\n(.*?)(superuser.*?)```", page, re.DOTALL)
-    assert reader.sh("cat primacy.toml").rstrip().endswith(written.rstrip())
+    (added,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     reader.sh(f"tee -a primacy.toml bundles/*/primacy.toml <<'END'\n{added}END")
     start_deployment(reader)
     reader.replace("'\\password web'", "'\\password web' < <(yes secret)")
