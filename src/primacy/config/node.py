@@ -1,5 +1,6 @@
 """The `[nodes.NAME]` sections: addresses, ports and the roles that a node may take."""
 
+import ipaddress
 from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
@@ -142,3 +143,10 @@ class Node(Section):
     @property
     def pull(self) -> Address:
         return Address(self.host, self.pull_port)
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

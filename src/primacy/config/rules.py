@@ -7,13 +7,13 @@ The *members* are all nodes, and a *witness* is one without a database. `config.
 `durability.acks` resolved to a number.
 """
 
-import ipaddress
 from collections.abc import Iterator
 from pathlib import Path
 
 from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, other_engines_ports
 from primacy.config.mysql import node_name_problems
+from primacy.config.node import is_loopback as is_loopback
 from primacy.config.problems import Problem
 from primacy.config.regions import region_problems, region_warnings
 from primacy.config.sections import NODES_MAX, Config
@@ -309,10 +309,3 @@ def _port_warnings(config: Config) -> Iterator[str]:
 
 def _is_api_on_loopback(config: Config, name: str) -> bool:
     return is_loopback(config.api_address(name).host)
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

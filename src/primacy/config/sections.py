@@ -23,7 +23,7 @@ from primacy.config.mariadb import MariaDb
 from primacy.config.mysql import MySql
 from primacy.config.node import PORT_OFFSETS as PORT_OFFSETS
 from primacy.config.node import PORTS_PER_NODE as PORTS_PER_NODE
-from primacy.config.node import SITE, Node
+from primacy.config.node import SITE, Node, is_loopback
 from primacy.config.notify import Notify
 from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
@@ -446,7 +446,9 @@ class Config(Section):
 
     def unix_users(self, path: Path | None = None) -> UnixUsers:
         """Whom the ports admit without a credential. The file `path` has later changes."""
-        if self.tls.mode == "require":  # Every port demands a credential.
+        # Beyond loopback, a cluster either demands credentials everywhere or is `insecure`.
+        is_local = all(is_loopback(each.host) for each in self.nodes.values())
+        if self.tls.mode == "require" or (self.cluster.insecure and not is_local):
             return ANYONE
         return UnixUsers(self.listed_unix_users, owners_of(self.directory), str(path or ""))
 

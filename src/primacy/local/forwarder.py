@@ -25,7 +25,7 @@ from primacy.local.network import LOOPBACK
 from primacy.model import Address
 from primacy.net.http_refusal import LINGER_S, HttpRefusal
 from primacy.net.network import BACKLOG
-from primacy.net.unix_users import UNIX_USERS_HINT
+from primacy.net.unix_users import GONE, UNIX_USERS_HINT
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
@@ -117,7 +117,8 @@ async def _forward(
         config = _loaded(path, path.read_bytes())
         needs_password = port != "etcd" and not config.has_anonymous_sql
         if not needs_password and (reason := config.unix_users().refusal(writer.transport)):
-            await _refuse(port, reason, reader, writer)
+            if reason != GONE:
+                await _refuse(port, reason, reader, writer)
             return
         for address in _routers(config, port):
             try:

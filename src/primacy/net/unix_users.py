@@ -9,6 +9,7 @@ A process that passes connections on must apply the rule itself, since the next 
 """
 
 import asyncio
+import errno
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +22,10 @@ UNIX_USERS_FILE = "unix-users.json"
 """The agent's copy of the list, through which a change reaches the processes that outlive it."""
 EVERYONE = "*"
 UNIX_USERS_HINT = "The cluster's owner can add users to that key, and run `primacy config apply`."
-GONE = "the client has closed its connection"
-"""The refusal that a load balancer's TCP check gets. It is not worth an event."""
+GONE = "the connection has ended"
+"""The refusal of a client that has closed its end, as a load balancer's TCP check does, or that
+cannot be checked just now. Close the connection without a message, so that a client tries again."""
+_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 STATE_KEY = "unix_user_refusal"
 """Where an ASGI scope's `state` has the refusal of its connection."""
 
@@ -37,22 +40,28 @@ class UnixUsers(msgspec.Struct, frozen=True):
     """A file that replaces `listed` while it can be read."""
 
     def refusal(self, transport: asyncio.BaseTransport) -> str:
-        """Return why a new connection is refused, or an empty string if it is admitted."""
-        if EVERYONE in (listed := self._current()):
+        """Return why a new connection is refused, or an empty string if it is admitted.
+
+        The owners' connections read no file, so that a stalled disk does not delay the nodes.
+        """
+        if EVERYONE in self.listed and EVERYONE in self._current():
             return ""
-        if transport.is_closing():
-            return GONE
         try:
+            if transport.is_closing():
+                return GONE
             uid = owner_of_peer(transport.get_extra_info("socket"))
-        except ConnectionError:
-            return GONE
         except OSError as error:
+            if EVERYONE in self._current():
+                return ""
+            if isinstance(error, ConnectionError) or error.errno in _SHORTAGES:
+                return GONE
             unknown = f"the client's Unix user is unknown ({error})"
             return f'{unknown}, and cluster.unix_users lacks "{EVERYONE}"'
-        if uid == 0 or uid in self.owners or str(uid) in listed:
+        if uid == 0 or uid in self.owners:
             return ""
         name = _name_of(uid)
-        return "" if name in listed else f"the Unix user {name} is not in cluster.unix_users"
+        is_listed = not {EVERYONE, name, str(uid)}.isdisjoint(self._current())
+        return "" if is_listed else f"the Unix user {name} is not in cluster.unix_users"
 
     def _current(self) -> tuple[str, ...]:
         if self.path:

@@ -12,7 +12,7 @@ from typing import Any
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from primacy.net.unix_users import STATE_KEY, UnixUsers
+from primacy.net.unix_users import GONE, STATE_KEY, UnixUsers
 
 CONNECTIONS_MAX = 64
 """At this limit, a new connection evicts the one that has been idle longest.
@@ -54,10 +54,11 @@ class LimitedProtocol(H11Protocol):
         self, transport: asyncio.Transport
     ) -> None:
         # The application decides, since health checks and requests with a token are open to all.
-        self.app_state = {STATE_KEY: self._unix_users.refusal(transport)}
+        refusal = self._unix_users.refusal(transport)
+        self.app_state = {STATE_KEY: refusal}
         super().connection_made(transport)
         self.quiet_since_s = self.loop.time()
-        if len(self.connections) > CONNECTIONS_MAX and not self._free_slot():
+        if refusal == GONE or (len(self.connections) > CONNECTIONS_MAX and not self._free_slot()):
             transport.close()
             return
         # Start the read timeout as soon as the kernel cannot take all output. Otherwise a client

@@ -1,5 +1,6 @@
 """Ports that demand no credential admit only root, the owner and `cluster.unix_users`."""
 
+import errno
 import json
 import os
 import pwd
@@ -24,7 +25,7 @@ from primacy.net import socket_owner
 from primacy.net.proxy import Ends
 from primacy.net.resets import reset_on_close
 from primacy.net.socket_owner import _ask_netlink
-from primacy.net.unix_users import UnixUsers
+from primacy.net.unix_users import GONE, UnixUsers
 from primacy.routing.proxyprotocol import Forwarded, encode
 from primacy.routing.route import Intent
 
@@ -228,6 +229,17 @@ def test_without_any_source_even_the_owner_is_refused_and_told_the_way_through(m
         transport = SimpleNamespace(is_closing=lambda: False, get_extra_info=lambda _: accepted)
         assert 'cluster.unix_users lacks "*"' in UnixUsers((), (OTHER_ID,)).refusal(transport)
         assert UnixUsers(("*",)).refusal(transport) == ""
+
+
+def test_a_lack_of_descriptors_is_no_final_refusal(monkeypatch):
+    def exhausted(*_ends):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    for name in OTHER_SOURCE.values():
+        monkeypatch.setattr(socket_owner, name, exhausted)
+    with connection() as (_, accepted):
+        transport = SimpleNamespace(is_closing=lambda: False, get_extra_info=lambda _: accepted)
+        assert UnixUsers((), (OTHER_ID,)).refusal(transport) == GONE
 
 
 def test_a_user_outside_the_user_namespace_is_not_taken_for_nobody():

@@ -58,7 +58,7 @@ from primacy.net.network import PLAIN, Admit, Network
 from primacy.net.tcp import set_options
 from primacy.net.tls import Kind
 from primacy.net.tls_transport import identity_of
-from primacy.net.unix_users import UNIX_USERS_HINT
+from primacy.net.unix_users import GONE, UNIX_USERS_HINT
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 
@@ -141,7 +141,10 @@ class Connection(asyncio.Protocol):
             self.user = self._listener.access_of(holder.name)
         if holder is None and self._listener.network.requires_tls:
             transport.set_protocol(_Refused(transport, NO_CERTIFICATE))
-        elif reason := self._listener.network.unix_users.refusal(transport):
+        elif (reason := self._listener.network.unix_users.refusal(transport)) == GONE:
+            transport.set_protocol(asyncio.Protocol())
+            transport.abort()
+        elif reason:
             refusal = Failure(Refusal.REJECTED, reason, UNIX_USERS_HINT)
             transport.set_protocol(_Refused(transport, refusal))
         elif not self._listener.admit(self):

@@ -17,7 +17,7 @@ from primacy.net.http_refusal import HTTP2_START, HttpRefusal
 from primacy.net.network import BACKLOG, HANDSHAKE_S, Admit, Network
 from primacy.net.tcp import set_options
 from primacy.net.tls_transport import identity_of
-from primacy.net.unix_users import UNIX_USERS_HINT, UnixUsers
+from primacy.net.unix_users import GONE, UNIX_USERS_HINT, UnixUsers
 from primacy.runtime.freezes import dropping_stale_input
 from primacy.runtime.wait import wait_until
 from primacy.telemetry import Sink
@@ -43,6 +43,8 @@ class _Detector(asyncio.Protocol):
             refusal = HttpRefusal(f"{reason}. {UNIX_USERS_HINT}")
             transport.set_protocol(refusal)
             refusal.connection_made(transport)
+            if reason == GONE:
+                self._transport.abort()
             return
         self._running.connections.add(self._transport)
         set_options(self._transport)

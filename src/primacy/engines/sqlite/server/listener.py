@@ -147,9 +147,10 @@ class Connection(asyncio.Protocol):
             self._refuse(Branch.REJECTED, refusal_for(peer[0]), HINT)
             return
         if refusal := self._listener.unix_users.refusal(transport):
-            if refusal != GONE:
-                self._listener.note("sql-client-refused", self.client, refusal)
-            self._refuse(Branch.REJECTED, refusal, UNIX_USERS_HINT)
+            if refusal == GONE:
+                transport.close()
+            else:
+                self._reject(Rejected(refusal, hint=UNIX_USERS_HINT))
             return
         refusal = self._listener.admit(self)
         if refusal:
