@@ -61,23 +61,19 @@ async def _grow(
             if name in processes.nodes:
                 processes.start(name)
 
+    # A single node had no other choice than `acks = 0`.
+    written = config.durability.model_dump(exclude_unset=True)
+    is_left_over = len(config.nodes) == 1 and written.get("acks") == 0 and "wait_s" not in written
+    is_left_over &= not config.store.only
     role = {"database": False} if config.store.only else {}
     change = NodeChange(
         action="add",
         nodes={name: processes.new_node_table(name) | role for name in names},
-        acks=_acks_after_growth(config),
+        acks=1 if is_left_over else None,
     )
     await change_nodes(
         processes.config_path, change, prepare=prepare, report=start_announced, timeout_s=timeout_s
     )
-
-
-def _acks_after_growth(config: Config) -> int | None:
-    """`primacy up` has no --acks, so a single node's 0 becomes 1, and that of several is kept."""
-    if config.durability.acks != 0 or config.store.only:
-        return None
-    is_chosen = len(config.nodes) > 1 or "wait_s" in config.durability.model_fields_set
-    return 0 if is_chosen else 1
 
 
 def _move_aside(state_dir: Path) -> None:

@@ -142,7 +142,7 @@ def test_single_node_becomes_synchronous_once_its_replicas_have_joined():
 
 
 def test_growth_stops_at_an_acks_of_zero_until_it_is_confirmed_or_changed():
-    with pytest.raises(Rejected, match="Add --acks 1, or --acks 0"):
+    with pytest.raises(Rejected, match="--acks 1, or --acks 0"):
         grown(SINGLE_OF_INIT)
     assert grown(SINGLE_OF_INIT, acks=1)[0].acks == 1
     assert grown(SINGLE_OF_INIT, override=1)[0].acks == 0
@@ -162,7 +162,7 @@ def test_shrinking_to_one_node_is_no_choice_of_asynchronous_replication():
         request("remove", "bc")
     _, change = request("remove", "bc", acks=0)
     first = change.first_text(TEXT)
-    with pytest.raises(Rejected, match="Add --acks 1"):
+    with pytest.raises(Rejected, match="--acks 1"):
         grown(change.final_text(first))
     assert not config(change.restored_text(first)).durability.model_fields_set
 

@@ -96,7 +96,8 @@ def check_durability(
             hint="Run `primacy durability reset` first, or leave out --acks.",
         )
     if change.action == "add" and override is None and after.is_asynchronous_unasked:
-        raise Rejected(UNASKED, hint="Add --acks 1, or --acks 0 to accept such losses.")
+        hint = "Give `primacy node add` --acks 1, or --acks 0 to accept such losses."
+        raise Rejected(UNASKED, hint=hint)
     if change.action in ("add", "replace"):
         return
     if override is not None:
