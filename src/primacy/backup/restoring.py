@@ -4,7 +4,7 @@ A restore can take hours and be interrupted, yet its output must never look comp
 data. It therefore works in a *workspace* beside the output, where each stage keeps its progress:
 
 1. Choose the newest base backup before the target. If one of its parts turns out to be lost, try an
-   earlier one.
+   earlier one. A backup that is in doubt is used only if the user names it or accepts the loss.
 2. Copy the log, and unpack the base backup.
 3. Have the engine replay the log.
 4. Rename the *companion* file, which has the store's keys, and then the data into place.
@@ -66,8 +66,10 @@ from primacy.runtime.files import replace_file, sync_directory
 __all__ = [
     "Plan",
     "Restored",
+    "check_keys",
     "check_output",
     "check_position",
+    "check_trusted",
     "keys_at",
     "partial_directory",
     "plan_restore",
@@ -197,6 +199,25 @@ def check_position(catalog: Catalog, position: Position) -> None:
         )
 
 
+def check_trusted(plan: Plan, hint: str = "") -> None:
+    """Raise `Rejected` if the plan's base backup is in doubt, and may thus restore wrong data."""
+    if doubt := plan.catalog.doubts.get(plan.base.id):
+        raise Rejected(
+            f"no trusted base backup can reach the target: {doubt}",
+            hint=hint
+            or f"To use it all the same, add --backup {plan.base.id}, and check the data.",
+        )
+
+
+def check_keys(archive: Archive, catalog: Catalog) -> None:
+    """Raise `Rejected` if a restore would leave the store empty."""
+    if _NO_KEYS in keys_at(archive, catalog, None)[1]:
+        raise Rejected(
+            f"{archive.storage.url} has no readable copy of the store's keys (keys/*)",
+            hint="Put one back. To restore the database with an empty store, add --accept-loss.",
+        )
+
+
 def check_output(output: Path) -> None:
     """Raise `Rejected` if the output or a file that belongs to it exists.
 
@@ -223,12 +244,19 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
     output: Path,
     report: Report,
     base_id: str | None = None,
+    *,
+    accepts_loss: bool = False,
 ) -> Restored:
-    """Restore from `base_id`, or else from the best base backup that turns out to be intact."""
+    """Restore from `base_id`, or else from the best base backup that turns out to be intact.
+
+    Without `base_id` or `accepts_loss`, this raises `Rejected` if only a backup in doubt is left.
+    """
     target = Locator(archive, catalog, engine, report).located(target)
     first = plan_restore(catalog, target, base_id)
     skipped: list[LostPart] = []
-    for plan in [first] if base_id else _alternatives(first, output):
+    for plan in [first] if base_id else _alternatives(first, output, is_any_allowed=accepts_loss):
+        if not (base_id or accepts_loss):
+            check_trusted(plan)
         try:
             point, keys = restore(archive, plan, engine, output, report)
         except LostPart as error:
@@ -240,14 +268,15 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
     raise skipped[0]
 
 
-def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
+def _alternatives(plan: Plan, output: Path, *, is_any_allowed: bool) -> Iterator[Plan]:
     """Yield a plan for each base backup that can reach the target, best first.
 
-    The backup of an interrupted attempt comes first, even if there is a newer one by now.
+    The backup of an interrupted attempt comes first, even if there is a newer one by now, unless it
+    is in doubt and may not be used.
     """
     started = read_progress(partial_directory(output))
     ids = [each.id for each in _by_preference(plan.catalog, plan.catalog.bases)]
-    if _has_progress(started):
+    if _has_progress(started) and (is_any_allowed or started.base_id not in plan.catalog.doubts):
         ids.insert(0, started.base_id)
     for base_id in dict.fromkeys(ids):
         with suppress(Rejected):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import time
 from contextlib import closing
 from pathlib import Path
@@ -15,11 +16,13 @@ from tests.polling import until
 from tests.servers import program
 
 import primacy
+from primacy.backup.catalog import VERIFIED
 from primacy.backup.keys import read_companion
 from primacy.backup.targets import format_time
 from primacy.cli.main import exit_code_of
 from primacy.errors import Unavailable
 from primacy.health.doctor import backups
+from primacy.operations.backup.access import open_archive
 from primacy.operations.restore_points import request_point
 from primacy.sharding.map.encoding import needs_compression
 from primacy.sharding.map.url import ShardedUrl
@@ -175,3 +178,28 @@ def test_the_remedy_for_missing_restore_points_leads_to_a_new_one(folder, capsys
         until(is_resolved, within_s=120)
         done = run("restore", folder / "archive", "--output", folder / "restored")[1]
         assert done["time"] > format_time(began_s)
+
+
+@pytest.mark.soak
+def test_an_earlier_point_or_an_untrusted_backup_needs_accept_loss(folder, cli):
+    archive, output = folder / "archive", folder / "restored"
+    with open_bank("sqlite", nodes=1, options={"backup": archive}) as group:
+        for member in reversed(group.members.values()):
+            cli("backup", "create", "--config", member.config_path)
+        earlier = record_point(group)
+        shutil.copytree(archive / "s2", folder / "behind")
+        with closing(primacy.connect(group.url)) as db, db:
+            transfer(db, "lost", accounts_on(db, "s1")[0], accounts_on(db, "s2")[0], 5)
+        record_point(group)
+        settings = group.members["s2"].config.backup
+    behind = ("restore", archive, "--shard", f"s2={folder / 'behind'}", "--output", output)
+    assert "lose the later writes, add --accept-loss" in cli(*behind)
+    assert not output.exists()
+    assert cli(*behind, "--accept-loss")["time"] == earlier
+
+    second = open_archive(settings, folder)
+    second.mark([VERIFIED + each.id for each in second.catalog().bases])
+    untrusted = ("restore", archive, "--to-time", earlier, "--output", folder / "untrusted")
+    assert "shard s2 from it all the same, add --accept-loss" in cli(*untrusted)
+    assert not (folder / "untrusted").exists()
+    assert "check the restored data" in str(cli(*untrusted, "--accept-loss")["warnings"])

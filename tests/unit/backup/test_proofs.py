@@ -8,6 +8,7 @@ from primacy.backup.catalog import DONOR, VERIFIED
 from primacy.backup.restoring import restore_target
 from primacy.backup.state import BackupState
 from primacy.engines.archiving import Target
+from primacy.errors import Rejected
 from primacy.health.notify import notifier
 from primacy.operations.backup import prover
 from primacy.replication.backup_proofs import Proof, Proofs
@@ -49,7 +50,9 @@ def test_independent_replica_goes_first_unless_its_attempt_went_wrong():
 
 
 @pytest.mark.parametrize("suffix", ["", DONOR])
-def test_doubted_backup_is_a_last_resort_and_replaces_none(archive, primary, tmp_path, suffix):
+def test_doubted_backup_is_used_only_on_request_and_replaces_none(
+    archive, primary, tmp_path, suffix
+):
     [first], second = archive.catalog().bases, primary.backup()
     primary.write(2)
     archive.mark([VERIFIED + second.id + suffix])
@@ -60,9 +63,15 @@ def test_doubted_backup_is_a_last_resort_and_replaces_none(archive, primary, tmp
     assert done.base == first
 
     archive.storage.delete(first.name)
-    done = restore_target(archive, archive.catalog(), Target(), Engine(), tmp_path / "b", ignore)
-    assert done.base == second
-    assert any(second.id in each for each in done.point.warnings)
+    arguments = (archive, archive.catalog(), Target(), Engine())
+    with pytest.raises(Rejected, match=f"add --backup {second.id}"):
+        restore_target(*arguments, tmp_path / "b", ignore)
+    assert not list(tmp_path.glob("b.*"))
+    named = restore_target(*arguments, tmp_path / "b", ignore, second.id)
+    accepted = restore_target(*arguments, tmp_path / "c", ignore, accepts_loss=True)
+    for done in (named, accepted):
+        assert done.base == second
+        assert any(second.id in each for each in done.point.warnings)
 
     archive.write(VERIFIED + primary.backup().id, [])
     catalog = archive.catalog()

@@ -71,6 +71,14 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     to_position: PositionOption = None,
     base: BaseOption = None,
     shards: ShardOption = None,
+    accept_loss: Annotated[
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="With --output, go on even with an untrusted backup, without the store's keys,"
+            " or with an earlier restore point of the shards.",
+        ),
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --in-place, do not ask first.")] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --in-place, only show what would be discarded.")
@@ -90,6 +98,9 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         raise Rejected("--to-time and --to-position cannot be combined", hint="Give one of them.")
     if in_place:
         _check_in_place(url, output, key_file, credentials_file, shards or None)
+        if accept_loss:
+            hint = "Name an untrusted backup with --backup ID. The store keeps its keys."
+            raise Rejected("--in-place cannot be combined with --accept-loss", hint=hint)
     elif output is None or yes or dry_run:
         raise typer.BadParameter(
             "give --output PATH or --in-place. --yes and --dry-run need the latter"
@@ -113,7 +124,14 @@ def restore(  # noqa: PLR0913 - one parameter per option.
                 hint="Use --to-time, or give the archive of one shard.",
             )
         with large_files_in(output.parent):
-            restore_database(sharded_archive, shards or [], time_s, output, as_json=as_json)
+            restore_database(
+                sharded_archive,
+                shards or [],
+                time_s,
+                output,
+                accepts_loss=accept_loss,
+                as_json=as_json,
+            )
         return
     if shards:
         raise Rejected(
@@ -122,7 +140,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         )
     restoring.check_output(output)
     with large_files_in(output.parent):
-        _restore_copy(opened(url, config, *files), goal, output, as_json=as_json)
+        access = opened(url, config, *files)
+        _restore_copy(access, goal, output, accepts_loss=accept_loss, as_json=as_json)
 
 
 def _check_in_place(*unused: object) -> None:
@@ -134,15 +153,26 @@ def _check_in_place(*unused: object) -> None:
         )
 
 
-def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
+def _restore_copy(
+    access: Opened, goal: Goal, output: Path, *, accepts_loss: bool, as_json: bool
+) -> None:
     archive = access.archive
     target = goal.target
     # Each restore in place begins a new history in the archive. Take the one with the goal.
     catalog = goal.history(archive, recent_catalog(archive, goal.time_s))
-    engine = access.restorer()
+    engine, report = access.restorer(), progress_printer()
+    if not accepts_loss and catalog.bases:  # Otherwise the lack of a backup is the better error.
+        restoring.check_keys(archive, catalog)
     try:
         result = restoring.restore_target(
-            archive, catalog, target, engine, output, progress_printer(), goal.base_id
+            archive,
+            catalog,
+            target,
+            engine,
+            output,
+            report,
+            goal.base_id,
+            accepts_loss=accepts_loss,
         )
     except KeyboardInterrupt as interrupt:
         for note in getattr(interrupt, "__notes__", ()):
@@ -189,6 +219,7 @@ def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) ->
     echo(f"To start a cluster: primacy up --from {shlex.quote(str(output))} --dir NEW-DIRECTORY")
     if keys.engine != "sqlite":
         echo("For a staging copy, add --isolate, which turns off subscriptions and scheduled jobs.")
+        echo("To replace the original cluster, add --no-isolate, which keeps them on.")
 
 
 def _instant(text: str, *, as_json: bool) -> float:

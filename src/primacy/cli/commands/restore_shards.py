@@ -100,7 +100,13 @@ def database_archive(
 
 
 def restore_database(
-    found: DatabaseArchive, shards: list[str], time_s: float | None, output: Path, *, as_json: bool
+    found: DatabaseArchive,
+    shards: list[str],
+    time_s: float | None,
+    output: Path,
+    *,
+    accepts_loss: bool,
+    as_json: bool,
 ) -> None:
     """Restore all shards into `output`, at the restore point that is chosen for `time_s`.
 
@@ -118,9 +124,8 @@ def restore_database(
             raise NotFound(f"shard {shard}: {error.what}", hint=hint) from error
         return Source(access.archive, recent_catalog(access.archive, time_s), access.restorer())
 
-    restore = DatabaseRestore(
-        found.open(found.holder).archive, source_of, output, progress_printer()
-    )
+    points, report = found.open(found.holder).archive, progress_printer()
+    restore = DatabaseRestore(points, source_of, output, report, accepts_loss=accepts_loss)
     point = restore.choose(time_s)
     if unknown := urls.keys() - point.positions.keys():
         hint = f"Its shards are {', '.join(point.positions)}."

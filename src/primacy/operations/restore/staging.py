@@ -19,7 +19,7 @@ import math
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -176,6 +176,11 @@ class Staging:
         engine = self._adapter.in_place_restorer(self.config)
         target = Locator(self.archive, catalog, engine, self.report).located(goal.target)
         plan = restoring.plan_restore(catalog, target, goal.base_id)
+        if goal.base_id is None:
+            # The backups that have lost parts do not count, since the restore would pass them over.
+            whole = [each for each in catalog.whole_bases if each.sequence <= plan.base.sequence]
+            sound = [each for each in whole if each in catalog.sound_bases]
+            restoring.check_trusted(replace(plan, base=(sound or whole or [plan.base])[-1]))
         usable = [each for each in catalog.whole_bases if goal.base_id in (None, each.id)]
         if not any(each.sequence <= plan.base.sequence for each in usable):
             raise Corrupt(

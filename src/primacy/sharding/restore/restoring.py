@@ -38,6 +38,7 @@ MANIFEST = "sharded-database.json"
 NOTES_KEY = f"{PREFIX}notes"
 _STARTED = ".restore-point"
 """Names the point of an unfinished restore, so that its shards are not mixed with a later one's."""
+_UNTRUSTED = "To restore shard {} from it all the same, add --accept-loss, and check the data."
 _PREPARED_PREFIX = "primacy:"
 _PREPARED_WARNING = "transactions were prepared at the target"
 
@@ -86,9 +87,20 @@ class Source:
 
 class DatabaseRestore:
     def __init__(
-        self, points: Archive, source_of: Callable[[str], Source], output: Path, report: Report
+        self,
+        points: Archive,
+        source_of: Callable[[str], Source],
+        output: Path,
+        report: Report,
+        *,
+        accepts_loss: bool = False,
     ) -> None:
-        """`points` is the archive of the map's cluster. `source_of` is asked once per shard."""
+        """`points` is the archive of the map's cluster. `source_of` is asked once per shard.
+
+        `accepts_loss` allows an earlier point than was asked for, base backups that are in doubt,
+        and shards without their store's keys.
+        """
+        self._accepts_loss = accepts_loss
         self.warnings: list[str] = []
         self._points = points
         self._source_of = source_of
@@ -105,7 +117,7 @@ class DatabaseRestore:
         """The latest point, up to `time_s`, that the archives of all of its shards can reach.
 
         After an interrupted attempt, only that attempt's point is tried. Raises `NotFound` if there
-        is no point, and `Rejected` if none can be used.
+        is no point, and `Rejected` if none can be used, or only with a loss that was not accepted.
         """
         times = list_points(self._points.storage)
         names = [name for name, at_s in times.items() if at_s <= (time_s or math.inf)]
@@ -123,17 +135,33 @@ class DatabaseRestore:
                 continue
             check_names(list(point.map.shards), name)
             if not (obstacle := self._obstacle(point)):
-                if obstacles:
-                    count = (
-                        f"{len(obstacles)} later restore point{'s' if len(obstacles) > 1 else ''}"
-                    )
-                    self.warnings.append(f"{count} cannot be used: {obstacles[0]}")
+                self._check_losses(point, obstacles)
                 return point
             obstacles.append(obstacle)
         raise Rejected(
             f"no restore point can be used: {obstacles[0]}",
             hint="Check each shard's archive with `primacy backup list`.",
         )
+
+    def _check_losses(self, point: RestorePoint, obstacles: list[str]) -> None:
+        """Refuse a point that loses something, unless that is accepted.
+
+        `obstacles` says for each later point why it cannot be used.
+        """
+        if obstacles:
+            count = f"{len(obstacles)} later restore point{'s' if len(obstacles) > 1 else ''}"
+            self.warnings.append(skipped := f"{count} cannot be used: {obstacles[0]}")
+            if not self._accepts_loss:
+                raise Rejected(
+                    skipped,
+                    hint=f"To restore the point of {format_time(point.time_s)} and lose the later"
+                    " writes, add --accept-loss. If the shards are running, try again shortly.",
+                )
+        for shard, sequence in () if self._accepts_loss else point.positions.items():
+            source = self._source(shard)
+            plan = restoring.plan_restore(source.catalog, Target(sequence))
+            restoring.check_trusted(plan, _UNTRUSTED.format(shard))
+            restoring.check_keys(source.archive, source.catalog)
 
     def _obstacle(self, point: RestorePoint) -> str:
         """Say why a shard's archive cannot reach the point, or return "" if all can."""
@@ -188,6 +216,7 @@ class DatabaseRestore:
             _Settling(source.engine),
             self._output / shard,
             lambda text: self._report(f"{shard}: {text}"),
+            accepts_loss=self._accepts_loss,
         )
         warnings = [*done.point.warnings, *source.catalog.restore_warnings, *done.keys.warnings]
         self.warnings += [f"{shard}: {each}" for each in warnings]

@@ -281,7 +281,8 @@ class Shards(GroupBed):
         self.say("restoring the archives")
         self.run("backup", "create")
         self.stop()
-        self.run("restore", self.root / "archive", "--output", self.root / "restored")
+        # A later point may not have reached the archives. The rows are checked in any case.
+        self.run("restore", self.root / "archive", "-o", self.root / "restored", "--accept-loss")
         options = {"engine": self.options.engine, "settings": self.options.settings, "nodes": 1}
         with (
             warnings.catch_warnings(action="ignore"),  # About settings that an import leaves out.
