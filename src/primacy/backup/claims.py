@@ -4,10 +4,13 @@ Each primary records a random claim in the store before it puts that claim into 
 
 A cluster that was started from copied disks must not take over the archive of the original. A
 *claim* is the cluster's id and a random number, chosen once for each epoch. The copy is recognised
-in one of two ways: its store lacks the claim in the archive's newest head (`catalog.py`), or the
-archive has minutes of log of which its store knows nothing.
+if its store lacks the claim in the archive's newest head (`catalog.py`), or if the archive has
+commits that it lacks. A failover that has lost writes explains such commits, but not minutes of
+them. A copy of a stopped cluster is recognised only by its machines
+(`operations/backup/machines.py`).
 """
 
+import math
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -30,6 +33,23 @@ class Claims:
     by_epoch: Mapping[Epoch, str]
     archived_s: float
     """The time of the last commit that is known to be archived, or 0."""
+    lossy_epoch: float = math.inf
+    """The last epoch whose election may have lost acknowledged writes, or 0 if none has."""
+
+    def lacks_commits(self, catalog: Catalog, new: Head) -> bool:
+        """Whether the archive has commits that the history of `new` lacks for no known reason.
+
+        Only acknowledged log is archived, which a failover keeps. It may drop an unfinished record
+        at the end, so the commits must be later than those of the first object that it cuts.
+        """
+        old = catalog.head
+        is_same_history = (
+            _cluster_id(old) == _cluster_id(new) and new.first_epoch <= old.first_epoch
+        )
+        if self.lossy_epoch > old.epoch or not is_same_history:
+            return False
+        cut = next((each for each in catalog.logs if not new.contains(each.last)), None)
+        return cut is not None and 0 < cut.time_s < catalog.end_s
 
     def may_take_over(self, catalog: Catalog, new: Head) -> bool:
         """Whether a primary with the head `new` may continue the archive.

@@ -28,6 +28,11 @@ PROVING_KEY = PREFIX + "proving"
 """The name of the replica that is proving a backup, under a lease."""
 ACCESS_PREFIX = PREFIX + "access/"
 """Each data node's `NodeAccess`, under the node's name."""
+MACHINES_PREFIX = PREFIX + "machines/"
+"""The machine on which each node runs, under the node's name."""
+
+MOVED = "the nodes run on other machines than before"
+"""Begins the archiver's error if the cluster may have been started from copies of its disks."""
 
 LAG_MAX_S = 120
 

@@ -41,6 +41,8 @@ from primacy.model import Position
 CHUNK_HEADER = struct.Struct(">5Q")
 """The epoch and sequence before a chunk and at its end, and its length."""
 TAKEN_OVER = "has taken over the archive"
+LACKS_COMMITS = "the archive has commits that this cluster lacks"
+_IF_COPIED = "If this cluster runs on copied or rolled-back disks, see `primacy status`."
 STEPS_MAX = 1000
 IDLE_CHUNK_BYTES_MAX = 64 << 10
 """A larger chunk is not searched for writes."""
@@ -114,6 +116,8 @@ class LogArchiver:
             known["first_epoch"] = max(self.head.first_epoch, catalog.head.first_epoch)
             return replace(catalog.head, end=catalog.end, end_s=catalog.end_s, **known)
         if catalog.head.epoch < self._epoch and claims.may_take_over(catalog, self.head):
+            if claims.lacks_commits(catalog, self.head):
+                raise Conflict(LACKS_COMMITS, hint=_IF_COPIED)
             return successor(catalog, self.head)
         self.check_newest(catalog.head)
         return replace(catalog.head, end=catalog.end, end_s=catalog.end_s)
@@ -126,7 +130,7 @@ class LogArchiver:
         if newest.epoch != self._epoch or newest.claim not in (self.head.claim, ""):
             raise Conflict(
                 f"another primary, of epoch {newest.epoch}, {TAKEN_OVER}",
-                hint="If this cluster runs on copied or rolled-back disks, see `primacy status`.",
+                hint=_IF_COPIED,
             )
 
     def note_settings(self, until: Position) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from primacy.backup.clock_steps import ClockWatch, ReportedClock
-from primacy.backup.state import HOLD_MARKER, STATE_KEY, read_state
+from primacy.backup.state import HOLD_MARKER, MACHINES_PREFIX, STATE_KEY, read_state
 from primacy.coordination.api import Delete, KeyValue, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
@@ -28,6 +28,7 @@ from primacy.operations.backup import base_job
 from primacy.operations.backup.access import in_thread
 from primacy.operations.backup.archiver import Archiver
 from primacy.operations.backup.engines import backup_adapter
+from primacy.operations.backup.machines import check_machine
 from primacy.operations.backup.missing_log import REQUEST_KEY, LogSupplier
 from primacy.operations.backup.proof import AccessProof
 from primacy.operations.backup.prover import SCRATCH as PROOF_SCRATCH
@@ -74,6 +75,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
         if parts.config.backup.url:
             (directory / HOLD_MARKER).touch()
             tasks.create_task(node.repeat("hold", node.hold_log, HOLD_EVERY_S))
+            tasks.create_task(node.repeat("machine", node.watch_machines, POLL_S))
             tasks.create_task(node.repeat("base", node.take_backup, POLL_S))
             tasks.create_task(node.repeat("log", node.archive_while_primary, POLL_S))
             supply = partial(node.attend, REQUEST_KEY, LogSupplier(parts, store).answer)
@@ -126,6 +128,12 @@ class _Node:
         if not requests.items:
             await change_within(self._store, prefix, requests.revision, WATCH_S)
             await answer()
+
+    async def watch_machines(self) -> None:
+        """Record this node's machine, confirm the nodes that have moved, and wait for the next."""
+        found = await self._store.range(MACHINES_PREFIX, is_prefix=True)
+        await check_machine(self._store, self._config.backup.url, self._name)
+        await change_within(self._store, MACHINES_PREFIX, found.revision, WATCH_S)
 
     async def hold_log(self) -> None:
         """Have the server keep the log that has not been archived.

@@ -89,7 +89,7 @@ async def _record(
     parts: Components, store: DeclaredStore, url: ShardedUrl, *, is_pruning: bool
 ) -> RestorePoint:
     await require_level(store, Level.V4, "a restore point")
-    archive = await own_archive(parts.config, store)
+    archive = await own_archive(parts.config, parts.node, store)
     with closing(archive.storage):
         point = await operate(store, url, take_point)
         await in_thread(save_point, archive, point)

@@ -24,10 +24,12 @@ class Primary:
     padding = b""
     """Makes base backups larger."""
 
-    def __init__(self, archive, epoch=1, log=(), claims=(), archived_s=0, first_epoch=0):
+    def __init__(self, archive, epoch=1, log=(), claims=(), archived_s=0, first_epoch=0, **more):
         self.archive, self.epoch, self.log = archive, epoch, [*log, epoch]
         known = dict.fromkeys(range(epoch + 1), "id:original") | dict(claims)
-        self.archiver = LogArchiver(archive, self, self.end, Claims(known, archived_s), first_epoch)
+        self.archiver = LogArchiver(
+            archive, self, self.end, Claims(known, archived_s, **more), first_epoch
+        )
 
     @property
     def end(self):

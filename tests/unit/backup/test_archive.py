@@ -81,6 +81,23 @@ def test_old_disk_snapshot_cannot_discard_the_archived_log(archive, primary):
     assert restored(archive) == snapshot
 
 
+def test_copy_that_is_seconds_old_cannot_discard_the_archived_log(archive, primary):
+    snapshot, taken_s = list(primary.log), archive.catalog().end_s
+    primary.write(2, 2, saves_head=False)
+    with pytest.raises(Conflict, match="commits that this cluster lacks"):
+        Primary(archive, 2, snapshot, archived_s=taken_s, lossy_epoch=1)
+    assert restored(archive) == primary.log
+    Primary(archive, 2, snapshot, archived_s=taken_s, lossy_epoch=2)
+    assert restored(archive) == snapshot
+
+
+def test_failover_may_cut_the_last_archived_object(archive, primary):
+    """PostgreSQL's replicas acknowledge the beginning of a record that a promotion drops."""
+    primary.write(2, 2)
+    successor = Primary(archive, 2, primary.log[:-1], lossy_epoch=0)
+    assert archive.catalog().head.epoch == successor.epoch
+
+
 @pytest.mark.parametrize(("target", "value"), [(Target(), b"2"), (Target(5), b"-1")])
 def test_long_restore_survives_the_thinning_of_keys(archive, primary, tmp_path, target, value):
     def copy_keys(second):

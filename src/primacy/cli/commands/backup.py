@@ -1,6 +1,6 @@
 """`primacy backup`: create, list, verify, search, copy and prune backups.
 
-Only `create` needs a running cluster. The other commands work on the archive directly, through its
+Only `create` and `resume` need a running cluster. The others work on the archive, through its
 *catalog*: a listing of its base backups and log. A *discarded* history is one that a restore in
 place or an upgrade has replaced. It can still be restored until it is pruned. The archive's *label*
 names its cluster and engine. A backup has a *doubt* if its last verification failed, or its node
@@ -46,6 +46,7 @@ from primacy.clock import SystemClock
 from primacy.engines.archiving import Target
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.node.store.access import store_of
+from primacy.operations.backup import machines
 from primacy.operations.backup.request import create_backup
 from primacy.runtime.temporary import large_files_directory, large_files_in
 
@@ -98,6 +99,27 @@ def create(
             echo(f"Recorded a restore point of all shards at {facts['restore_point']}.")
     if as_json:
         echo_json(facts)
+
+
+@app.command()
+def resume(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Let a cluster whose nodes have all moved to other machines use its archive again.
+
+    Never run this on a copy while the original still needs the archive.
+    """
+    cluster = configured(config)
+
+    async def confirm() -> list[str]:
+        async with store_of(cluster) as store:
+            return await machines.confirm_machines(store, cluster.backup.url)
+
+    nodes = run_to_end(confirm())
+    if as_json:
+        echo_json({"confirmed": nodes})
+    elif nodes:
+        echo(f"Confirmed the new machines of {', '.join(nodes)}. See `primacy status`.")
+    else:
+        echo("No node is waiting for a confirmation of its machine.")
 
 
 @app.command("list")
@@ -336,6 +358,8 @@ def prune(  # noqa: PLR0913 - one parameter per option.
         retention_days = access.config.backup.retention_days
     if retention_days is None or not retention_days >= 0:
         raise Rejected("the retention period is not known", hint="Give --retention-days 0 or more.")
+    if not dry_run and run_to_end(_may_be_copy(access)):
+        raise machines.moved()
     catalog = access.archive.catalog()
     cutoff_s, now_s = retention.period(catalog, retention_days, SystemClock().wall_s())
     if dry_run:
@@ -353,6 +377,15 @@ def prune(  # noqa: PLR0913 - one parameter per option.
     echo(f"{verb} {len(names)} objects ({decimal(size)}); backups: {', '.join(backups) or 'none'}.")
     if oldest := retention.oldest_needed(catalog, cutoff_s):
         echo(f"The oldest point that is kept is {format_time(oldest.time_s)}.")
+
+
+async def _may_be_copy(access: Opened) -> bool:
+    """Whether the archive is that of a running cluster which has stopped using it after a move."""
+    if (config := access.config) is not None and access.is_configured:
+        with suppress(PrimacyError, OSError):
+            async with asyncio.timeout(ANNOUNCE_WITHIN_S), store_of(config) as store:
+                return await machines.has_moved(store, config.backup.url)
+    return False
 
 
 async def _announce(access: Opened) -> None:

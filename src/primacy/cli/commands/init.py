@@ -263,6 +263,10 @@ def _create(
     options = completed(options, path.parent)
     text = rendered(options)
     config = checked(text, path.parent)
+    if config.backup.url:
+        from primacy.operations.backup.access import check_directory_unused
+
+        check_directory_unused(config)
     if source:
         for warning in stage(
             config,

@@ -14,7 +14,7 @@ risks. The limits are those of the alert rules.
 
 from collections.abc import Iterator
 
-from primacy.backup.state import LAG_MAX_S, BackupState, newer_archive
+from primacy.backup.state import LAG_MAX_S, MOVED, BackupState, newer_archive
 from primacy.cluster.control.display import when
 from primacy.cluster.earlier_codes import code_of
 from primacy.codes import FindingCode, ReasonCode
@@ -48,6 +48,10 @@ _ROLL_FORWARD = (
     "Before anything else, run `primacy restore --in-place` to roll forward to there. To go on"
     " without those writes, or if another copy of the cluster made them, set a new backup.url."
 )
+_IF_MOVED = (
+    "If this is a copy of a cluster, set a new backup.url or remove it. If it is the original, or"
+    " replaces it for good, run `primacy backup resume`."
+)
 _STORAGE = "Remove that cause. If it is the storage, check backup.url and the primary's access."
 
 
@@ -65,6 +69,9 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
             " `primacy config apply`, or restart the agents."
         )
         yield critical("archiving has not started, so nothing can be restored", remedy)
+    elif state.error.startswith(MOVED) and now_s - (state.failing_since_s or 0) >= FAILING_MIN_S:
+        message = f"backups have stopped, because {MOVED}"
+        yield critical(message, _IF_MOVED, is_problem=True, code=FindingCode.BACKUPS_FAILING)
     elif end := newer_archive(evidence.archive_access, state, now_s):
         message = (
             f"the archive is newer than all nodes: it has the log up to {when(end.time_s)} UTC"

@@ -10,6 +10,7 @@ import asyncio
 import io
 import secrets
 from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -28,6 +29,7 @@ from primacy.coordination.api import Put, Store, Txn, absent
 from primacy.engines.archiving import encodable
 from primacy.engines.seed import Report
 from primacy.errors import PrimacyError, Unavailable
+from primacy.operations.backup.machines import check_machine
 from primacy.runtime.features import Level
 
 P = ParamSpec("P")
@@ -89,11 +91,26 @@ def check_unused(config: Config) -> None:
     storage.delete(probe)
 
 
-async def own_archive(config: Config, store: Store, on_retry: Report = _ignore) -> Archive:
+def check_directory_unused(config: Config) -> None:
+    """Refuse an archive of another cluster that this host can see without asking a server.
+
+    The nodes may be elsewhere, so a directory that is missing or unreadable here is no mistake.
+    """
+    if not (location := parse_location(config.backup.url, config.directory)).bucket:
+        with suppress(Unavailable, OSError), closing(Storage(location, {})) as storage:
+            storage.retry_for_s = 0.0
+            check_owner(read_label(storage), "", storage.url)
+
+
+async def own_archive(
+    config: Config, node: str, store: Store, on_retry: Report = _ignore
+) -> Archive:
     """Open the archive for writing, and create it the first time.
 
-    The owner's id is a key in the store, so it survives `primacy recover` but not a restore.
+    The owner's id is a key in the store, so it survives `primacy recover` but not a restore. It
+    is on any copy of the nodes' disks too, so `node` must also be on a confirmed machine.
     """
+    await check_machine(store, config.backup.url, node)
     await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, secrets.token_hex(16).encode()),)))
     owner = (await store.range(OWNER_KEY)).items[0].value.decode()
     url = config.backup.url.encode()

@@ -35,7 +35,7 @@ from primacy.cluster.upgrade import amend, without_awaiting
 from primacy.coordination.api import KeyValue
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.pagination import read_snapshot
-from primacy.coordination.records import read
+from primacy.coordination.records import read, read_prefix
 from primacy.engines.archiving import BackupSource, LogPurged
 from primacy.errors import Compacted, Conflict, PrimacyError, Unavailable
 from primacy.model import Position, Revision
@@ -47,7 +47,7 @@ from primacy.operations.backup.idling import Idling
 from primacy.operations.backup.missing_log import fetch_chunk
 from primacy.operations.backup.publisher import Publisher
 from primacy.operations.backup.upkeep import Upkeep
-from primacy.replication.records import PrimaryRecord, decoded
+from primacy.replication.records import HISTORY_PREFIX, HistoryRecord, PrimaryRecord, decoded
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.replication.upgrade import ARCHIVE, UPGRADE_KEY, UpgradeRecord
 from primacy.runtime.features import FeatureGate, Level
@@ -123,11 +123,13 @@ class Archiver:
     async def _session(self) -> None:
         """Open the archive and run all duties. If the log's duty fails, all of them start again."""
         config = self._parts.config
-        archive = await own_archive(config, self._store, self._on_retry)
+        archive = await own_archive(config, self._parts.node, self._store, self._on_retry)
         try:
             source = backup_adapter(config.cluster.engine).backup_source(config, self._parts.node)
             by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
-            claims = Claims(by_epoch, self._publisher.state.archived_s)
+            history = (await read_prefix(self._store, HISTORY_PREFIX, HistoryRecord)).values()
+            lossy_epoch = max((each.epoch for each in history if not each.is_lossless), default=0)
+            claims = Claims(by_epoch, self._publisher.state.archived_s, lossy_epoch)
             end = await self._acknowledged(source)
             first_epoch = await read_first_epoch(self._store)
             log = await in_thread(LogArchiver, archive, source, end, claims, first_epoch)

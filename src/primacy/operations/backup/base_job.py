@@ -208,7 +208,7 @@ class _Attempt:
 
     async def take(self, ident: str) -> Base:
         """Upload, confirm and publish a backup. A failure before publishing removes its parts."""
-        archive = await own_archive(self._config, self._store, self._on_retry)
+        archive = await own_archive(self._config, self._node, self._store, self._on_retry)
         if (status := (await node_statuses(self._store)).get(self._node)) is None:
             raise Unavailable(
                 f"{self._node} has published no status", hint="Another node tries next."

@@ -100,7 +100,7 @@ class LogSupplier:
     async def _upload(
         self, revision: Revision, request: Request, point: LogPoint, file: IO[bytes]
     ) -> None:
-        archive = await own_archive(self._config, self._store)
+        archive = await own_archive(self._config, self._node, self._store)
         if (mod := await self._update(revision, replace(request, is_uploading=True))) is None:
             return
         try:

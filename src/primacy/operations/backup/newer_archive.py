@@ -1,13 +1,14 @@
 """Recognises an archive that is newer than its cluster, as after a return to snapshots.
 
 Each primary has a *claim*, a random token that it records in the store and in the archive. The
-store is behind if it lacks the archive's newest claim, or has not heard of minutes of its log.
+store is behind if it lacks the archive's newest claim, or has not heard of minutes of its log. The
+archiver notices a shorter stretch, when it compares the archive with its own history.
 """
 
 from primacy.backup.archive import Archive
 from primacy.backup.claims import Claims, read_claims
 from primacy.backup.state import ArchiveEnd, read_state
-from primacy.backup.writing import TAKEN_OVER
+from primacy.backup.writing import LACKS_COMMITS, TAKEN_OVER
 from primacy.coordination.api import Store
 from primacy.model import ORIGIN
 from primacy.operations.backup.access import in_thread
@@ -21,6 +22,8 @@ async def newer_end(store: Store, archive: Archive) -> ArchiveEnd | None:
     """
     tail = await in_thread(archive.tail)
     state = await read_state(store)
+    if state is not None and LACKS_COMMITS in state.error:
+        return ArchiveEnd(tail.end, tail.end_s)
     if state is None or not Claims(await read_claims(store), state.archived_s).is_behind(tail):
         return None
     node_positions = [each.received for each in (await node_statuses(store)).values()]

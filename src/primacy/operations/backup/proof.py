@@ -36,6 +36,7 @@ from primacy.operations.backup.access import (
     reason_of,
     storage_of,
 )
+from primacy.operations.backup.machines import check_machine
 from primacy.operations.backup.newer_archive import newer_end
 from primacy.replication.records import encoded
 from primacy.runtime.features import Level
@@ -79,6 +80,7 @@ class AccessProof:
         is_due = now_s - self._checked_s >= every_s or is_stalled != self._was_stalled
         if not self._has_failed and not is_due:
             return
+        await check_machine(self._store, url, self._parts.node)  # The check writes an object.
         self._was_stalled = is_stalled
         owner = b"".join(each.value for each in (await self._store.range(OWNER_KEY)).items)
         error = await self._error(state, owner.decode())

@@ -41,6 +41,7 @@ from primacy.model import NodeId
 from primacy.node.components import Components
 from primacy.operations.backup import base_job
 from primacy.operations.backup.access import in_thread
+from primacy.operations.backup.machines import check_machine
 from primacy.replication.backup_proofs import PROOF_KEY, Proof, Proofs
 from primacy.replication.records import NodeStatus, encoded
 from primacy.replication.restore import RESTORE_KEY
@@ -130,6 +131,7 @@ class BackupProver:
         if self._parts.node not in replicas or await cluster_level(self._store) < Level.V5:
             return
         if self._clock.now_s() - self._due_s >= replicas.index(self._parts.node) * TURN_S:
+            await check_machine(self._store, state.url, self._parts.node)  # A proof leaves marks.
             await self._prove(state, proofs)
 
     def _elapsed_s(self, since_s: float) -> float:

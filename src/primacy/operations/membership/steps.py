@@ -22,6 +22,7 @@ from typing import Literal
 
 import msgspec
 
+from primacy.backup.state import MACHINES_PREFIX
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
@@ -66,6 +67,7 @@ NODE_PREFIXES = (
     SUPPORT_PREFIX,
     REPORTS_PREFIX,
     REQUESTS_PREFIX,
+    MACHINES_PREFIX,
 )
 
 Role = Literal["none", "learner", "configured"]

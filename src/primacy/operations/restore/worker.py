@@ -114,7 +114,7 @@ class RestoreWorker:
     async def _work(self, order: Order) -> Order:
         """Make one attempt at the order, and return it with its preview or its staged data."""
         config = self._parts.config
-        archive = await own_archive(config, self._store)
+        archive = await own_archive(config, self._parts.node, self._store)
         staging = Staging(config, archive, order, self._parts.clock, self._report)
         if order.kind == "preview":
             is_begun = (await read(self._store, RESTORE_KEY, RestoreRecord))[0] is not None
