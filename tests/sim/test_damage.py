@@ -6,8 +6,15 @@ from tests.sim.found_at import FOUND_AT
 from tests.sim.mutants import DAMAGE, DURATION_S, MUTANTS
 
 from primacy.coordination.api import Delete, Range
+from primacy.model import Member
 from primacy.replication.records import decoded, node_key
-from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
+from primacy.replication.suspicion import (
+    COPIES_PREFIX,
+    SUSPECTS_PREFIX,
+    CopyRecord,
+    SuspectRecord,
+    has_vote,
+)
 from primacy.sim.run import run_seed
 from primacy.sim.settings import DAMAGE_SEEDS
 
@@ -70,3 +77,19 @@ def test_a_dismissed_mark_comes_back_only_for_a_finding_that_it_did_not_state(
         run._write(Delete(key))  # noqa: SLF001 - this is the operator's dismissal.
         wait(run, 5)
         assert marks() == marks_left
+
+
+@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
+def test_replica_that_overrules_a_mismatch_gives_up_its_vote(engine):
+    """The same record may have hidden a wrong value of the replica's own, as it does here."""
+    with calm_cluster(engine) as run:
+        wrong = run._primary()  # noqa: SLF001 - the scenario drives the run.
+        replicas = [node for name, node in run.nodes.items() if name != wrong]
+        run.nodes[wrong].engine.files.flip = 1
+        replicas[0].engine.files.flip = 2
+        wait(run, 20)
+        items = replicas[0].member.member.kv.range(Range(COPIES_PREFIX, is_prefix=True)).items
+        copies = {each.node: each for each in (decoded(CopyRecord, it.value) for it in items)}
+        for node in replicas:
+            assert node.engine.files.overruled_epoch
+            assert not has_vote(Member(node.name, node.engine.files.incarnation), copies, {})

@@ -433,6 +433,7 @@ class Agent:
             self._executor.damage.clear_repeated_finding(view)
             self._executor.damage.check_if_dismissed(view)
             self._executor.damage.check_if_doubted(view)
+            self._executor.damage.bar_clients(view)
             if (premise := _premise(view)) != self._last_premise:
                 self._last_premise = premise
                 # Failed actions may succeed with a new primary, but `Start` does not depend on it.

@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+import msgspec
+
 from primacy.clock import Clock
 from primacy.cluster import actions as do
 from primacy.cluster import suspects
@@ -125,6 +127,11 @@ class DamageHandler:
             self._handling.damage.request_check("its mark was dismissed")
         self._marked = view.store.suspects[view.node].incarnation if is_wrong else None
 
+    def bar_clients(self, view: View) -> None:
+        """Tell the engine whether this node may serve clients, if the store is there to say so."""
+        if self._handling is not None and view.is_store_current:
+            self._handling.damage.bar_clients(is_barred=view.store.is_barred(view.node))
+
     async def report_damage(self, action: do.ReportDamage, view: View) -> None:
         """Mark this node's data as wrong, and clear the engine's finding once that is recorded."""
         # Here and below, an empty incarnation stands for a node that has no readable data.
@@ -157,12 +164,22 @@ class DamageHandler:
         self._events(Event("data-suspected", {"nodes": nodes, "reason": action.reason}))
         await self._catch_up()
 
-    async def overrule(self, action: do.Overrule, _: View) -> None:
+    async def overrule(self, action: do.Overrule, view: View) -> None:
         """Have the engine apply the log records that do not match this node's rows.
 
         The primary that wrote them has turned out to have wrong data, but clients were told that
-        they had committed.
+        they had committed. The engine then misses this copy's own mismatches too, so the copy first
+        gives up its vote, until a comparison has found it equal to another.
         """
+        copy = view.store.copies.get(view.node) or CopyRecord(
+            node=view.node,
+            donor=view.store.branches[action.epoch].node,
+            epoch=view.store.epoch,
+            replaces=view.incarnation or Incarnation(""),  # No clone has replaced this data.
+        )
+        voteless = msgspec.structs.replace(copy, voter=Incarnation(""))
+        if voteless != view.store.copies.get(view.node):
+            await self._put(node_key(COPIES_PREFIX, view.node), encoded(voteless))
         await self._require_handling().overrule(action.epoch)
         # Forget the results of earlier searches for diverged transactions, since the engine may
         # have stopped the server meanwhile.

@@ -75,7 +75,7 @@ from primacy.replication.records import (
     epoch_key,
     node_key,
 )
-from primacy.replication.suspicion import REACHED_PREFIX, Reached
+from primacy.replication.suspicion import REACHED_PREFIX, SUSPECTS_PREFIX, Reached
 
 
 def seal_txn(store: StoreView, note: SealNote) -> Txn:
@@ -298,7 +298,11 @@ def end_task_txn(end: EndTask) -> Txn:
 
 
 def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
-    """Record a completed promotion in the history, and end the switchover that caused it."""
+    """Record a completed promotion in the history, and end the switchover that caused it.
+
+    An operator who has accepted a loss has chosen the new primary's data, even if that is an older
+    copy. Its mark is therefore withdrawn, since it would keep all clients away.
+    """
     request = store.switchover
     ended: tuple[Op, ...] = ()
     if request is not None and history.kind == "switchover":
@@ -312,6 +316,9 @@ def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
             Delete(SWITCHOVER_KEY),
             Put(f"{OUTCOMES_PREFIX}{request.request_id}", encoded(outcome)),
         )
+    mark = store.suspects.get(history.node)
+    if history.accepted_loss and mark is not None and mark.cause == "older":
+        ended = (*ended, Delete(node_key(SUSPECTS_PREFIX, history.node)))
     return Txn(
         compares=(unchanged(PRIMARY_KEY, store.primary_mod),),
         then=(Put(epoch_key(HISTORY_PREFIX, history.epoch), encoded(history)), *ended),

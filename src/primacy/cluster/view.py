@@ -143,6 +143,11 @@ class StoreView:
         """Whether the node's data is known to be damaged, older or outvoted."""
         return node in self.suspects and self.suspects[node].is_wrong
 
+    def is_barred(self, node: NodeId) -> bool:
+        """Whether the node must serve no client, because its data is known to be wrong."""
+        is_primary = self.primary is not None and self.primary.node == node
+        return node in self.suspects and self.suspects[node].bars_clients(is_primary=is_primary)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DamageView:

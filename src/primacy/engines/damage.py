@@ -53,6 +53,10 @@ class DamageControl(Protocol):
         """Start the node's own check in the background, unless it is already due."""
         ...
 
+    def bar_clients(self, *, is_barred: bool) -> None:
+        """Have the server itself refuse clients, if they can bypass the routers, or admit them."""
+        ...
+
     async def keep_old_data(self, name: str) -> str:
         """Keep the data that a clone has set aside. Return its path, or "" if there is none."""
         ...
@@ -103,6 +107,9 @@ class NodeDamage:
     def request_check(self, why: str) -> None:
         self._why = why
         self._is_due.set()
+
+    def bar_clients(self, *, is_barred: bool) -> None:
+        """Do nothing, because the routers and the health checks keep clients away."""
 
     def report(self, finding: str) -> None:
         """Record damage that a checksum has shown, so that it needs no further check."""

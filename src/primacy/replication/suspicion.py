@@ -6,12 +6,13 @@
     reached/NODE           Reached          that node, together with its status
 
 A *copy* is one incarnation of a node's data, and a *mark* is a `SuspectRecord` about it. A copy
-that is marked as *wrong* may be replaced by a clone. In a *dispute*, copies differ, but it is not
-known which side is wrong. See docs/contributors/protocols/damage.md.
+that is marked as *wrong* serves no clients, and may be replaced by a clone. In a *dispute*, copies
+differ, but it is not known which side is wrong. See docs/contributors/protocols/damage.md.
 
 A copy that fails its own check is wrong. When copies differ, a majority of the data nodes decides,
 also against the primary. A clone may have inherited its donor's damage, so it has no vote until it
-has compared equal to another node. The records need feature level 5.
+has compared equal to another node. Nor has a replica that has applied a wrong primary's records
+despite a mismatch, which may have hidden a fault of its own. The records need feature level 5.
 
 A change that replication does not reproduce is no damage, and a majority says nothing about it. It
 puts all copies in a dispute whose marks have `seen_on`, and no copy is outvoted while that lasts.
@@ -87,6 +88,16 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a crash may have made the copy differ from its log, on a sound disk."""
         return self.detail.startswith(CRASHED)
 
+    def bars_clients(self, *, is_primary: bool) -> bool:
+        """Whether this copy must serve no client.
+
+        A primary that has only failed its own check goes on until it can hand over, because its
+        clients then fare as they would on a single server.
+        """
+        if is_primary and self.cause == "damaged":
+            return self.is_by_operator
+        return self.is_wrong
+
     @property
     def is_inherited(self) -> bool:
         """Whether a clone gets this mark too. Other faults are found by the clone's own checks."""
@@ -94,7 +105,7 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopyRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Says whether a node that was cloned has a vote. A node without this record has one."""
+    """Says whether a node has a vote after a clone or a mismatch. Without this record it has."""
 
     node: NodeId
     donor: NodeId
@@ -275,6 +286,11 @@ def authors_since(
 def earns_vote(member: Member, equal: Collection[Member], copy: CopyRecord) -> bool:
     """Whether a clone has compared equal to a node other than its donor."""
     return any(each.node not in (member.node, copy.donor) for each in equal)
+
+
+def refusal_by(node: NodeId) -> str:
+    """Tell a client why it is not served. It has not logged in, so this names no table or row."""
+    return f"{node} serves no clients, because its data is known to be wrong: see `primacy status`"
 
 
 def describe(record: SuspectRecord) -> str:

@@ -5,7 +5,8 @@ to a replica within the lag limit, preferably on the local node, then in its loc
 is suitable, the connection waits.
 
 A forwarded connection is never forwarded again, and nothing goes to the primary while the view is
-older than one lease.
+older than one lease. A node whose data is known to be wrong is *barred*: it gets no connections and
+loses those that it has, even if no other node can take them.
 
 In session mode, a planned stop begins with a *drain*: open transactions finish, new ones are held,
 and the sessions leave the server. The functions here also say which nodes are being drained, and
@@ -25,6 +26,7 @@ from enum import Enum
 from typing import assert_never
 
 from primacy.model import Epoch, NodeId, Revision
+from primacy.replication.suspicion import refusal_by
 from primacy.routing.view import RouterView, Seen
 
 SWITCHOVER_HOLD_S = 5.0
@@ -155,6 +157,8 @@ def reason_to_close(
 ) -> str | None:
     """Return why an open connection to `destination` must be closed, or None."""
     primary = view.primary
+    if view.is_barred(destination.node):
+        return refusal_by(destination.node)
     # Without an epoch, the connection was made to a replica.
     if destination.epoch is None:
         if destination.node == waiting_primary(view, policy, now_s=now_s):
@@ -180,6 +184,7 @@ def state_of_rw(view: RouterView, policy: RoutePolicy, *, now_s: float) -> tuple
         is_confirmed(view, policy, now_s=now_s),
         is_switching(view, now_s=now_s, drain_s=policy.drain_s),
         stalled_replicas(view, policy, now_s=now_s),
+        frozenset(filter(view.is_barred, {*view.nodes, *view.suspects})),
         waiting_primary(view, policy, now_s=now_s),
         frozenset(draining_nodes(view, policy, now_s=now_s).items()),
         frozenset(view.app_routers.values()),
@@ -312,6 +317,8 @@ def _to_primary(
         if primary.epoch < question.asked_epoch:
             return Hold(f"this router has not heard of epoch {question.asked_epoch} yet")
         return Refuse(f"{primary.node} is the primary, in epoch {primary.epoch}")
+    if view.is_barred(primary.node):
+        return Hold(refusal_by(primary.node))
     if epoch is None:
         return Hold(f"{primary.node} is opening epoch {primary.epoch}")
     if is_primary_held(view, policy, now_s=now_s) and not question.is_auxiliary:
@@ -341,9 +348,11 @@ def _to_replica(
         and _is_fit(view.nodes[node], view, policy, now_s=now_s)
     ]
     waiting = waiting_primary(view, policy, now_s=now_s)
-    if waiting is not None and not fits:
+    if waiting is not None and not fits and not view.is_barred(waiting):
         fits = [waiting]
     if question.is_forwarded:
+        if view.is_barred(here):
+            return Refuse(refusal_by(here))
         if here in draining:
             return Refuse(f"{here} is about to restart or to become the primary")
         if here == waiting:
@@ -398,7 +407,7 @@ def _is_fit(seen: Seen, view: RouterView, policy: RoutePolicy, *, now_s: float) 
     After a long time without a primary, it is compared with the most advanced node instead.
     """
     status = seen.status
-    if now_s - seen.at_s > policy.status_age_max_s or status.is_wrong:
+    if now_s - seen.at_s > policy.status_age_max_s or view.is_barred(status.node):
         return False
     if view.open_epoch is None and is_confirmed(view, policy, now_s=now_s):
         running = [

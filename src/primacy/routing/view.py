@@ -42,6 +42,7 @@ from primacy.replication.records import (
     decoded,
 )
 from primacy.replication.restore import FIRST_EPOCH_KEY
+from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
 from primacy.routing.reports import SURVEYS_PREFIX, Survey
 from primacy.runtime.features import FIRST_LEVEL, LEVEL_KEY
@@ -54,7 +55,7 @@ NEVER_S = float("-inf")
 VIEWED = (
     *(EPOCH_KEY, FIRST_EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, SWITCHOVER_KEY, HANDOVER_KEY),
     *(NODES_PREFIX, SEALS_PREFIX, TASKS_PREFIX, HISTORY_PREFIX, UPGRADE_KEY),
-    *(LEVEL_KEY, SURVEYS_PREFIX),
+    *(LEVEL_KEY, SURVEYS_PREFIX, SUSPECTS_PREFIX),
 )
 """The keys and prefixes on which routing depends."""
 
@@ -107,6 +108,8 @@ class RouterView:
     """The epoch at which the history begins since the last restore in place, or 0."""
     nodes: Mapping[NodeId, Seen] = field(default_factory=dict)
     seals: Mapping[NodeId, SealNote] = field(default_factory=dict)
+    suspects: Mapping[NodeId, SuspectRecord] = field(default_factory=dict)
+    """The marks on suspected data, including data that has since been replaced."""
     app_routers: Mapping[str, AppRouterRecord] = field(default_factory=dict)
     """The registered routers that run on applications' hosts, by name."""
     feature_level: int = FIRST_LEVEL
@@ -145,6 +148,18 @@ class RouterView:
     def recorded_epoch(self) -> Epoch:
         """The last epoch that may have accepted writes."""
         return Epoch(0) if self.durability is None else self.durability.epoch
+
+    def is_barred(self, node: NodeId) -> bool:
+        """Whether the node must serve no client, because its data is known to be wrong."""
+        mark = self.suspects.get(node)
+        if self.primary is not None and self.primary.node == node:
+            is_current = mark is not None and mark.incarnation == self.primary.incarnation
+            return mark is not None and is_current and mark.bars_clients(is_primary=True)
+        if (seen := self.nodes.get(node)) is None:
+            return False
+        # The mark counts before the node has reported it, since its agent may be down.
+        is_marked = mark is not None and mark.incarnation == seen.status.incarnation
+        return seen.status.is_wrong or (mark is not None and is_marked and mark.is_wrong)
 
     def has_writes_of(self, epoch: Epoch) -> bool | None:
         """Whether every write acknowledged up to `epoch` is still there. None if not known yet."""
@@ -303,6 +318,9 @@ def _with_record(
 def _with_other_record(view: RouterView, key: str, item: KeyValue | None) -> RouterView:
     if key == LEVEL_KEY:
         return replace(view, feature_level=_record(int, item) or FIRST_LEVEL)
+    if key.startswith(SUSPECTS_PREFIX):
+        node, mark = NodeId(key.removeprefix(SUSPECTS_PREFIX)), _record(SuspectRecord, item)
+        return replace(view, suspects=_with(view.suspects, node, mark))
     if key.startswith(SURVEYS_PREFIX):
         survey = _record(Survey, item)
         return replace(view, surveys=_with(view.surveys, key.removeprefix(SURVEYS_PREFIX), survey))

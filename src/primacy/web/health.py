@@ -149,7 +149,8 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
             return _not_replica(facts) or _too_far_behind(facts, lag, mode)
         case Check.READ_ONLY | Check.READ_ONLY_SYNC:
             as_replica = Check.REPLICA if check is Check.READ_ONLY else Check.SYNC
-            return "" if facts.is_primary else why_not(as_replica, facts, lag=lag, mode=mode)
+            by_role = Check.PRIMARY if facts.is_primary else as_replica
+            return why_not(by_role, facts, lag=lag, mode=mode)
         case Check.SYNC | Check.ASYNC:
             return _wrong_membership(facts, is_wanted=check is Check.SYNC) or _too_far_behind(
                 facts, lag, mode
@@ -160,7 +161,7 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
             return _not_alive(facts)
         case Check.READINESS:
             if facts.is_primary:
-                return _not_voting(facts)
+                return _barred(facts) or _not_voting(facts)
             # A delayed replica lags on purpose, so it has no default limit.
             usual = None if facts.placement.delay_s else READY_LAG_MAX
             reason = _not_following(facts) or _too_far_behind(facts, lag or usual, mode)
@@ -179,9 +180,16 @@ def _wrong_tag(facts: Facts, tag: str) -> str:
     return f"this replica is reserved: ask with tag={own}" if own else "this node has no tag"
 
 
+def _barred(facts: Facts) -> str:
+    """A node whose data is known to be wrong must get no clients, whatever its role."""
+    if facts.snapshot is None or not facts.snapshot.view.store.is_barred(facts.node):
+        return ""
+    return describe(facts.snapshot.view.store.suspects[facts.node])
+
+
 def _not_primary(facts: Facts) -> str:
     if facts.is_primary:
-        return ""
+        return _barred(facts)
     if facts.page.state == "open":
         return "the lease's deadline has passed"
     if facts.page.state == "armed":
@@ -195,10 +203,8 @@ def _not_replica(facts: Facts) -> str:
         return f"this node is the {facts.role.value}"
     if not facts.is_running or facts.snapshot is None:
         return _not_running(facts)
-    store = facts.snapshot.view.store
-    # The node's data has been marked as damaged or different from the other copies.
-    if store.is_wrong(facts.node):
-        return describe(store.suspects[facts.node])
+    if reason := _barred(facts):
+        return reason
     replication = facts.snapshot.view.engine.replication
     if replication.is_diverged:
         return f"diverged: {replication.error or 'it has transactions that the primary lacks'}"

@@ -12,6 +12,7 @@ from primacy.replication.records import (
     PrimaryRecord,
     SealNote,
 )
+from primacy.replication.suspicion import BY_OPERATOR, SuspectRecord
 from primacy.routing.route import (
     Hold,
     Intent,
@@ -330,3 +331,47 @@ def test_reads_prefer_the_local_site():
     without_c = ro(A, avoid={C})
     assert asked(without_c, view(), policy) == ToPeer(B, None)
     assert asked(without_c, view(), replace(policy, are_sites_distant=True)) == ToDatabase(A, 4)
+
+
+def marked(node: NodeId, cause: str, incarnation: str = ONE, detail: str = "") -> RouterView:
+    mark = SuspectRecord(node=node, incarnation=incarnation, cause=cause, detail=detail)
+    nodes = {each: seen(each, incarnation=ONE) for each in (A, B, C)}
+    return view(nodes=nodes, suspects={node: mark})
+
+
+@pytest.mark.parametrize(
+    ("wrong", "is_served"),
+    [
+        (marked(A, "outvoted"), False),
+        (marked(A, "older"), False),
+        (marked(A, "damaged", detail=BY_OPERATOR), False),
+        (marked(A, "damaged"), True),
+        (marked(A, "disputed"), True),
+        (marked(A, "outvoted", incarnation="replaced"), True),
+    ],
+)
+def test_wrong_primary_serves_only_after_a_failed_check(wrong: RouterView, *, is_served: bool) -> None:
+    alone = replace(wrong, nodes={A: wrong.nodes[A]})
+    primary = ToDatabase(A, Epoch(4))
+    for question in (rw(A), ro(A), rw(A, is_forwarded=True)):
+        assert (route(question, alone, POLICY, now_s=NOW_S) == primary) == is_served
+    assert (reason_to_close(primary, wrong, POLICY, now_s=NOW_S) is None) == is_served
+    states = {state_of_rw(each, POLICY, now_s=NOW_S) for each in (wrong, view())}
+    assert (len(states) == 1) == is_served
+
+
+@pytest.mark.parametrize(
+    "wrong", [marked(B, "damaged"), view(nodes={B: seen(B, is_wrong=True), C: seen(C)})]
+)
+def test_wrong_replica_loses_its_readers(wrong: RouterView) -> None:
+    assert reason_to_close(ToDatabase(B, None), wrong, POLICY, now_s=NOW_S)
+    assert route(ro(B), wrong, POLICY, now_s=NOW_S) == ToPeer(C, None)
+    assert isinstance(route(ro(B, is_forwarded=True), wrong, POLICY, now_s=NOW_S), Refuse)
+
+
+def test_wrong_primary_that_waits_for_a_replica_gets_no_readers() -> None:
+    wrong = marked(A, "older")
+    elected = PrimaryRecord(node=A, incarnation=ONE, epoch=Epoch(5))
+    waiting = replace(wrong, primary=elected, elected_at_s=0.0, nodes={A: wrong.nodes[A]})
+    assert isinstance(route(ro(A), waiting, POLICY, now_s=NOW_S), Hold)
+    assert route(ro(A), replace(waiting, suspects={}), POLICY, now_s=NOW_S) == ToDatabase(A, None)

@@ -158,6 +158,8 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
 def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
     """Describe a node whose data is marked as wrong or, without `is_wrong`, as merely disputed."""
     node = mark.node
+    if role(snapshot, node) is Role.PRIMARY and mark.bars_clients(is_primary=True):
+        return _of_barred_primary(snapshot, mark)
     disk_advice = "" if mark.is_by_operator or mark.is_by_crash else "Check its disk. "
     has_intact = any(each not in snapshot.suspects for each in snapshot.nodes)
     if not mark.is_wrong and snapshot.primary is None:
@@ -190,6 +192,21 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
             f" `primacy diverged dismiss {node}`."
         )
     return NodeProblem(FindingCode.DATA_SUSPECTED, describe(mark), remedy)
+
+
+def _of_barred_primary(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
+    """Describe a primary that serves no clients, and name the ways to end the outage."""
+    if all(each in snapshot.suspects for each in snapshot.nodes):
+        first = "No node is known to be intact, so restore a backup."
+    elif snapshot.pause is not None:
+        first = "Run `primacy resume`, so that it can hand over to an intact replica."
+    else:
+        first = "It hands over as soon as an intact replica is ready, so start any that is down."
+    return NodeProblem(
+        FindingCode.DATA_SUSPECTED,
+        f"clients are held, because {describe(mark)}",
+        f"{first} To serve its data as it is, run `primacy diverged dismiss {mark.node}`.",
+    )
 
 
 def _is_needed(snapshot: ClusterStatus) -> bool:

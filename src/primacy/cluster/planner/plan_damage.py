@@ -31,7 +31,7 @@ from primacy.cluster.older_copies import own_shortfall
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import View, has_pending_reinit
 from primacy.engines.api import ServerState
-from primacy.model import Epoch, Member
+from primacy.model import ORIGIN, Member
 from primacy.replication.suspicion import BY_OPERATOR, SuspectRecord, judge_mismatch, origins
 
 DISPUTE_AFTER_S = 5.0
@@ -140,21 +140,27 @@ def has_dropped_records(view: View) -> bool:
     return any(each.first_sequence <= end.sequence for each in later)
 
 
-def _overrule(view: View, recorded_epoch: Epoch) -> Plan | None:
-    """Plan to overrule the mismatch if a primary whose records remain to be applied is wrong.
+def _overrule(view: View) -> Plan | None:
+    """Plan to overrule the mismatch if the primary that wrote the record is wrong.
 
-    The record may be of the epoch that this node is applying, or of any later one. `Overrule`
-    covers its epoch and all earlier ones, so naming the newest wrong primary covers the others too.
+    An applier stops in the epoch of the mismatched record, or just before it. A wrong primary of a
+    later epoch is no reason, because it does not explain this mismatch.
     """
-    store = view.store
-    # A stopped server may report epoch 0, which must not make every past primary count.
-    applying_epoch = view.engine.applied.epoch or recorded_epoch
-    for epoch in sorted(store.branches, reverse=True):
-        author = store.branches[epoch].node
-        if epoch >= applying_epoch and store.is_wrong(author):
-            reason = f"the data of {author} is wrong, so its records are applied despite a mismatch"
-            return act(Overrule(epoch=epoch, reason=reason))
-    return None
+    store, applied = view.store, view.engine.applied
+    reached = store.reached.get(view.node)
+    # A stopped server may not know its position.
+    if applied == ORIGIN and reached is not None and reached.incarnation == view.incarnation:
+        applied = reached.position
+    begun = (
+        epoch
+        for epoch, branch in store.branches.items()
+        if branch.first_sequence <= applied.sequence + 1 and epoch <= view.damage.mismatch_by.epoch
+    )
+    epoch = max(begun, default=None)
+    if epoch is None or not store.is_wrong(author := store.branches[epoch].node):
+        return None
+    reason = f"the data of {author} is wrong, so its records are applied despite a mismatch"
+    return act(Overrule(epoch=epoch, reason=reason))
 
 
 def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
@@ -165,7 +171,7 @@ def _settle_mismatch(view: View, policy: Policy) -> Plan | None:
     store, engine = view.store, view.engine
     if not is_mismatch_open(view) or store.durability is None:
         return None
-    if (overruling := _overrule(view, store.durability.epoch)) is not None:
+    if (overruling := _overrule(view)) is not None:
         return overruling
     groups = _sides(view, policy, store.durability.primary)
     judgement = judge_mismatch(

@@ -79,7 +79,7 @@ def _instances(parts: Components, view: RouterView, now_s: float) -> list[Instan
             instances.append(Instance("primary", node.host, node.rw_port))
         elif node.purpose and (report := view.nodes.get(name)) is not None:
             is_current = now_s - report.at_s <= route_policy(config).status_age_max_s
-            if is_current and report.status.is_whole_replica:
+            if is_current and report.status.is_whole_replica and not view.is_barred(name):
                 instances.append(Instance(f"replica-{node.purpose}", node.host, node.database_port))
         elif isinstance(route(question, view, route_policy(config), now_s=now_s), ToDatabase):
             instances.append(Instance("replica", node.host, node.ro_port))

@@ -6,13 +6,14 @@ reported at once. An error that a client's statement met is only a reason to che
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from primacy.clock import Clock
 from primacy.engines.damage import NodeDamage
 from primacy.engines.sqlite.check import find_damage, lacks_database
 from primacy.engines.sqlite.control import DAMAGED, Shown, Writes
 from primacy.engines.sqlite.directory import database_in
+from primacy.engines.sqlite.server.spec import BARRED_FILE
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.errors import Corrupt, Rejected
 from primacy.telemetry import Sink
@@ -34,6 +35,16 @@ class SqliteDamage(NodeDamage):
             settings.layout, lambda: find_damage(path, settings.storage), clock, events
         )
         self._damage_errors_seen = 0
+        self._is_barred: bool | None = None
+        """Whether `BARRED_FILE` exists, or None if that is not known."""
+
+    def bar_clients(self, *, is_barred: bool) -> None:
+        """Tell the server, which drivers can reach without a router. A failure is tried again."""
+        if is_barred != self._is_barred:
+            path = self._layout.root / BARRED_FILE
+            with suppress(OSError):
+                path.touch() if is_barred else path.unlink(missing_ok=True)
+                self._is_barred = is_barred
 
     def observe(self, shown: Shown) -> None:
         """Look for signs of damage in `shown`, the server's status.

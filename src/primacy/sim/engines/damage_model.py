@@ -27,6 +27,9 @@ class ModelDamage:
         if self._agent.is_up:
             self._world.after(CHECK_S, self._agent, self._check)
 
+    def bar_clients(self, *, is_barred: bool) -> None:
+        """Do nothing: the modelled clients go on writing, which is the harder case for a repair."""
+
     def _check(self) -> None:
         if self._files().has_bad_page:
             self._world.trace.sometimes("own check failed")

@@ -30,7 +30,7 @@ from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import DamageView, View
 from primacy.engines.api import Replication, ServerState
 from primacy.model import ORIGIN, Position
-from primacy.replication.records import DivergedRecord, NodeTask
+from primacy.replication.records import BranchRecord, DivergedRecord, NodeTask
 from primacy.replication.suspicion import CopyRecord, Reached, SuspectRecord
 
 ROW = "row 1 differs"
@@ -292,3 +292,18 @@ def test_node_that_the_primary_refuses_is_otherwise_cloned(situation):
 def test_member_of_the_sync_set_never_follows_a_replica():
     action = plan(refused_by_primary(durability=durability(E2, A, B, C)), POLICY).action
     assert not isinstance(action, do.Follow)
+
+
+@pytest.mark.parametrize(
+    ("first_sequence", "wrong", "overruled"),
+    [(12, C, None), (12, A, E1), (11, C, E2), (11, A, None)],
+)
+def test_only_a_record_of_a_wrong_primary_is_overruled(first_sequence, wrong, overruled):
+    """Replica b has stopped at record 11. Node a wrote epoch 1, and c wrote epoch 2."""
+    branches = {
+        E1: BranchRecord(epoch=E1, node=A, first_sequence=1),
+        E2: BranchRecord(epoch=E2, node=C, first_sequence=first_sequence),
+    }
+    view = stopped(suspects=marks("outvoted", wrong), branches=branches)
+    action = plan(replace(view, damage=DamageView(mismatch_by=IN_E2)), POLICY).action
+    assert (action.epoch if isinstance(action, do.Overrule) else None) == overruled

@@ -500,6 +500,8 @@ class SqlListener:
 
     def admit(self, connection: Connection) -> str:
         """Register a connection and return "", or return the reason for refusing it."""
+        if self.context.state.refusal:
+            return self.context.state.refusal
         if len(self._connections) >= self._spec.limits.connections_max:
             self.refused_count += 1
             return f"{len(self._connections)} clients are connected, which is the limit"

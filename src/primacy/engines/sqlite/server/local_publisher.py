@@ -66,6 +66,9 @@ class LocalPublisher:
         """Write the last applied record, and the time as of which the data is current."""
         self._timer = None
         state = self._state
+        if state.refusal:
+            self.withdraw()
+            return
         now_s = time.monotonic()  # noqa: TID251 - other processes compare it with the system's.
         # Only a primary that accepts writes has a pipeline, and `may_answer` checks its lease. Its
         # data is current now. A replica's is as old as its staleness, if that is known.

@@ -23,7 +23,7 @@ from primacy.engines.sqlite.server.readers import Readers
 from primacy.engines.sqlite.server.recovery import check_same_history, purge
 from primacy.engines.sqlite.server.roles import Roles
 from primacy.engines.sqlite.server.session import SessionContext
-from primacy.engines.sqlite.server.spec import PullSpec, Spec
+from primacy.engines.sqlite.server.spec import BARRED_FILE, PullSpec, Spec
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.engines.sqlite.server.status import StatusReporter
 from primacy.engines.sqlite.storage.failures import opening
@@ -37,6 +37,7 @@ from primacy.replication.log.record import Point
 from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.server import PullServer
 from primacy.replication.pull.source import Identity
+from primacy.replication.suspicion import refusal_by
 from primacy.runtime.page import PageReader
 from primacy.sqlwire.protocol import Branch, raised_limit_s
 from primacy.sqlwire.scram import Verifier
@@ -137,7 +138,8 @@ class SqliteServer:
             publisher.close()
         state.after_applying = publisher.publish_soon
         state.before_rewinding = publisher.withdraw
-        for work in (self._watch_statements(readers, publisher), self._purge(state, log)):
+        self._follow_bar(state)
+        for work in (self._watch_statements(state, readers, publisher), self._purge(state, log)):
             resources.callback(self._tasks.create_task(work).cancel)
         context = SessionContext(
             state=state,
@@ -237,13 +239,23 @@ class SqliteServer:
                 self._on_broken(f"{path} cannot be synced: {error}")
                 return
 
-    async def _watch_statements(self, readers: Readers, publisher: LocalPublisher) -> None:
+    def _follow_bar(self, state: ServerState) -> None:
+        """Disconnect and refuse all clients while the agent says that the data is wrong."""
+        is_barred = (Path(self.spec.directory).parent / BARRED_FILE).exists()
+        state.refusal = refusal_by(state.node) if is_barred else ""
+        if is_barred and self._listener is not None:
+            self._listener.end_all(Branch.UNAVAILABLE, state.refusal, "Connect again.")
+
+    async def _watch_statements(
+        self, state: ServerState, readers: Readers, publisher: LocalPublisher
+    ) -> None:
         """Report progress, and interrupt statements that have timed out or been cancelled.
 
         An interrupt between two statements is lost, so the next check repeats it.
         """
         while True:
             await self._clock.sleep(WATCH_EVERY_S)
+            self._follow_bar(state)
             publisher.publish()
             readers.interrupt_older(self.spec.limits.read_total_s)
             primary, pipeline = self.roles.primary_role, self.roles.pipeline

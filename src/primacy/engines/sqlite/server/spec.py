@@ -9,6 +9,12 @@ from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.errors import Rejected
 from primacy.net.network import PLAIN, Network
 
+BARRED_FILE = "clients-barred"
+"""While this file exists in the node's state directory, the server serves no client.
+
+The agent keeps it while the data is known to be wrong, so it also holds across a restart.
+"""
+
 SPEC_BYTES_MAX = 64 << 10
 
 

@@ -38,6 +38,8 @@ class ServerState:
         self.node = node
         self.leader = ""
         """The primary's address as HOST:PORT, to which writers are redirected, or ""."""
+        self.refusal = ""
+        """Why no client is served, or an empty string."""
         self.pipeline: Pipeline | None = None
         """Set only while writes are enabled."""
         self.epoch = Epoch(0)

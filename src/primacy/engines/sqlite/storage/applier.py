@@ -23,7 +23,7 @@ and gives it the number that the step's rows use. `_recording` has the current s
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import groupby, takewhile
 from pathlib import Path
 
 import apsw
@@ -138,8 +138,10 @@ class Applier:
         after = self.position.index
         until = log.durable.index if until is None else until
         records = record.decode(log.read(after, bytes_max=bytes_max, until=until))
-        if batch := list(takewhile(lambda each: each[0].kind is not Kind.PART, records)):
-            self.apply(batch)
+        whole = takewhile(lambda each: each[0].kind is not Kind.PART, records)
+        # A batch stays within one epoch, so the position after a mismatch shows who wrote it.
+        for _, of_first_epoch in groupby(whole, lambda each: each[0].epoch):
+            self.apply(batch := list(of_first_epoch))
             return batch
         large = next(transactions(log, after=after, until=until), None)
         if large is None:

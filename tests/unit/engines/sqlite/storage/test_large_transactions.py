@@ -216,3 +216,11 @@ def test_vacuum_works_after_the_last_table_with_autoincrement_was_dropped(pair):
     pair.together(create, "INSERT INTO v VALUES(NULL)")
     pair.catch_up()
     pair.assert_equal()
+
+
+def test_batch_ends_with_its_epoch(tmp_path):
+    """The agent tells from the position after a mismatch which primary wrote the record."""
+    with logged(tmp_path) as pair:
+        pair.begin_epoch(2)
+        batches = [pair.applier.advance(pair.log) for _ in range(3)]
+        assert [[header.epoch for header, _ in each] for each in batches] == [[1, 1], [2], []]
