@@ -3,7 +3,7 @@
 import pytest
 from tests.integration.backup import clusters as in_place
 from tests.integration.backup.clusters import orders, run, sql, start, status
-from tests.integration.backup.test_rolling_forward import copy, roll_forward, stop
+from tests.integration.backup.snapshots import copy, roll_forward, stop
 from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]

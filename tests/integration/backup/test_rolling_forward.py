@@ -1,52 +1,19 @@
 """After a return to snapshots, `restore --in-place` gets the later writes from the archive."""
 
-import subprocess
-
 import pytest
 from tests.integration.backup import clusters as in_place
-from tests.integration.backup.clusters import command, orders, run, sql, start, status
+from tests.integration.backup.clusters import orders, run, sql, start, status
+from tests.integration.backup.snapshots import copy, roll_forward, stop
 from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
 engine = in_place.engine
 
 
-def stop(cluster):
-    cluster.wait_until_archived()
-    for node in cluster.config.members:
-        cluster.kill(node)
-
-
-def copy(sources, folder):
-    folder.mkdir(exist_ok=True)
-    for source in sources:
-        subprocess.run(["rm", "-rf", folder / source.name], check=True)
-        subprocess.run(["cp", "-a", source, folder], check=True)
-
-
 def advance(cluster, number):
     cluster.start()
     sql(cluster, f"INSERT INTO orders VALUES ({number})")
     stop(cluster)
-
-
-def roll_forward(cluster):
-    until(lambda: "newer than all nodes" in str(status(cluster).get("problems")), within_s=400)
-    answer = status(cluster)
-    assert "newer than all nodes" in answer["problems"][0]
-    assert "Check the speed" not in str(answer)
-
-    def is_accepted():
-        argv = command(cluster, "restore", "--in-place", "--dry-run")
-        done = subprocess.run(argv, capture_output=True, text=True)
-        assert not done.returncode or "may still be writing" in done.stderr, done.stderr
-        return not done.returncode
-
-    until(is_accepted, within_s=200)
-    assert "nothing was changed" in run(cluster, "restore", "--in-place", code=2)
-    done = run(cluster, "restore", "--in-place", "--yes")
-    assert done["is_forward"]
-    assert done["new_backup"]
 
 
 @in_place.ALL_ENGINES

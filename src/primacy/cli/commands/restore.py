@@ -12,7 +12,7 @@ import typer
 
 from primacy.backup import restoring
 from primacy.backup.histories import Goal
-from primacy.backup.keys import companion
+from primacy.backup.keys import StoreCopy, companion
 from primacy.backup.targets import format_time, parse_position, parse_time
 from primacy.cli.archive_options import (
     BaseOption,
@@ -212,6 +212,10 @@ def _restore_copy(
         return
     echo(f"Restored {output} to position {point.position} ({time}) from backup {result.base.id}.")
     echo(printable(f"It has the data of the {keys.engine} cluster {archive.label.cluster}."))
+    _print_next_steps(output, keys)
+
+
+def _print_next_steps(output: Path, keys: StoreCopy) -> None:
     echo(f"The store's keys ({len(keys.keys)}) are in {companion(output)}; keep it alongside.")
     if keys.settings:
         settings = ", ".join(f"{name} = {text}" for name, text in keys.settings.items())
