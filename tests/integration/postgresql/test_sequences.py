@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.servers,
     pytest.mark.soak,
     pytest.mark.release,
-    pytest.mark.filterwarnings("ignore:.*not taken over", "ignore:without --isolate"),
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
 
 SEQUENCES = {
@@ -140,14 +140,59 @@ async def test_promotion_that_crashes_before_the_repair_makes_up_for_it(nodes, m
     assert await run(nodes, B, "tenant", "SELECT nextval('plain')") == 34
 
 
-async def test_locked_sequences_and_closed_databases_are_named_and_delay_nothing(nodes):
+async def close_and_lock_copies(nodes):
+    """Use a sequence in three copies of a template, of which two close and one locks it."""
     await make_tenant(nodes)
-    await run(nodes, A, "postgres", "CREATE DATABASE closed TEMPLATE model ALLOW_CONNECTIONS false")
-    await run(nodes, A, "tenant", "CREATE SEQUENCE held")
-    await run(nodes, A, "tenant", "BEGIN; DROP SEQUENCE held; PREPARE TRANSACTION 'p'")
+    for name, is_template in (("closed", False), ('"closed 100% {}"', True)):
+        await run(nodes, A, "postgres", f"CREATE DATABASE {name} TEMPLATE model")
+        await run(nodes, A, name.strip('"'), use("plain", 10))
+        change = f"ALTER DATABASE {name} ALLOW_CONNECTIONS false IS_TEMPLATE {is_template}"
+        await run(nodes, A, "postgres", change)
+    await run(nodes, A, "tenant", "BEGIN; DROP SEQUENCE plain; PREPARE TRANSACTION 'p'")
+
+
+async def assert_copies_have_advanced(nodes, node):
+    closed = "SELECT count(*) FROM pg_database WHERE NOT datallowconn AND datname ~ '^closed'"
+    assert await run(nodes, node, "postgres", closed) == 2
+    marks = "SELECT count(*) FROM pg_db_role_setting WHERE setconfig::text ~ 'opened'"
+    assert await run(nodes, node, "postgres", marks) == 0
+    for name in ("closed", "closed 100% {}"):
+        await run(nodes, node, "postgres", f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS true')
+        assert await run(nodes, node, name, "SELECT nextval('plain')") == 34, name
+    assert (
+        await run(nodes, node, "tenant", "ROLLBACK PREPARED 'p'", "SELECT nextval('plain')") == 34
+    )
+    assert not await run(
+        nodes, node, "tenant", "SELECT count(*) FROM pg_class WHERE relname = 'alias'"
+    )
+
+
+async def test_locked_sequences_and_closed_databases_are_advanced_too(nodes):
+    await close_and_lock_copies(nodes)
     await crash_and_promote(nodes, B)
-    assert await run(nodes, B, "tenant", "SELECT nextval('plain')") == 34
-    assert "in these databases: closed, tenant" in str((await nodes.seen(B)).findings)
+    await assert_copies_have_advanced(nodes, B)
+    assert "sequences" not in str((await nodes.seen(B)).findings)
+
+
+async def test_database_that_an_interrupted_promotion_has_opened_is_closed_again(
+    nodes, monkeypatch
+):
+    await close_and_lock_copies(nodes)
+    advance = Primary.advance_sequences
+
+    async def crash(self):
+        await advance(self)
+        await run(nodes, B, "postgres", "CHECKPOINT")
+        await nodes[B].kill()
+        raise Unavailable("crashed", hint="")
+
+    monkeypatch.setattr("primacy.engines.postgresql.primary._FORBID", "SELECT 1 / 0")
+    monkeypatch.setattr(Primary, "advance_sequences", crash)
+    with pytest.raises(Unavailable, match="crashed"):
+        await crash_and_promote(nodes, B)
+    monkeypatch.undo()
+    await nodes.fail_over(B, acks=0)
+    await assert_copies_have_advanced(nodes, B)
 
 
 async def test_import_of_a_standbys_base_backup_skips_the_used_values(nodes):
@@ -191,9 +236,12 @@ def test_restore_to_a_point_in_time_skips_the_values_that_its_rows_hold(tmp_path
         query(cluster.url, f"{table}; {insert(3)}", dbname="model")
         query(cluster.url, "CREATE DATABASE tenant TEMPLATE model")
         assert query(cluster.url, insert(10), dbname="tenant") == 4
+        query(cluster.url, "BEGIN; DROP TABLE account; PREPARE TRANSACTION 'p'", dbname="tenant")
+        query(cluster.url, "CREATE TABLE last_commit ()")
         target = f"@{time.time()}"
-        query(cluster.url, "DROP TABLE account", dbname="tenant")
+        query(cluster.url, "COMMIT PREPARED 'p'", dbname="tenant")
         cluster.wait_until_archived()
     cli("restore", archive, "--to-time", target, "--output", output)
     with start_cluster(nodes=1, source=output) as cluster:
+        query(cluster.url, "ROLLBACK PREPARED 'p'", dbname="tenant")
         assert query(cluster.url, insert(1), dbname="tenant") == 34

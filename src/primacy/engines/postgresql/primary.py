@@ -53,14 +53,16 @@ _WRITERS = (
 
 An extension's idle worker is left alone, because it might not be started again.
 """
+_REOPENED = "primacy.opened_for_sequences"
 _DATABASES = f"""
-SELECT json_agg(json_build_array(oid::int8, datname)) {sequences.DATABASES}
-AND oid = ANY(%s::oid[]) AND (datallowconn OR NOT datistemplate)
+SELECT json_agg(json_build_array(oid::int8, datname, quote_ident(datname),
+  NOT datallowconn OR EXISTS (SELECT FROM pg_db_role_setting
+  WHERE setdatabase = pg_database.oid AND setrole = 0 AND '{_REOPENED}=on' = ANY(setconfig))))
+{sequences.DATABASES} AND oid = ANY(%s::oid[])
 """
-"""Selects, among the given OIDs, the databases whose sequences are to be advanced.
-
-A template that allows no connections has given out no values, unless it once did allow them.
-"""
+"""Selects the databases with the given OIDs, each with whether it is to allow no connections."""
+_ALLOW = f"ALTER DATABASE {{0}} ALLOW_CONNECTIONS true; ALTER DATABASE {{0}} SET {_REOPENED} = 'on'"
+_FORBID = f"ALTER DATABASE {{0}} ALLOW_CONNECTIONS false; ALTER DATABASE {{0}} RESET {_REOPENED}"
 _TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58")
 """SQLSTATEs of lost connections, conflicts, lack of resources, locks, timeouts and I/O errors."""
 
@@ -156,8 +158,8 @@ class Primary:
 
         async def visit_pending() -> None:
             while pending:
-                oid, name = pending.pop()
-                if not await self._advance_in(name, found[oid]):
+                oid, name, quoted, is_closed = pending.pop()
+                if not await self._advance_in(name, found[oid], quoted if is_closed else ""):
                     unchecked.add(name)
 
         async with asyncio.TaskGroup() as tasks:
@@ -169,11 +171,22 @@ class Primary:
                 sequences.warning(unchecked), sequences.REMEDY, for_s=SET_ASIDE_SHOWN_S
             )
 
-    async def _advance_in(self, database: str, files: list[int]) -> bool:
-        """Return whether all the sequences among `files` could be checked."""
+    async def _advance_in(self, database: str, files: list[int], closed: str) -> bool:
+        """Return whether the sequences among `files` could be advanced.
+
+        `closed` is the quoted name if the database allows no connections. It is closed again before
+        its sequences change, since the next promotion visits it only while they are behind.
+        """
         with suppress(Unavailable), peer_pool(self._settings, self._settings.node, database) as sql:
-            locked = [await sql.value(each) for each in sequences.statements(files)]
-            return not any(locked)
+            if closed:
+                try:
+                    await self._sql.value(_ALLOW.format(closed))
+                    await sql.value("SELECT 1")  # The pool keeps this connection.
+                finally:
+                    await self._sql.value(_FORBID.format(closed))
+            for each in sequences.statements(files):
+                await sql.value(each)
+            return True
         return False
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:

@@ -16,6 +16,14 @@ its last checkpoint are exact, and are left alone if the agent has started the s
 primary's data or base backup. `setval` clears the count on all nodes, so the work is not repeated.
 It adds to that one promotion's pause, in proportion to the number of such databases and sequences.
 
+Clients must find no sequence behind, so nothing is put off until the primary has opened:
+
+- A prepared transaction's lock lasts until a client ends it, and other clients may then come first.
+  A locked sequence is therefore advanced through an *alias*: a new sequence whose row in `pg_class`
+  names the same file. The alias is rolled back, which does not undo `setval`.
+- A database that allows no connections allows them until the agent has connected. A setting marks
+  it meanwhile, so that the next promotion closes it if this one is interrupted.
+
 This module imports no driver.
 """
 
@@ -58,19 +66,32 @@ WHERE datname = current_database() AND pid IS NULL AND relation IS NOT NULL
 """
 _ADVANCE = f"""
 SET lock_timeout = '500ms';
-DO $$ DECLARE s record; BEGIN
-  FOR s IN SELECT c.oid, seqincrement, seqmin, seqmax {_CHOSEN} AND c.oid NOT IN ({_LOCKED}) LOOP
-    PERFORM pg_sequence_last_value(s.oid);
+SET session_replication_role = replica;
+DO $$ DECLARE s record; target regclass; schema name; BEGIN
+  FOR s IN SELECT c.oid, relfilenode, seqincrement, seqmin, seqmax,
+    c.oid IN ({_LOCKED}) AS is_locked {_CHOSEN}
+  LOOP BEGIN
+    target := s.oid;
+    IF s.is_locked THEN
+      schema := 'primacy_' || translate(gen_random_uuid()::text, '-', '_');
+      EXECUTE format('CREATE SCHEMA %I CREATE SEQUENCE alias MINVALUE %s MAXVALUE %s',
+        schema, s.seqmin, s.seqmax);
+      target := format('%I.alias', schema);
+      UPDATE pg_class SET relfilenode = s.relfilenode WHERE oid = target;
+    END IF;
+    PERFORM pg_sequence_last_value(target);
     EXECUTE format('SELECT setval($1, greatest($3, least($4, last_value + log_cnt * $2))::int8)
-      FROM %s WHERE log_cnt > 0 AND is_called', s.oid::regclass)
-    USING s.oid::regclass, s.seqincrement::numeric, s.seqmin, s.seqmax;
-  END LOOP;
+      FROM %s WHERE log_cnt > 0 AND is_called', target)
+    USING target, s.seqincrement::numeric, s.seqmin, s.seqmax;
+    IF s.is_locked THEN RAISE raise_exception; END IF;
+  EXCEPTION WHEN raise_exception THEN NULL; END; END LOOP;
 END $$;
-SELECT count(*) AS result {_CHOSEN} AND c.oid IN ({_LOCKED})
+SELECT true AS result
 """
-"""Skips `log_cnt` values of each chosen sequence, within its limits, and counts the locked ones.
+"""Skips `log_cnt` values of each chosen sequence, within its limits.
 
 `pg_sequence_last_value` is called only to lock the sequence, so that no view can take its name.
+The exception rolls the alias back.
 """
 DATABASES = "FROM pg_database WHERE datconnlimit <> -2"
 """All databases, except those that an interrupted DROP DATABASE has marked as invalid with -2."""
@@ -141,10 +162,7 @@ def may_be_behind(page: bytes, exact: int, replayed_again: int) -> bool:
 
 
 def statements(files: list[int]) -> Iterator[str]:
-    """Yield repeatable lines of SQL that advance the sequences among a database's files.
-
-    The result of each is the number of those that a prepared transaction has locked.
-    """
+    """Yield repeatable lines of SQL that advance the sequences among a database's files."""
     for first in range(0, len(files), SEQUENCES_PER_TRANSACTION):
         numbers = ",".join(map(str, files[first : first + SEQUENCES_PER_TRANSACTION]))
         yield " ".join(_ADVANCE.format(files=numbers).split())

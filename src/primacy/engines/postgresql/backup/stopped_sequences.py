@@ -12,8 +12,8 @@ from primacy.engines.programs import ProgramFailed
 def advance_stopped(server: ScratchServer, exact: int) -> tuple[str, ...]:
     """Advance the sequences of data whose recovery has ended, and return any warning.
 
-    Pages up to the LSN `exact` need no advancing. The warning names the databases in which a
-    sequence was locked by a prepared transaction, or in which the statements failed.
+    Pages up to the LSN `exact` need no advancing. The warning names the databases in which the
+    statements failed.
     """
     if not (files_by_database := find(server.pgdata, exact)):
         return ()
@@ -23,8 +23,7 @@ def advance_stopped(server: ScratchServer, exact: int) -> tuple[str, ...]:
     for oid, _, name in (each.partition(" ") for each in server.names(None, listing)):
         if script := "\n".join(statements(files_by_database.get(int(oid), []))):
             try:
-                if any(map(int, server.query(name, script))):
-                    unchecked.append(name)
+                server.query(name, script)
             except ProgramFailed as error:
                 if error.is_fault_of_host:
                     raise
