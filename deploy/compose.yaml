@@ -37,6 +37,8 @@ services:
       SQL_USER: ${PRIMACY_USER:-app}
       SQL_PASSWORD: ${PRIMACY_PASSWORD:-}
       SOURCE: ${PRIMACY_FROM:-}
+      # isolate or no-isolate, for data with subscriptions or scheduled jobs.
+      ISOLATION: ${PRIMACY_ISOLATION:-}
       ARCHIVE: ${PRIMACY_ARCHIVE:-/mnt/archive/shop}
     entrypoint:
       - sh
@@ -44,8 +46,8 @@ services:
       - |
         [ -e primacy.toml ] || printenv SQL_PASSWORD | primacy init --name shop \
             --engine "$$ENGINE" --user "$$SQL_USER" $${SQL_PASSWORD:+--password-file /dev/stdin} \
-            $${SOURCE:+--from "$$SOURCE"} --backup "$$ARCHIVE" \
-            --listen 0.0.0.0 --node a=a --node b=b --node c=c
+            $${SOURCE:+--from "$$SOURCE" $${ISOLATION:+"--$$ISOLATION"}} \
+            --backup "$$ARCHIVE" --listen 0.0.0.0 --node a=a --node b=b --node c=c
         # The last node in the alphabet is the first primary, which starts from this data.
         if [ -e primacy.seed ]; then cp -a primacy.seed* bundles/c/; rm -r primacy.seed*; fi
         exec primacy "$$@"

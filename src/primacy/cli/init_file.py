@@ -61,7 +61,7 @@ class InitOptions:
     source: Path | None = None
     """The data from which the cluster starts, if it does not start empty."""
     accept_differences: bool = False
-    isolate: Isolate = False
+    isolate: Isolate = None
     restored: Mapping[str, object] | None = None
     """The keys of `[cluster]` that restored data requires."""
     backup: str | None = None

@@ -15,7 +15,7 @@ IsolateOption = Annotated[
     typer.Option(
         "--isolate/--no-isolate",
         help="With --from, turn off the data's subscriptions, archive command and scheduled jobs.",
-        show_default="a terminal asks about restored data",
+        show_default="if it has any, a terminal asks and a script fails",
     ),
 ]
 
@@ -29,11 +29,11 @@ def isolation(source: Path | None, *, isolate: bool | None) -> Isolate:
         )
     if isolate is None and source is not None and sys.stdin.isatty():
         return _ask
-    return bool(isolate)
+    return isolate
 
 
 def _ask(active_features: list[str]) -> bool:
-    complain("The restored data would act as the original did, through:")
+    complain("This data would act as its original does, through:")
     for each in active_features:
         complain(f"  {each}")
     complain("Answer yes for a staging copy, and no if this cluster replaces the original.")

@@ -41,8 +41,11 @@ class ClusterOptions:
     """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
     accept_differences: bool = False
     """Import a SQLite file even if some of its views or generated columns give other results."""
-    isolate: Isolate = False
-    """Turn off the subscriptions, archive command and scheduled jobs that come with `source`."""
+    isolate: Isolate = None
+    """Whether to turn off the subscriptions, archive command and scheduled jobs of `source`.
+
+    If it has any, this must be given.
+    """
     backup: str | Path | None = None
     """A directory or storage URL for base backups and the archived log."""
     store: str | None = None

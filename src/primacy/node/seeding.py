@@ -24,9 +24,9 @@ UNCONFIRMED = ".unconfirmed-seed"
 """The file that identifies a seed until the configuration that names it has been written."""
 OUTBOUND_SHOWN = 50
 
-Isolate = bool | Callable[[list[str]], bool]
+Isolate = bool | Callable[[list[str]], bool] | None
 """Whether to turn off what would act outside the new cluster. A function is given the list and
-decides, but only for restored data: imported data usually replaces its original."""
+decides. With None, data that has any such thing is refused."""
 
 
 @runtime_checkable
@@ -57,7 +57,7 @@ def stage(
     report: Report,
     *,
     accept_differences: bool = False,
-    isolate: Isolate = False,
+    isolate: Isolate = None,
 ) -> list[str]:
     """Put a checked copy of `source` at `config.seed_path`, and return warnings about it.
 
@@ -86,9 +86,7 @@ def stage(
             warnings += error.warnings
         if isinstance(adapter, IsolatesSeed):
             Path(scratch).chmod(0o711)  # The server's user has to reach the copy.
-            # A function is asked only about restored data.
-            choice = isolate if companion(source).exists() else isolate is True
-            warnings += _settle_outbound(adapter, config, copy, report, choice)
+            warnings += _settle_outbound(adapter, config, copy, report, isolate)
         if seed == unconfirmed_seed(seed.parent):
             discard_seed(companion(seed))
             discard_seed(seed)
@@ -104,20 +102,20 @@ def stage(
 def _settle_outbound(
     adapter: IsolatesSeed, config: Config, seed: Path, report: Report, isolate: Isolate
 ) -> list[str]:
-    """Isolate the seed if that is wanted, and return notes on what is off and what is not."""
+    """Isolate the seed if that is wanted, and return notes on the result."""
     outbound = adapter.find_outbound(config, seed, report)
     active = outbound.active
+    if active and isolate is None:
+        raise Rejected(
+            f"this data would act as its original does, through: {'; '.join(_shown(active))}",
+            hint="For a staging copy, add --isolate, which turns these off. If this cluster"
+            " replaces the original, add --no-isolate. In Python, pass isolate=True or False.",
+        )
     # A function decides, but is asked only if there is something to turn off.
     is_wanted = (bool(active) and isolate(_shown(active))) if callable(isolate) else isolate
     notes = adapter.isolate_seed(config, seed, report) if is_wanted else []
-    heading = "these are turned off"
-    if not is_wanted:
-        heading = (
-            "without --isolate, this cluster can use up the original's input, write into its"
-            " archive or repeat its work. These stay on"
-        )
     lists = {
-        heading: active,
+        "these are turned off": active if is_wanted else [],
         "statements can still reach other servers through these": outbound.on_request,
         "these are not taken over": outbound.dropped,
     }

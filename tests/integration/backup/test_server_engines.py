@@ -32,7 +32,7 @@ from primacy.operations.backup.engines import backup_adapter
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.servers,
-    pytest.mark.filterwarnings("ignore:.*not taken over", "ignore:without --isolate"),
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
 
 
@@ -173,7 +173,7 @@ def test_restore_to_a_time_from_a_backup_taken_under_load(engine, tmp_path):
         find(archive, "drop table counted")
     assert "table" in cli("backup", "verify", archive)["check"]
     cli("restore", archive, "--to-time", moment, "--output", output)
-    with start(engine, source=output, backup=tmp_path / "second") as restored:
+    with start(engine, source=output, isolate=False, backup=tmp_path / "second") as restored:
         restored.switchover()
         assert sql(restored, "SELECT id FROM kept ORDER BY id") == [8, 9]
         assert sql(restored, "SELECT count(*) FROM counted") == count

@@ -172,7 +172,6 @@ def test_log_of_a_dump_that_replaces_the_position_is_applied_and_restored(engine
 
 
 @pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
-@pytest.mark.filterwarnings("ignore:without --isolate")
 def test_events_and_routines_work_after_a_dump_of_the_system_tables(engine, tmp_path):
     archive, output = tmp_path / "archive", tmp_path / "restored"
     enabled = "SELECT EVENT_NAME FROM information_schema.EVENTS WHERE STATUS = 'ENABLED'"
@@ -205,7 +204,7 @@ def test_events_and_routines_work_after_a_dump_of_the_system_tables(engine, tmp_
         sql(cluster, "ALTER EVENT f ENABLE")
         cluster.wait_until_archived()
     cli("restore", archive, "--output", output)
-    with start(engine, source=output, nodes=1) as cluster:
+    with start(engine, source=output, isolate=False, nodes=1) as cluster:
         assert sql(cluster, enabled) == ["f"]
         assert dumps_routines()
 

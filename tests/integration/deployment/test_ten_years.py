@@ -243,7 +243,7 @@ def rebuild(years):
     site.hosts.clear()
     site.add_hosts("xyz", first=11)
     years.run(f"{LOSE_DIRECTORY}; primacy restore '{ARCHIVE}' {secrets} --output /tmp/restored")
-    init = INIT.replace("10.0.0.", "10.0.0.1")
+    init = INIT.replace("10.0.0.", "10.0.0.1") + " --no-isolate"
     years.run(
         f"{init} --from /tmp/restored --backup '{ARCHIVE}' {secrets.replace('--', '--backup-')}"
     )

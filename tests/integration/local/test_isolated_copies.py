@@ -26,6 +26,7 @@ from primacy.backup.keys import StoreCopy, companion
 from primacy.engines.lending import change_owner
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.engines.programs import server_owner
+from primacy.errors import Rejected
 from primacy.local.cluster import Cluster
 from primacy.local.options import merged
 from primacy.local.setup import existing, is_local
@@ -128,6 +129,9 @@ def mark_as_restored(server):
 def test_a_terminal_can_turn_off_what_restored_postgresql_data_would_do(original, publisher):
     slot = publisher.admin(SLOT)
     mark_as_restored(original)
+    refusal = init(original, "script", code=2)
+    assert all(each in refusal for each in (LISTED, "--isolate", "--no-isolate"))
+    assert not list(original.root.with_name("script").iterdir())
     messages = init(original, "asked", answer=b"y\n")
     assert f"these are turned off: {LISTED}\n" in messages
     assert "stay in effect: work_mem\n" in messages
@@ -145,15 +149,11 @@ def test_a_terminal_can_turn_off_what_restored_postgresql_data_would_do(original
 
 
 @pytest.mark.soak
-def test_imports_scripts_and_a_refusal_keep_postgresql_data_as_it_is(original, publisher):
-    warning = f"These stay on: {LISTED}\n"
-    assert warning in init(original, "imported", answer=b"y\n")
-    mark_as_restored(original)
-    assert warning in init(original, "script")
-    assert warning in init(original, "declined", answer=b"n\n")
-    assert warning in init(original, "kept", "--no-isolate", answer=b"y\n")
+def test_postgresql_data_stays_as_it_is_only_if_that_is_chosen(original, publisher):
+    assert "turned off" not in init(original, "declined", answer=b"n\n")
+    assert "turned off" not in init(original, "kept", "--no-isolate", answer=b"y\n")
     publisher.admin("INSERT INTO feed VALUES (2)")
-    start_on_seed(original, "script")
+    start_on_seed(original, "kept")
     eventually(lambda: original.query("SELECT id FROM feed WHERE id = 2", database="app"))
     original.admin("SELECT pg_switch_wal()")
     eventually(original.wal.exists)
@@ -167,11 +167,11 @@ def test_an_ordinary_role_with_the_name_of_the_superuser_is_reported(root):
 
 
 @pytest.mark.soak
-def test_data_that_cannot_be_examined_is_imported_but_not_called_isolated(root):
+def test_data_that_cannot_be_examined_needs_a_choice_and_is_not_called_isolated(root):
     with plain(Postgres, root / "original") as server:
         pass
     (server.data / "global/pg_control").unlink()
-    assert "which cannot be listed" in init(server, "warned")
+    assert "which cannot be listed" in init(server, "unchosen", code=2)
     assert "turned off" not in init(server, "refused", "--isolate", code=1)
     assert not list((root / "refused").iterdir())
 
@@ -188,7 +188,7 @@ def test_events_and_channels_are_listed_and_turned_off(kind, root, monkeypatch):
         )
         server.admin(server.change_source.format(port=server.port, password="unused"))
     listed = "the event shop.100%"
-    assert f"These stay on: {listed}\n" in init(server, "kept")
+    assert f"through: {listed}" in init(server, "unchosen", code=2)
     messages = init(server, "isolated", "--isolate")
     assert f"these are turned off: {listed}\n" in messages
     replicated = "the event shop.replicated, which stays off as on the replica"
@@ -214,9 +214,11 @@ def test_events_of_an_imported_replica_stay_off(kind, root, monkeypatch):
             f"CREATE EVENT replicated {event.format('DISABLE ON SLAVE')}",
         )
     options = {"engine": kind.engine, "nodes": 1, "source": server.data, "timeout_s": 240}
+    with pytest.raises(Rejected, match=r"the event shop\.own"):
+        primacy.local_cluster(directory=root / "unchosen", **options).__enter__()
     with (
         warnings.catch_warnings(action="ignore"),  # They list the events.
-        primacy.local_cluster(directory=root / "imported", **options) as cluster,
+        primacy.local_cluster(directory=root / "imported", isolate=False, **options) as cluster,
     ):
         socket = cluster.config.state_dir(cluster.nodes[0]) / "run/db.sock"
         with pymysql.connect(unix_socket=str(socket), user="root") as connection:
@@ -304,7 +306,9 @@ def test_postgresql_staging_copy_changes_nothing_outside_itself(root, original, 
     mail = original.root / "mail"
     job = f"COPY (SELECT 1) TO ''{mail}''"
     settings = {"postgresql": section}
-    with production_of(root, "postgresql", settings, source=original.data) as production:
+    with production_of(
+        root, "postgresql", settings, source=original.data, isolate=False
+    ) as production:
         admin(production, production.primary, "CREATE EXTENSION pg_cron")
         admin(production, production.primary, f"SELECT cron.schedule('mail', '* * * * *', '{job}')")
         restore_in_place(production)

@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.servers,
     pytest.mark.soak,
-    pytest.mark.filterwarnings("ignore:.*not taken over", "ignore:without --isolate"),
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
     pytest.mark.filterwarnings("ignore:a change of primary empties"),
 ]
 
