@@ -56,6 +56,10 @@ Schemas = Annotated[list[str] | None, typer.Option(help="A schema to leave out. 
 Extensions = Annotated[
     list[str] | None, typer.Option(help="An extension to leave out. Repeatable.")
 ]
+MergedRoles = Annotated[
+    list[str] | None,
+    typer.Option(help="A role of the source that is the cluster's role of that name. Repeatable."),
+]
 CutOver = Annotated[
     bool, typer.Option("--cutover", help="Compare, close the source and open the cluster.")
 ]
@@ -78,6 +82,7 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     database: Database = "",
     exclude_schema: Schemas = None,
     exclude_extension: Extensions = None,
+    merge_role: MergedRoles = None,
     status: Annotated[bool, typer.Option("--status", help="Show the progress.")] = False,
     cutover: CutOver = False,
     cancel: Cancel = False,
@@ -92,7 +97,7 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     Give its URL to copy and follow it, then run --cutover. Every step can be repeated.
     """
     begins = url is not None and not cancel
-    choices = _choices(database, exclude_schema or [], exclude_extension or [])
+    choices = _choices(database, exclude_schema or [], exclude_extension or [], merge_role or [])
     if [begins, status, cutover, cancel].count(True) != 1:
         raise Rejected("give exactly one of URL, --status, --cutover and --cancel", hint=_BEGIN)
     if (dry_run or offline or choices) and not begins:
@@ -103,11 +108,10 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     # The choices must equal those of an import that has begun, but --cancel suits either kind.
     choices |= {} if cancel else {"is_offline": offline}
     record, is_new = _record(cluster.directory, url, password_file, choices)
-    show_progress = progress_printer()
-
-    def report(text: str) -> None:
-        show_progress(printable(text))
-
+    record = replace(
+        record, merged_roles=tuple(sorted({*record.merged_roles, *(merge_role or ())}))
+    )
+    report = _printing(progress_printer())
     with servers.translating_errors(), _target(cluster, record.copy_name) as target:
         with servers.translating_errors("Check the URL, and any --password-file."):
             # The record is lost, so it is rebuilt from the URL.
@@ -130,13 +134,19 @@ def import_(  # noqa: PLR0913 - one parameter per option.
             _print_status(work.status(compares_definitions=not is_new), as_json=as_json)
 
 
-def _choices(database: str, schemas: list[str], extensions: list[str]) -> dict[str, Any]:
-    """Return the fields of the record that these options set."""
-    names = [*schemas, *extensions, *filter(None, [database])]
+def _printing(show: Callable[[str], None]) -> Callable[[str], None]:
+    return lambda text: show(printable(text))
+
+
+def _choices(
+    database: str, schemas: list[str], extensions: list[str], roles: list[str]
+) -> dict[str, Any]:
+    """Check the names, and return the fields of the record that are fixed once it has begun."""
+    names = [*schemas, *extensions, *roles, *filter(None, [database])]
     is_valid = all(it.isprintable() and 0 < len(it.encode()) <= NAME_BYTES_MAX for it in names)
     if not is_valid or len(names) > NAMES_MAX or database == "primacy_import":
         raise Rejected(
-            "the name of a database, schema or extension is invalid or reserved",
+            "the name of a database, schema, extension or role is invalid or reserved",
             hint=f"Give at most {NAMES_MAX} names, each of 1 to {NAME_BYTES_MAX} bytes.",
         )
     fields = {
@@ -221,6 +231,7 @@ def _dry_run_command(
     words += [f"--{name}={choice}" for name, choice in given.items() if choice]
     words += [f"--exclude-schema={name}" for name in record.excluded_schemas]
     words += [f"--exclude-extension={name}" for name in record.excluded_extensions]
+    words += [f"--merge-role={name}" for name in record.merged_roles]
     return shlex.join(["primacy", "import", *words, *verdict.suggested_options])
 
 

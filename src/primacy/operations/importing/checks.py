@@ -38,6 +38,7 @@ from primacy.operations.importing.servers import (
     reason_of,
     value,
 )
+from primacy.replication.records import DISPOSABLE
 
 SOURCE_VERSION_MIN = 13
 FOLLOWING_VERSION_MIN = 16
@@ -113,8 +114,8 @@ _NOTES = (
     (
         f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({RELATIONS})"
         " AND relkind = 'r' AND relpersistence = 'u'",
-        "the cluster empties these unlogged tables at every change of primary",
-        "To keep their rows, run ALTER TABLE ... SET LOGGED before you begin.",
+        "a failover empties these unlogged tables, and their rows prevent a switchover",
+        f"Before you begin, run ALTER TABLE ... SET LOGGED, or give them the comment {DISPOSABLE}.",
     ),
 )
 _FIRING_TWICE = f"""
@@ -159,6 +160,7 @@ def _check(
         *_of_source(source),
         *_of_cluster(source, admin, target),
         *_of_owners(source, roles),
+        *roles.unwanted_merges(),
     ]
     if any(each.is_blocking for each in findings):
         remedy = "It runs once the obstacles above are gone, and may find more."
@@ -259,7 +261,11 @@ def _of_roles(source: Connection, admin: Connection, roles: Roles) -> Iterator[F
     with_password = {*known} - {*without_password(admin, known)}
     with_password |= {source.info.user} if source.info.password else set()
     for names, problem, remedy in (
-        (known, "the cluster already has these roles", "They keep their attributes and passwords."),
+        (
+            known,
+            "these roles exist and are not copied",
+            "They keep their attributes and passwords.",
+        ),
         (
             roles.withheld_memberships(of_existing=False),
             "these memberships will not be copied, because they give other rights in the cluster",

@@ -37,6 +37,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the copy, if one was chosen."""
     excluded_schemas: tuple[str, ...] = ()
     excluded_extensions: tuple[str, ...] = ()
+    merged_roles: tuple[str, ...] = ()
+    """The source's roles that the user has declared to be the cluster's roles of those names."""
     digest: str = ""
     """A hash of both sides' definitions when last compared, or empty until the load has ended."""
     differences: tuple[str, ...] = ()

@@ -6,6 +6,7 @@ anything else.
 A role is *new* if the import has created it, and *existing* if the cluster had it before. The two
 sides can use one name for different people, so these rules keep any role from gaining a right:
 
+- The database may use an existing role only if the user has named it as *merged*.
 - Only new roles receive attributes and memberships, and only in new or predefined roles.
 - No role becomes, or joins, a *reserved* one, which is a superuser or can reach the host.
 - Before version 16, `CREATEROLE` lets a role join reserved ones, so it is left out.
@@ -31,6 +32,8 @@ from msgspec.structs import replace
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from primacy.engines.postgresql.settings import READERS
+from primacy.errors import Rejected
+from primacy.operations.adoption.api import Finding, about
 from primacy.operations.importing import server_settings
 from primacy.operations.importing.catalog import USER_SCHEMAS
 from primacy.operations.importing.record import Record, has_loader, read_ledger, write_ledger
@@ -84,6 +87,10 @@ WHERE (schema IS NULL OR schema IN ({USER_SCHEMAS})) AND NOT EXISTS (
   SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype IN ('e', 'i'))
   AND NOT (catalog = 'pg_class'::regclass AND id IN (SELECT indexrelid FROM pg_index))
 ORDER BY 1"""
+_REFERENCED = f"""
+SELECT DISTINCT pg_get_userbyid(refobjid) FROM pg_shdepend
+WHERE dbid = {_THIS} AND refclassid = 'pg_authid'::regclass"""
+"""The roles that own something in the database, or that a grant or a policy there names."""
 _REACHES_HOST = """
 SELECT r.rolname, EXISTS (SELECT FROM pg_roles held
   WHERE (held.rolsuper OR held.rolname ~ '^pg_.*_server_' OR held.rolcreaterole AND %s)
@@ -97,7 +104,10 @@ JOIN pg_database d ON d.oid = setdatabase WHERE datname = %s"""
 _CONTEXTS = "SELECT lower(name), context FROM pg_settings"
 _RESERVED = re.compile(r"primacy[_-].*|pg_(execute_server_program|(read|write)_server_files)")
 _PRIVILEGES = {name: SQL(name) for name in ("CONNECT", "CREATE", "TEMPORARY", "SELECT", "UPDATE")}
-_LEFT_OUT = re.compile(r"synchronous_commit|\w+_(libraries|tablespaces?)|log_(directory|filename)")
+_LEFT_OUT = re.compile(
+    r"synchronous_commit|\w+_(libraries|tablespaces?)|log_(directory|filename)"
+    r"|log_(min_messages|error_verbosity)"
+)
 
 
 class Ownership(NamedTuple):
@@ -126,6 +136,7 @@ class Roles:
         self._settings += source.execute(_SETTINGS).fetchall()
         self._grants = source.execute(_GRANTS).fetchall()
         [(self._owner, *self._database)] = source.execute(_DATABASE).fetchall()
+        self._merged = record.merged_roles
         self._ledger = read_ledger(admin, record)
         self._withholds_createrole = major_version(admin) < SAFE_CREATEROLE_VERSION
         self._in_cluster: dict[str, bool] = dict(
@@ -162,6 +173,23 @@ class Roles:
         """Return the source's unreserved roles that are existing, or else those that are new."""
         usable = (row[0] for row in self._roles if not self.is_reserved(row[0]))
         return [name for name in usable if (name in self._existing) == exist]
+
+    def unwanted_merges(self) -> list[Finding]:
+        """Object to the existing roles that the database uses, unless they are merged."""
+        used = {self._owner, *column(self._source, _REFERENCED)}
+        used.update(each.owner for each in self.ownership)
+        used.update(grantee for grantee, *_ in self._grants)
+        used.update(role for role, is_local, *_ in self._settings if is_local)
+        return about(
+            sorted(used.intersection(self.names(exist=True)).difference(self._merged)),
+            "the cluster already has roles with these names",
+            "They would get the source's objects and grants, and its functions would run with their"
+            " rights. Rename them, or add --merge-role NAME for each that is the same user.",
+        )
+
+    def _refuse_unwanted_merges(self) -> None:
+        if findings := self.unwanted_merges():
+            raise Rejected(findings[0].problem, hint=findings[0].remedy)
 
     def having(self, attribute: str) -> list[str]:
         """Return the source's unreserved roles that have one of the `_ATTRIBUTES`."""
@@ -216,6 +244,7 @@ class Roles:
 
     def copy(self) -> None:
         """Make the new roles what they are on the source now, in one transaction."""
+        self._refuse_unwanted_merges()
         admin, new = self._admin, set(self.names(exist=False))
         created_before = self._in_cluster.keys() - self._existing
         withheld = {row[:2] for row in self._members if not self._can_grant(*row[:2])}
