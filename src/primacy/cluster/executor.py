@@ -453,7 +453,11 @@ class Executor:
         ending the request, which invalidates an offer that is still in flight.
         """
         if isinstance(self._engine, StopsForHandover):
-            last_sequence = await self._engine.stop_for_handover(action.target)
+            request = view.store.switchover
+            may_lose = (request is not None and request.is_forced) or view.store.is_wrong(view.node)
+            last_sequence = await self._engine.stop_for_handover(
+                action.target, keeps_data=not may_lose
+            )
         else:
             last_sequence = await self._engine.disable_writes()
         await self._txn(offer_txn(view.store, action, last_sequence), "hand-over")

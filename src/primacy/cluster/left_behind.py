@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 
 from primacy.model import NodeId
 from primacy.replication.records import (
+    ARCHIVE_QUEUE,
     DISPOSABLE,
     EXTENSION,
     FAILOVER_SLOT,
@@ -23,6 +24,7 @@ from primacy.replication.records import (
     PHYSICAL_SLOT,
     SERVER_OBJECT,
     SYSTEM_SETTING,
+    UNARCHIVED_WAL,
     UNLOGGED_CONTENTS,
     LocalObject,
     NodeStatus,
@@ -51,10 +53,12 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
     ),
     PHYSICAL_SLOT: ("minor", "Create the physical slot again on the new primary."),
     UNLOGGED_CONTENTS: (
-        "minor",
+        "destroyed",
         "Run ALTER TABLE ... SET LOGGED to keep the contents, or"
-        f" COMMENT ON TABLE ... IS '{DISPOSABLE}' if they may be lost.",
+        f" COMMENT ON TABLE ... IS '{DISPOSABLE}' if they may be lost. Both work for a SEQUENCE"
+        " too.",
     ),
+    ARCHIVE_QUEUE: ("destroyed", "Repair archive_command, and let it catch up."),
     EXTENSION: ("minor", "Install the plugin or component on each node."),
     SERVER_OBJECT: ("minor", "Run the statement that defined it on each node."),
     SYSTEM_SETTING: ("minor", "Put the setting in primacy.toml, and run `primacy config apply`."),
@@ -73,6 +77,11 @@ class LeftBehind(NamedTuple):
     harm: Harm
     remedy: str
 
+    @property
+    def is_being_copied(self) -> bool:
+        """Whether it is a failover slot, whose copy on a replica may still become ready."""
+        return self.what.startswith(FAILOVER_SLOT)
+
 
 def left_behind(
     nodes: Mapping[NodeId, NodeStatus],
@@ -88,14 +97,42 @@ def left_behind(
     items = [
         LeftBehind(str(each), *_KINDS.get(each.kind, ("minor", "")))
         for each in nodes[primary].local_objects
-        if (str(each), each.checksum) not in ready_copies
+        if (str(each), each.checksum) not in ready_copies and each.kind != UNARCHIVED_WAL
     ]
+    if target in nodes:
+        items += _sort_orders(nodes[primary], nodes[target])
     mark = suspects.get(primary)
     # The primary has changes that clients have seen and that were not replicated to the target.
     if mark is not None and mark.is_origin and target in opponents(mark, suspects):
         what = f"{UNREPLICATED} ({mark.detail})"
         items.append(LeftBehind(what, "stranded", "Copy the replicas again with `primacy reinit`."))
     return items
+
+
+def refused(items: Iterable[LeftBehind], *, refuses_stranding: bool) -> list[LeftBehind]:
+    """Return the items for which a switchover is refused unless it is forced."""
+    harms = SERIOUS if refuses_stranding else ("destroyed",)
+    return [each for each in items if each.harm in harms]
+
+
+def has_unlogged_data(objects: Iterable[LocalObject]) -> bool:
+    return any(each.kind == UNLOGGED_CONTENTS for each in objects)
+
+
+def _sort_orders(primary: NodeStatus, target: NodeStatus) -> list[LeftBehind]:
+    """List the collations whose indexes work on the primary, and could miss rows on `target`."""
+    changed = {(it.database, it.name) for it in primary.collations if it.actual != it.recorded}
+    remedy = (
+        "The hosts have different releases of the C library or of ICU. If you are upgrading them,"
+        " force the switchover, and at once rebuild the indexes as `primacy doctor` says."
+    )
+    return [
+        LeftBehind(
+            f"version {it.recorded} of collation {it.name} in {it.database}", "destroyed", remedy
+        )
+        for it in target.collations
+        if it.actual != it.recorded and (it.database, it.name) not in changed
+    ]
 
 
 def slot_name(description: str) -> str:

@@ -36,6 +36,8 @@ class Options:
     """The name of the configuration file on this machine."""
     version: ServerVersion = field(default_factory=ServerVersion)
     resets_password: bool = False
+    force: bool = False
+    """Whether the switchover of an upgrade may leave something behind."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -477,6 +477,10 @@ class Deployment:
 
     async def _switch_nodes(self) -> None:
         left = self._switches
+        if left and not self._options.force:
+            primary = (await self._status(until_healthy=False)).primary
+            if primary is not None and primary in left:
+                await self._task(left[primary], tasks.check_handover)
         while left:
             node = plan.next_to_switch(list(left), await self._status(until_healthy=False))
             host = left.pop(node)
@@ -491,6 +495,7 @@ class Deployment:
                     target=target.python,
                     level=target.level,
                     compares=plan.needs_comparison(self._goal, self._facts[host], node),
+                    force=self._options.force,
                     timeout_s=self._options.timeout_s,
                     text=self._goal.text if self._plans[host].sections else "",
                 )

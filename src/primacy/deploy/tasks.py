@@ -30,6 +30,7 @@ from primacy.cluster.control.answers import ClusterAnswer, as_json
 from primacy.cluster.control.diverged import diverged_line
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.rolling_restart import restart_with
+from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected, load, parse
 from primacy.config.changes import digest
@@ -166,6 +167,12 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
     return as_json(answers[0])
 
 
+async def check_handover(*, config: str) -> None:
+    """Raise if a switchover would be refused for what it leaves behind."""
+    async with _control(load(Path(config))) as context:
+        await check_switchover(context.store, context.roster, context.clock)
+
+
 async def switch(  # noqa: PLR0913 - all are keywords.
     *,
     config: str,
@@ -176,6 +183,7 @@ async def switch(  # noqa: PLR0913 - all are keywords.
     timeout_s: float,
     compares: bool = False,
     text: str = "",
+    force: bool = False,
 ) -> None:
     """Restart the node from the interpreter `target`, under the rules of a rolling restart.
 
@@ -227,6 +235,7 @@ async def switch(  # noqa: PLR0913 - all are keywords.
                 timeout_s=timeout_s,
                 report=_report,
                 before_switchover=compare,
+                force=force,
             )
 
 
@@ -348,6 +357,7 @@ def main() -> None:
         check,
         cut_off,
         status,
+        check_handover,
         switch,
         reconfigure,
         create_user,

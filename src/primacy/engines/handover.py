@@ -1,4 +1,4 @@
-"""An optional part of the engine interface, for servers that stop to hand over."""
+"""Optional parts of the engine interface, for servers that need more to hand over."""
 
 from typing import Protocol, runtime_checkable
 
@@ -16,9 +16,20 @@ class StopsForHandover(Protocol):
         """
         ...
 
-    async def stop_for_handover(self, target: NodeId) -> int:
+    async def stop_for_handover(self, target: NodeId, *, keeps_data: bool = False) -> int:
         """Disable writes, shut down, and return the last sequence in the log.
 
         `target` is the successor. `Engine.demote` later starts the server again as a replica.
+        With `keeps_data`, it raises `Unavailable` and enables writes again if the last of them have
+        left data that the log does not carry.
         """
+        ...
+
+
+@runtime_checkable
+class SurveysLocalObjects(Protocol):
+    """An engine whose local objects include data, and are too costly to read all the time."""
+
+    async def survey(self) -> None:
+        """Bring the local objects of the next observation up to date."""
         ...

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from primacy.config import Config, load
 from primacy.coordination.jobs import Report
+from primacy.errors import Conflict
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import NODE_NAMES
 from primacy.model import NodeId
@@ -27,13 +28,18 @@ async def resize(processes: LocalCluster, count: int, *, report: Report, timeout
             # A single node has no replica that could acknowledge.
             acks=0 if count == 1 and config.durability.acks == 1 else None,
         )
-        await change_nodes(
-            processes.config_path,
-            change,
-            prepare=lambda _: None,
-            report=report,
-            timeout_s=timeout_s,
-        )
+        try:
+            await change_nodes(
+                processes.config_path,
+                change,
+                prepare=lambda _: None,
+                report=report,
+                timeout_s=timeout_s,
+            )
+        except Conflict as error:  # `primacy up` has no --force.
+            way = f"run `primacy node remove {' '.join(names)} --force`"
+            error.hint = error.hint.replace("add --force", way)
+            raise
         await processes.shut_down(names)
         processes.reload()
         for name in names:

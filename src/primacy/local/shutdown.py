@@ -8,6 +8,7 @@ from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.control.switchover_check import WouldLeaveBehind, check_switchover
 from primacy.config import Config
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.local.processes import node_parts, stop_node
@@ -17,6 +18,8 @@ from primacy.node.store.access import roster, singles_of, store_of
 from primacy.runtime.tasks import watched
 
 SYSTEMD_WITHIN_S = 90.0
+PRIMARY_WITHIN_S = 5.0
+"""A store that takes longer to name the primary has no majority."""
 POLL_S = 0.25
 MISSES_MAX = 2
 """One late answer of a busy node does not end a switchover."""
@@ -43,6 +46,20 @@ async def hand_over(
     if not await watched(switch_over(), _until_no_successor(config, node)):
         note("too few other nodes are running for a switchover")
     return successor
+
+
+async def leave_local_cluster(
+    config: Config, node: str, *, force: bool, note: Callable[[str], None]
+) -> None:
+    """Hand over if possible. Without `force`, raise if that would leave something behind."""
+    if not force:
+        with suppress(Rejected, Unavailable, OutcomeUnknown, TimeoutError):
+            async with asyncio.timeout(PRIMARY_WITHIN_S) as limit, store_of(config) as store:
+                primary = (await read_view(store, SystemClock())).primary
+                limit.reschedule(None)
+                if primary is not None and primary.node == node:
+                    await check_switchover(store, roster(config), SystemClock())
+    await hand_over(config, node, timeout_s=requests.SWITCHOVER_WITHIN_S, force=True, note=note)
 
 
 async def _until_no_successor(config: Config, node: str) -> None:
@@ -88,6 +105,8 @@ async def _switch_over(
             note(outcome.detail)
             primary = (await read_view(store, clock)).primary
         except PrimacyError as error:
+            if isinstance(error, WouldLeaveBehind):
+                raise
             if not force:
                 raise Conflict(
                     f"{node} was not stopped because the switchover failed: {error.what}",

@@ -22,6 +22,7 @@ from primacy.clock import Clock, SystemClock
 from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
+from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.diagnostics import LEASE_RAISED_KEY
 from primacy.cluster.features import cluster_level, require_level
 from primacy.config import Config, ConfigRejected, Problem
@@ -134,26 +135,27 @@ def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
     return Plan(before, after, ConfigChange(text, digest(read_config_text(path)), path), source)
 
 
-async def apply_plan(
+async def apply_plan(  # noqa: PLR0913 - all but two are options.
     plan: Plan,
     progress: Progress,
     *,
     report: Report,
     warn: Report,
     may_restart: bool = True,
+    force: bool = False,
     timeout_s: float = tasks.RESTART_WITHIN_S,
 ) -> Outcome:
     """Distribute the file and restart what it affects, unless a node cannot be reached.
 
     `progress` records the restarted nodes, even after an error. `timeout_s` limits each step of
-    each node's restart.
+    each node's restart, and `force` is that of its switchover.
 
     The outcome is "in force", "nothing is different", or "written" if the file has been distributed
     but some node does not run with it yet.
     """
     for line in plan.differences:
         report(line)
-    parts, absent = await _publish(plan, report, warn)
+    parts, absent = await _publish(plan, report, warn, is_checked=may_restart and not force)
     warnings = [
         f"{node} cannot be reached; it checks and takes the file when it returns" for node in absent
     ]
@@ -167,7 +169,7 @@ async def apply_plan(
     if late or (parts and not is_restarting):
         return Outcome("written", warnings)
     if parts:
-        await _restart(plan, parts, progress, timeout_s, report)
+        await _restart(plan, parts, progress, timeout_s, report, force=force)
     if not (parts or plan.differences):
         return Outcome("nothing is different", warnings)
     if pending := await _nodes_with_pending_router(plan, absent, report):
@@ -220,9 +222,12 @@ async def _nodes_with_old_delay(plan: Plan, absent: Sequence[NodeId]) -> list[No
 # ---- Distribution
 
 
-async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, list[NodeId]]:
+async def _publish(
+    plan: Plan, report: Report, warn: Report, *, is_checked: bool
+) -> tuple[Parts, list[NodeId]]:
     """Have the nodes check the file, and distribute it if it differs.
 
+    With `is_checked`, that is refused if the switchover of the ensuing restart would be.
     Returns the processes that have yet to be restarted, and the nodes that cannot be reached.
     """
     before, change = plan.before, plan.change
@@ -236,6 +241,8 @@ async def _publish(plan: Plan, report: Report, warn: Report) -> tuple[Parts, lis
         # A cluster that is linked with other sites has further requirements.
         if await is_site(store, before):
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
+        if is_checked and not (absent or needs_no_restart(changed) or _is_in_place(plan)):
+            await check_switchover(store, roster(before), SystemClock())
         await distribute(store, present, change, SystemClock(), report=report, warn=warn)
         if plan.after.lease_ttl_s > before.lease_ttl_s:
             # The doctor does not count the failovers that happened under the shorter lease.
@@ -460,13 +467,19 @@ def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
     return needs_server_restart(changes(before, config))
 
 
+def _is_in_place(plan: Plan) -> bool:
+    """Whether the primary keeps its role while its agent restarts.
+
+    A lease shorter than the default would expire meanwhile.
+    """
+    is_long_enough = plan.after.lease_ttl_s >= PROFILES["default"]
+    return is_long_enough and is_reload(changes(plan.before, plan.after))
+
+
 async def _restart(
-    plan: Plan, parts: Parts, progress: Progress, timeout_s: float, report: Report
+    plan: Plan, parts: Parts, progress: Progress, timeout_s: float, report: Report, *, force: bool
 ) -> None:
     config = plan.after
-    # With `in_place`, the primary keeps its role while its agent restarts. A lease shorter than the
-    # default would expire meanwhile.
-    in_place = is_reload(changes(plan.before, config)) and config.lease_ttl_s >= PROFILES["default"]
     async with store_of(config) as store, singles_of(config) as singles:
         await rolling_restart.restart(
             ControlContext(store, roster(config), SystemClock(), singles),
@@ -474,6 +487,7 @@ async def _restart(
             progress=progress,
             timeout_s=timeout_s,
             report=report,
-            in_place=in_place,
+            in_place=_is_in_place(plan),
+            force=force,
             may_cure=True,  # An unhealthy replica is no obstacle, since the new file may cure it.
         )

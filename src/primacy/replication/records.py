@@ -19,6 +19,7 @@
     sessions/NODE          SessionCounts      that node's router, by epoch
     switchover             SwitchoverRequest  an operator
     failover               FailoverRequest    an operator who accepts a loss
+    survey                 NodeId, then list  an operator, then that node (`cluster.surveyor`)
     tasks/NODE             NodeTask           an operator
     app-routers/NAME       AppRouterRecord    an operator
     pause                  Pause              an operator
@@ -55,6 +56,7 @@ FAILOVER_KEY = "cluster/failover"
 OUTCOMES_PREFIX = "cluster/outcomes/"
 PAUSE_KEY = "cluster/pause"
 STOPPED_KEY = "cluster/stopped"
+SURVEY_KEY = "cluster/survey"
 TASKS_PREFIX = "cluster/tasks/"
 CONFIG_KEY = "cluster/config"
 CONFIG_SEEN_PREFIX = "cluster/configs/"
@@ -147,6 +149,9 @@ OPEN_TRANSACTION = Finding(
 
 FAILOVER_SLOT, LOGICAL_SLOT, PHYSICAL_SLOT = "failover slot", "logical slot", "physical slot"
 UNLOGGED_CONTENTS = "the contents of unlogged"
+ARCHIVE_QUEUE = "the WAL that waits for"
+UNARCHIVED_WAL = "the unarchived WAL in"
+"""These files lie outside the data, so only the removal of their node loses them."""
 EXTENSION, SERVER_OBJECT = "plugin or component", "the definition of"
 GLOBAL_VARIABLE, SYSTEM_SETTING = "the effect of SET GLOBAL", "the effect of ALTER SYSTEM SET"
 DISPOSABLE = "primacy:disposable"

@@ -135,7 +135,7 @@ def test_tablespace_and_unlogged_table():
             "SET allow_in_place_tablespaces = on",
             "CREATE TABLESPACE extra LOCATION ''",
             "CREATE TABLE placed () TABLESPACE extra",
-            "CREATE UNLOGGED TABLE extra ()",
+            "CREATE UNLOGGED TABLE extra AS SELECT 1 AS n",
         )
         assert "SET LOGGED" in remedy_for(admin.cluster, "app.public.extra")
         assert "to pg_default and drop" in remedy_for(admin.cluster, "tablespaces are not")

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import asyncpg
 import psycopg
 import pytest
+import tomlkit
 from tests.integration.postgresql.conftest import (
     WITHIN_S,
     admin,
@@ -119,6 +120,36 @@ def test_a_cancelled_commit_is_not_reported_as_successful(cluster):
             assert not retry.done()
         assert isinstance(commit.exception(WITHIN_S), psycopg.OperationalError)
         assert retry.exception(WITHIN_S) is None
+
+
+def test_planned_work_is_refused_before_it_would_empty_an_unlogged_table(cluster, tmp_path):
+    def state():
+        pids = [cluster.processes.pids(node) for node in cluster.nodes]
+        return cluster.primary, pids, cluster.config_path.read_text()
+
+    primary = cluster.wait_until_ready()
+    changed = tomlkit.parse(cluster.config_path.read_text())
+    changed.setdefault("postgresql", {}).setdefault("settings", {})["max_connections"] = 140
+    (tmp_path / "new.toml").write_text(tomlkit.dumps(changed))
+    before = state()
+    query(cluster.url, "CREATE UNLOGGED TABLE staged AS SELECT generate_series(1, 1000) AS id")
+    for words in (
+        ["restart", "--rolling", "--databases"],
+        ["switchover"],
+        ["config", "apply", tmp_path / "new.toml"],
+        ["stop", "--node", primary],
+        ["node", "remove", primary],
+        ["drill", "--yes"],
+    ):
+        done = command(cluster, *words)
+        assert done.returncode == 1, words
+        for phrase in ("app.public.staged", "primacy:disposable", "--force"):
+            assert phrase in done.stderr, words
+    assert state() == before
+    assert query(cluster.url, "SELECT count(*) FROM staged") == 1000
+    query(cluster.url, "COMMENT ON TABLE staged IS 'primacy:disposable'")
+    assert cluster.switchover() != primary
+    query(cluster.url, "DROP TABLE staged")
 
 
 def test_failover_kills_busy_backends_and_keeps_commits_and_prepared_transactions(cluster):

@@ -41,11 +41,13 @@ def compare(cluster, seed, *, session_count, length):
             for number in range(point):
                 check(seed, program, number, run(routed, program.steps[number]), answers[number])
             sessions.append((routed, point))
-        cluster.switchover()
+        cluster.switchover(force=True)  # The unlogged table has rows.
         outcomes = [
             finish(seed, program, answers, *session)
             for program, answers, session in zip(programs, expected, sessions, strict=True)
         ]
+    with connect(own_url) as owner:
+        owner.execute("TRUNCATE staging")  # Or later switchovers would be refused.
     return outcomes.count(True), outcomes.count(False)
 
 

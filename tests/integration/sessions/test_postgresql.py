@@ -255,7 +255,7 @@ def test_habits_survive_a_switchover_or_end_with_their_reason(cluster, connect):
             except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001 - raised below.
                 failures.append(error)
         if is_first:
-            cluster.switchover()
+            cluster.switchover(force=True)  # Some habits leave rows in unlogged tables.
     if failures:
         raise BaseExceptionGroup("some habits have failed", failures)
 

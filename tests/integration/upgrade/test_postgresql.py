@@ -85,7 +85,7 @@ def test_upgrade_keeps_writes_sessions_and_backups(tmp_path):
             assert set(majors(cluster).values()) == {"18"}
             assert {node: inode(cluster, node, path) for node in cluster.nodes} == inodes
             assert upgrade(cluster, "--yes")["method"] == "none"
-            cluster.switchover(held)
+            cluster.switchover(held, force=True)  # The unlogged table has a row.
             assert sql(cluster, "SELECT count(*) FROM big WHERE md5 > ''") == [20000]
             assert sql(cluster, "SELECT convert_from(lo_get(4242), 'UTF8')") == ["large"]
             cluster.kill()

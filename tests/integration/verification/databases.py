@@ -68,6 +68,7 @@ _OWN = {
         "INSERT INTO \"odd \"\"%s{} name\" SELECT now(), 1.1, '[1]', '(1,2)',"
         " convert_to(string_agg(md5(i::text), ''), 'UTF8') FROM generate_series(1, 3000) i",
         "CREATE UNLOGGED TABLE scratch AS SELECT 1 AS one",
+        "COMMENT ON TABLE scratch IS 'primacy:disposable'",
         "CREATE TABLE parted (i int) PARTITION BY HASH (i)",
         "CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
         "CREATE MATERIALIZED VIEW empty AS SELECT 1 WITH NO DATA",

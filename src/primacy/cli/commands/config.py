@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from primacy.cli.deploy_options import SshUserOption
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.options import (
     ConfigOption,
@@ -56,6 +57,7 @@ def apply(
     no_restart: Annotated[
         bool, typer.Option("--no-restart", help="Distribute the file without restarting nodes.")
     ] = False,
+    force: ForceOption = False,
     timeout_s: StepTimeoutOption = tasks.RESTART_WITHIN_S,
     config: ConfigOption = None,
     is_json: JsonOption = False,
@@ -78,6 +80,7 @@ def apply(
         report=step_printer(is_json=is_json),
         warn=complain,
         may_restart=not no_restart,
+        force=force,
         timeout_s=timeout_s,
     )
     try:

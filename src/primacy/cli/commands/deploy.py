@@ -21,6 +21,7 @@ from primacy.cli.deploy_options import (
     WheelhouseOption,
     destinations_of,
 )
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import Json, complain, echo, echo_json, printable
 from primacy.cli.next_steps import api_url
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
@@ -73,6 +74,7 @@ def deploy(  # noqa: PLR0913 - one parameter per option.
         bool, typer.Option("--uninstall", help="Remove the program and units, and keep the data.")
     ] = False,
     reset_password: ResetPasswordOption = False,
+    force: ForceOption = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask before uninstalling.")] = False,
     timeout_s: Annotated[
         float,
@@ -98,6 +100,7 @@ def deploy(  # noqa: PLR0913 - one parameter per option.
         timeout_s=timeout_s,
         mode=mode,
         resets_password=reset_password,
+        force=force,
         file_name=path_of(config).name,
     )
     cluster, text = loaded(config), read_text(path_of(config))

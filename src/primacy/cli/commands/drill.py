@@ -7,6 +7,7 @@ import msgspec
 import typer
 
 from primacy.cli.current_nodes import current_config
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
@@ -36,6 +37,7 @@ def drill(  # noqa: PLR0913 - one parameter per option.
         typer.Option(help="Simulate a dead host, crash the database, or only switch over."),
     ] = "host",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    force: ForceOption = False,
     url: Annotated[
         str,
         typer.Option(
@@ -66,7 +68,7 @@ def drill(  # noqa: PLR0913 - one parameter per option.
         effect += " and, if replication is asynchronous, can lose their latest writes"
     if not yes and not (sys.stdin.isatty() and typer.confirm(f"{effect}. Continue?", err=True)):
         raise Rejected("the drill was not confirmed", hint=f"{effect}. Confirm with --yes.")
-    result = run_to_end(_run(cluster, fault, None if no_writes else url, timeout_s))
+    result = run_to_end(_run(cluster, fault, None if no_writes else url, timeout_s, force=force))
     if is_json:
         echo_json({"ok": not result.problems, **msgspec.to_builtins(result)})
     else:
@@ -76,14 +78,16 @@ def drill(  # noqa: PLR0913 - one parameter per option.
     raise typer.Exit(1 if result.problems else 0)
 
 
-async def _run(config: Config, fault: DrillFault, url: str | None, timeout_s: float) -> Drill:
+async def _run(
+    config: Config, fault: DrillFault, url: str | None, timeout_s: float, *, force: bool
+) -> Drill:
     """Run the drill. An empty `url` stands for the default, and None for no test writes."""
     async with store_of(config) as store, singles_of(config) as singles:
         context = ControlContext(store, roster(config), SystemClock(), singles)
-        primary = await check_ready(config, context, fault)
+        primary = await check_ready(config, context, fault, force=force)
         url = _default_url(config) if url == "" else url
         probe = Probe(url) if url else None
-        return await DrillRun(context, primary, fault, probe, complain).run(timeout_s)
+        return await DrillRun(context, primary, fault, probe, complain, force=force).run(timeout_s)
 
 
 def _default_url(config: Config) -> str | None:

@@ -16,6 +16,7 @@ import typer
 
 from primacy.cli.commands.local_backup import use_archive, warn_unless_archived
 from primacy.cli.commands.local_group import ARCHIVE_WITHIN_S, down_group, member_and_node, up_group
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.isolation import IsolateOption, isolation
 from primacy.cli.options import (
@@ -29,18 +30,16 @@ from primacy.cli.options import (
 )
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
-from primacy.local.engines import local_engine
 from primacy.local.external_store import check_store
 from primacy.local.group import group_record, read_group
 from primacy.local.options import ClusterOptions, merged, nested
 from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
-from primacy.local.shutdown import hand_over
+from primacy.local.shutdown import leave_local_cluster
 from primacy.local.stop_record import record_stop
 from primacy.multiprimary.records import Topology
 from primacy.operations.links.engines import check_engine
@@ -197,22 +196,25 @@ def down(
     kill: Annotated[
         bool, typer.Option("--kill", help="Crash instead of shutting down, to try a failover.")
     ] = False,
+    force: ForceOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Stop the cluster that `primacy up` started, or one of its nodes. Data is kept."""
     root = _directory(directory)
     record = read_group(root)
     if record is None:
-        _down_cluster(root, node, kill=kill, as_json=as_json)
+        _down_cluster(root, node, kill=kill, force=force, as_json=as_json)
     elif node is None:
         down_group(root, record, kill=kill, as_json=as_json)
     else:
         member, node = member_and_node(root, record, node)
-        _down_cluster(member, node, kill=kill, as_json=as_json, prefix=f"{member.name}/")
+        _down_cluster(
+            member, node, kill=kill, force=force, as_json=as_json, prefix=f"{member.name}/"
+        )
 
 
 def _down_cluster(
-    root: Path, node: str | None, *, kill: bool, as_json: bool, prefix: str = ""
+    root: Path, node: str | None, *, kill: bool, force: bool, as_json: bool, prefix: str = ""
 ) -> None:
     """Stop `node`, or else the whole cluster.
 
@@ -238,11 +240,7 @@ def _down_cluster(
     ]
     if node is not None:
         if running_nodes and not kill:
-            run_to_end(
-                hand_over(
-                    cluster.config, node, timeout_s=SWITCHOVER_WITHIN_S, force=True, note=complain
-                )
-            )
+            run_to_end(leave_local_cluster(cluster.config, node, force=force, note=complain))
         (cluster.kill if kill else cluster.stop)(node)
     elif running_nodes and not kill:
         warn_unless_archived(cluster, cluster.config.backup.log_every_s + ARCHIVE_WITHIN_S)
@@ -297,7 +295,7 @@ def _print_introduction(cluster: Cluster, facts: dict[str, Any]) -> None:
         echo("  primacy lock nightly -- date\n  primacy kv put greeting hello\n  primacy down")
         return
     steps = {
-        local_engine(facts["engine"]).shell(cluster.config): "open a SQL shell",
+        "primacy sql": "open a SQL shell",
         "primacy status": "show roles and replication lag",
     }
     if len(cluster.nodes) >= 3:

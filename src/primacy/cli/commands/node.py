@@ -27,6 +27,7 @@ from primacy.cli.deploy_options import (
     WheelhouseOption,
     destinations_of,
 )
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.next_steps import copy_step, start_step
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
@@ -145,10 +146,11 @@ def add(  # noqa: PLR0913 - one parameter per option.
 
 
 @app.command()
-def remove(
+def remove(  # noqa: PLR0913 - one parameter per option.
     nodes: Annotated[list[str], typer.Argument(metavar="NAME...", help="The nodes to remove.")],
     *,
     acks: AcksOption = None,
+    force: ForceOption = False,
     no_wait: NoWaitOption = False,
     timeout_s: TimeoutOption = TIMEOUT_S,
     config: ConfigOption = None,
@@ -156,13 +158,14 @@ def remove(
 ) -> None:
     """Remove nodes, running or not. A primary is switched over first. Their data is kept."""
     change = NodeChange(action="remove", nodes={name: {} for name in nodes}, acks=_acks(acks))
-    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json, force=force)
 
 
 @app.command()
 def replace(  # noqa: PLR0913 - one parameter per option.
     node: Annotated[str, typer.Argument(metavar="NAME[=HOST]", help="The node, and a new host.")],
     *,
+    force: ForceOption = False,
     deploy: DeployOption = False,
     install_packages: InstallPackagesOption = False,
     ssh_user: SshUserOption = "",
@@ -181,15 +184,23 @@ def replace(  # noqa: PLR0913 - one parameter per option.
         wheelhouse=wheelhouse,
         install_packages=install_packages,
     )
-    _deploy(config, change, deploy_options, is_wanted=deploy, is_json=is_json)
-    _run(config, change, None if no_wait else timeout_s, is_json=is_json, is_deployed=deploy)
+    _deploy(config, change, deploy_options, is_wanted=deploy, is_json=is_json, force=force)
+    _run(
+        config,
+        change,
+        None if no_wait else timeout_s,
+        is_json=is_json,
+        is_deployed=deploy,
+        force=force,
+    )
 
 
 @app.command()
-def address(
+def address(  # noqa: PLR0913 - one parameter per option.
     node: Annotated[str, typer.Argument(metavar="NAME=HOST", help="The node and its new host.")],
     *,
     base_port: BasePortOption = None,
+    force: ForceOption = False,
     no_wait: NoWaitOption = False,
     timeout_s: TimeoutOption = TIMEOUT_S,
     config: ConfigOption = None,
@@ -200,7 +211,7 @@ def address(
     ports = {} if base_port is None else dict.fromkeys(PORT_OFFSETS) | {"base_port": base_port}
     tables = {name: own_keys | ports for name, own_keys in _tables([node], needs_host=True).items()}
     change = NodeChange(action="address", nodes=tables)
-    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json, force=force)
 
 
 def _load_with_tunnels(config_path: Path | None) -> Config:
@@ -236,6 +247,7 @@ def _deploy(
     *,
     is_wanted: bool,
     is_json: bool,
+    force: bool = False,
 ) -> None:
     """If `is_wanted`, install and start the new nodes over SSH.
 
@@ -247,7 +259,7 @@ def _deploy(
         return
     path = path_of(config_path)
     _load_with_tunnels(config_path)
-    text = run_to_end(text_during(path, change))
+    text = run_to_end(text_during(path, change, force=force))
     _refuse_secrets(path, text)
     version = run_to_end(running_version(loaded(config_path)))
     options = dataclasses.replace(options, only=frozenset(change.nodes), version=version)
@@ -270,6 +282,7 @@ def _run(
     *,
     is_json: bool,
     is_deployed: bool = False,
+    force: bool = False,
 ) -> None:
     """Run the job, or only create it if `timeout_s` is None.
 
@@ -298,7 +311,7 @@ def _run(
             unstarted.clear()
 
     job = run_to_end(
-        change_nodes(path, change, prepare=prepare, report=report, timeout_s=timeout_s)
+        change_nodes(path, change, prepare=prepare, report=report, timeout_s=timeout_s, force=force)
     )
     print_result(job, is_json=is_json)
     if job.is_finished:

@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, echo, echo_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.config import path_of
@@ -31,6 +32,7 @@ def promote(  # noqa: PLR0913 - one parameter per option.
             "--accept-loss", help="Confirm the loss, and that the other location is down."
         ),
     ] = False,
+    force: ForceOption = False,
     timeout_s: Annotated[
         float, typer.Option("--timeout", min=1, max=86_400, help="Seconds to wait for the primary.")
     ] = 120,
@@ -46,7 +48,7 @@ def promote(  # noqa: PLR0913 - one parameter per option.
             f" cluster.dr_site is {cluster.cluster.dr_site or 'not set'}",
             hint="Move the primary between other sites with `primacy switchover --to NODE`.",
         )
-    plan = run_to_end(read_plan(cluster, path))
+    plan = run_to_end(read_plan(cluster, path, force=force))
     lines = [f"Node {plan.node} in {site} becomes primary (method: {plan.method})."]
     lines += ["What is lost:", *(f"  {each}" for each in plan.loss)]
     lines += ["What changes:", *(f"  {each}" for each in plan.changes)]
@@ -54,10 +56,10 @@ def promote(  # noqa: PLR0913 - one parameter per option.
     if not dry_run:
         if not (accept_loss or (yes and plan.method == "switchover")):
             _confirm(plan)
-            current_plan = run_to_end(read_plan(cluster, path))
+            current_plan = run_to_end(read_plan(cluster, path, force=force))
             if (current_plan.method, current_plan.lost_nodes) != (plan.method, plan.lost_nodes):
                 raise Conflict("the cluster has changed meanwhile", hint="Run the command again.")
-        plan = run_to_end(carry_out(cluster, path, plan, timeout_s, complain))
+        plan = run_to_end(carry_out(cluster, path, plan, timeout_s, complain, force=force))
     if is_json:
         echo_json(msgspec.to_builtins(plan))
     elif plan.is_done and plan.method == "recover":

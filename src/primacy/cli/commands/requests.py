@@ -6,6 +6,7 @@ import typer
 
 from primacy.cli.access import AccessOptions
 from primacy.cli.commands.sessions import check_switchover
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import echo, echo_json
 from primacy.cli.options import (
     ApiOption,
@@ -35,9 +36,7 @@ def switchover(  # noqa: PLR0913 - one parameter per option.
         bool,
         typer.Option("--check", help="Change nothing; show what would end or be left behind."),
     ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Go ahead even if slots or data would be left behind.")
-    ] = False,
+    force: ForceOption = False,
     timeout_s: TimeoutOption = SWITCHOVER_WITHIN_S,
     config: ConfigOption = None,
     api: ApiOption = None,

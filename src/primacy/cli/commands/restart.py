@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from primacy.cli.access import AccessOptions
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import echo, echo_json
 from primacy.cli.options import (
     ApiOption,
@@ -36,6 +37,7 @@ def restart(  # noqa: PLR0913 - one parameter per option.
     agents: Annotated[
         bool, typer.Option("--agents", help="Restart agents, using the installed version.")
     ] = False,
+    force: ForceOption = False,
     timeout_s: StepTimeoutOption = tasks.RESTART_WITHIN_S,
     config: ConfigOption = None,
     api: ApiOption = None,
@@ -53,7 +55,9 @@ def restart(  # noqa: PLR0913 - one parameter per option.
             "exactly one of --rolling and --node is required",
             hint="Use --rolling for all nodes, or --node for one.",
         )
-    body = bodies.RestartBody(node=node, databases=databases, agents=agents, timeout_s=timeout_s)
+    body = bodies.RestartBody(
+        node=node, databases=databases, agents=agents, timeout_s=timeout_s, force=force
+    )
     access = AccessOptions(config, api, token_file)
     progress = Progress()
     try:

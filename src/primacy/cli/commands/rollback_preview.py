@@ -6,16 +6,14 @@ from primacy.cli.commands.restore_in_place import discard_lines, discards
 from primacy.cli.format import printable
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
-from primacy.cluster.fault_findings import finding_of
 from primacy.cluster.restore import read_view
-from primacy.codes import FindingCode
 from primacy.config import Config
 from primacy.coordination.jobs import Jobs, Report
 from primacy.coordination.records import read
 from primacy.errors import PrimacyError
 from primacy.node.store.access import store_of
 from primacy.operations.restore.request import preview_rollback
-from primacy.replication.records import NODES_PREFIX, NodeStatus
+from primacy.replication.records import NODES_PREFIX, UNLOGGED_CONTENTS, NodeStatus
 
 
 async def show_discards(config: Config, show: Report) -> dict[str, Any] | None:
@@ -42,6 +40,7 @@ async def show_discards(config: Config, show: Report) -> dict[str, Any] | None:
         show("It also empties all unlogged tables.")
         if view.primary is not None:
             status, _ = await read(store, NODES_PREFIX + view.primary.node, NodeStatus)
-            if finding := finding_of(status, FindingCode.UNLOGGED_TABLES):
-                show(printable(f"  {finding.message.partition(': ')[2]}"))
+            for each in status.local_objects if status else ():
+                if each.kind == UNLOGGED_CONTENTS:
+                    show(printable(f"  {each.name}"))
     return None

@@ -19,7 +19,6 @@ from primacy.cli.options import ApiOption, ConfigOption, JsonOption, TokenFileOp
 from primacy.cluster.control import operations
 from primacy.cluster.control.answers import Answer, ClusterAnswer, LeftBehindAnswer, as_json
 from primacy.cluster.control.bodies import EmptyQuery
-from primacy.codes import FindingCode
 from primacy.errors import Rejected
 from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, SessionsAnswer
 
@@ -28,7 +27,7 @@ CAUSES_SHOWN = TABLES_SHOWN = 20
 
 # By the harm to an object that only the primary has: its last copy is dropped, or it stays behind.
 _OUTCOMES = {
-    "destroyed": "A switchover waits for a failover slot's copy, and is refused without it.",
+    "destroyed": "A switchover without --force is refused. It first waits for a slot's copy.",
     "stranded": 'A switchover is refused while cluster.on_left_behind is "refuse".',
 }
 
@@ -116,10 +115,6 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
     causes = Counter(
         (s.user, s.database, s.reason, s.detail) for s in affected_sessions if s.would_move is False
     )
-    # The primary's router has listed the unlogged tables, so the warning would only repeat that.
-    lists_tables = any(
-        r.router == answer.primary and r.mode == "session" and not r.problem for r in answer.routers
-    )
     return SwitchoverCheck(
         primary=answer.primary,
         would_move=verdicts[True],
@@ -135,12 +130,7 @@ def summarise(answer: SessionsAnswer, status: ClusterAnswer, to: str | None) -> 
         ],
         emptied_tables=answer.emptied_tables,
         left_behind=[each for each in status.left_behind if to is None or to in each.missing_on],
-        warnings=[
-            each.message
-            for each in status.findings
-            if each.name == "sessions"
-            or (each.code == FindingCode.UNLOGGED_TABLES and not lists_tables)
-        ],
+        warnings=[each.message for each in status.findings if each.name == "sessions"],
         routers=answer.routers,
     )
 

@@ -20,7 +20,10 @@ def stop(
         typer.Option("--node", "-n", help="Node to stop. Needed only if several run on this host."),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Stop the primary even if the switchover fails.")
+        bool,
+        typer.Option(
+            "--force", help="Stop the primary even if the switchover loses data or fails."
+        ),
     ] = False,
     timeout_s: Annotated[
         float, typer.Option("--timeout", min=1, max=3600, help="Seconds to wait for a switchover.")

@@ -20,6 +20,7 @@ import msgspec
 import typer
 
 from primacy.cli.commands.rollback_preview import show_discards
+from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.progress import progress_printer
@@ -53,6 +54,7 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
         bool, typer.Option("--accept-loss", help="With --rollback: discard the writes since then.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    force: ForceOption = False,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,7 +86,7 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
         bin_dir = bin_dir.rstrip("/") or bin_dir
         # In a context of its own, so that the audit trail records only a confirmed upgrade.
         proposal = Context().run(
-            run_to_end, _propose(cluster, path_of(config), bin_dir, is_check=check)
+            run_to_end, _propose(cluster, path_of(config), bin_dir, is_check=check, force=force)
         )
         if proposal is not None:
             facts |= msgspec.to_builtins(proposal)
@@ -93,21 +95,25 @@ def upgrade(  # noqa: PLR0913 - one parameter per option.
             if proposal is not None and not yes:
                 _confirm(cluster)
             result = run_to_end(
-                _run(cluster, path_of(config), show, bin_dir=bin_dir, proposal=proposal)
+                _run(
+                    cluster, path_of(config), show, bin_dir=bin_dir, proposal=proposal, force=force
+                )
             )
             facts |= result | {"warnings": [*facts.get("warnings", []), *result["warnings"]]}
     if as_json:
         echo_json(facts)
 
 
-async def _propose(config: Config, path: Path, bin_dir: str, *, is_check: bool) -> Proposal | None:
+async def _propose(
+    config: Config, path: Path, bin_dir: str, *, is_check: bool, force: bool
+) -> Proposal | None:
     """Return None for an upgrade that was confirmed before, and only has to be continued."""
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await refresh_file(store, config, path)
         await request.check_supported(config, jobs)
         if (job := await request.unfinished_job(jobs, "upgrade", bin_dir)) is None:
-            return await request.propose(config, jobs, bin_dir, progress_printer())
+            return await request.propose(config, jobs, bin_dir, progress_printer(), force=force)
         if is_check:
             what = f"job {job.id} has already begun this upgrade"
             raise Conflict(what, hint=f"See `primacy jobs show {job.id}`.")
@@ -153,7 +159,7 @@ def _confirm(config: Config) -> None:
         raise Rejected("nothing was changed", hint="To upgrade without being asked, pass --yes.")
 
 
-async def _run(
+async def _run(  # noqa: PLR0913 - the last four are options.
     config: Config,
     path: Path,
     show: Report,
@@ -161,6 +167,7 @@ async def _run(
     action: str = "upgrade",
     bin_dir: str = "",
     proposal: Proposal | None = None,
+    force: bool = False,
 ) -> dict[str, Any]:
     """Continue the unfinished job for `action`, or create it. Return the fields for `--json`."""
     async with store_of(config) as store:
@@ -169,7 +176,7 @@ async def _run(
         await request.check_supported(config, jobs)
         job = await request.unfinished_job(jobs, action, bin_dir)
         if job is None and proposal is not None:
-            job = await request.create_upgrade(jobs, proposal)
+            job = await request.create_upgrade(jobs, proposal, force=force)
         elif job is None and action != "upgrade":
             job = await request.create_ending(jobs, await request.held_upgrade(jobs), action)
         elif job is None:

@@ -119,7 +119,9 @@ class ReinitBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = tasks.REINIT_WITHIN_S
 
 
-class RestartBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RestartBody(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
     """Restart one node, or all of them one at a time."""
 
     node: Annotated[
@@ -139,6 +141,9 @@ class RestartBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             description="Seconds for each step of each node.",
         ),
     ] = tasks.RESTART_WITHIN_S
+    force: Annotated[
+        bool, msgspec.Meta(description="Go ahead even if slots or data would be left behind.")
+    ] = False
 
 
 # ---- Queries

@@ -323,6 +323,7 @@ async def _restart(call: Call, body: bodies.RestartBody) -> answers.RestartAnswe
             parts=rolling_restart.parts_of(databases=body.databases, agents=body.agents),
             only=only,
             progress=call.progress,
+            force=body.force,
             timeout_s=body.timeout_s,
             report=call.report,
         )

@@ -23,6 +23,8 @@ from msgspec.structs import replace
 from primacy.clock import Clock
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.control.switchover_check import check_switchover
+from primacy.cluster.left_behind import has_unlogged_data
 from primacy.coordination.api import (
     LEASE_TTL_MAX_S,
     Change,
@@ -127,6 +129,10 @@ async def switchover(
     objects that it would otherwise leave behind.
     """
     target = None if to is None else context.roster.candidate(to)
+    # The primary may have found these rows before a remedy, or run a release that ignores them.
+    if not force and await _reports_unlogged_data(context.store):
+        targets = () if target is None else (target,)
+        await check_switchover(context.store, context.roster, context.clock, targets)
     note = ""
     if context.roster.compares_migrations:
         began_s = context.clock.now_s()
@@ -143,6 +149,14 @@ async def switchover(
     )
     outcome = await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
     return replace(outcome, detail=f"{outcome.detail}; {note}") if note else outcome
+
+
+async def _reports_unlogged_data(store: Store) -> bool:
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if primary is None:
+        return False
+    status, _ = await read(store, NODES_PREFIX + primary.node, NodeStatus)
+    return status is not None and has_unlogged_data(status.local_objects)
 
 
 async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:

@@ -2,7 +2,8 @@
 
 Each node must be healthy and back in the sync set before the next is restarted, and the first
 failure stops the procedure. A restart that would block writes is refused, unless the policy is to
-degrade. An unhealthy replica that the restart may cure, as after a bad setting, goes first.
+degrade. So is one whose switchover would be refused, unless it is forced. An unhealthy replica that
+the restart may cure, as after a bad setting, goes first.
 
 A node's *parts* are its agent and its database, each restarted by a task of its own. A *witness*
 has only an agent. The `roster` lists the configured nodes by kind. The *held* replica is the one
@@ -13,6 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from primacy.cluster.control import requests, tasks
 from primacy.cluster.control.answers import RestartAnswer, RestartedAnswer
@@ -25,6 +27,7 @@ from primacy.cluster.control.health import (
 )
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
@@ -88,13 +91,14 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     report: Report = ignore_progress,
     in_place: bool = False,
     may_cure: bool = False,
+    force: bool = False,
 ) -> None:
     """Restart the replicas and then, after a switchover, the primary; or `only` one node.
 
     `progress` records the completed nodes, even after an error. `in_place` restarts the primary's
     agent without a switchover. With `may_cure`, unhealthy replicas whose agents report do not
-    prevent the restart. Raises `Conflict` if the restart may not begin, and otherwise the error of
-    the failed step.
+    prevent the restart. `force` is that of the switchover. Raises `Conflict` if the restart may not
+    begin, and otherwise the error of the failed step.
     """
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
@@ -109,7 +113,7 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         async with watch_records(context) as watch:
             expected = expected_members(watch.view()) - context.roster.cascaded
             procedure = _RollingRestart(
-                context, watch, wanted, expected, progress, timeout_s, report
+                context, watch, wanted, expected, progress, timeout_s, report, force
             )
             procedure.excuse(context.roster.data_nodes if may_cure else [only] if only else ())
             if only is None:
@@ -122,7 +126,7 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         raise failure
 
 
-async def restart_with(
+async def restart_with(  # noqa: PLR0913 - the last four are options.
     context: ControlContext,
     node: NodeId,
     perform: Callable[[], Awaitable[None]],
@@ -130,6 +134,7 @@ async def restart_with(
     timeout_s: float,
     report: Report,
     before_switchover: Callable[[], Awaitable[None]],
+    force: bool = False,
 ) -> None:
     """Take one step of a rolling restart, in which `perform` restarts all processes of `node`.
 
@@ -141,7 +146,7 @@ async def restart_with(
         async with watch_records(context) as watch:
             expected = expected_members(watch.view()) - context.roster.cascaded
             procedure = _RollingRestart(
-                context, watch, PARTS, expected, Progress(), timeout_s, report, {node}
+                context, watch, PARTS, expected, Progress(), timeout_s, report, force, {node}
             )
             await procedure.make_way(node, before_switchover)
             await perform()
@@ -163,6 +168,7 @@ class _RollingRestart:
     progress: Progress
     timeout_s: float
     report: Report
+    force: bool
     excused: set[NodeId] = field(default_factory=set)
     """The replicas that were unhealthy at the beginning and have not been restarted yet."""
 
@@ -182,6 +188,8 @@ class _RollingRestart:
     async def restart_all(self, *, in_place: bool) -> None:
         """Restart every node, leaving the current primary for last even if it changes."""
         self.check_safe()
+        if not (in_place or self.force):
+            await check_switchover(self.context.store, self.context.roster, self.context.clock)
         if "restart-agent" in self.parts:
             for witness in sorted(self.context.roster.witnesses):
                 await self.restart_witness(witness)
@@ -311,17 +319,16 @@ class _RollingRestart:
     async def switch_away_from(self, primary: NodeId) -> None:
         """Switch over to the best replica and wait for the others to follow it."""
         self.report(f"{primary} is the primary: switching over")
+        switch = partial(
+            requests.switchover, self.context, to=None, timeout_s=self.timeout_s, force=self.force
+        )
         try:
-            outcome = await requests.switchover(
-                self.context, to=None, timeout_s=self.timeout_s, report=ignore_progress
-            )
+            outcome = await switch()
         except Conflict:  # The replica restarted last can still drop out of the sync set briefly.
             await self.wait_until_healthy()
             if await tasks.primary_of(self.context) != primary:
                 raise
-            outcome = await requests.switchover(
-                self.context, to=None, timeout_s=self.timeout_s, report=ignore_progress
-            )
+            outcome = await switch()
         new = await tasks.primary_of(self.context)
         self.progress.switched_to = new
         self.report(outcome.detail)

@@ -50,6 +50,9 @@ class Roster:
     objectives: Objectives = field(default_factory=Objectives)
     compares_migrations: bool = False
     """Whether the copies are compared after each schema change."""
+    refuses_stranding: bool = False
+    has_surveys: bool = False
+    """Whether the primary lists its local objects afresh on request; see `cluster.surveyor`."""
 
     @property
     def voting_data_nodes(self) -> tuple[NodeId, ...]:

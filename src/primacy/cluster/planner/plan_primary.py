@@ -31,7 +31,7 @@ from primacy.cluster.actions import (
     give_up,
     wait,
 )
-from primacy.cluster.left_behind import SERIOUS, LeftBehind, lasting, left_behind, named, remedies
+from primacy.cluster.left_behind import LeftBehind, lasting, left_behind, named, refused, remedies
 from primacy.cluster.planner.plan_drain import plan_departures, plan_drain
 from primacy.cluster.planner.plan_opening import plan_ack_on, plan_prerequisites
 from primacy.cluster.planner.plan_restore import plan_stop
@@ -224,15 +224,16 @@ def _left_behind(view: View, target: NodeId) -> list[LeftBehind]:
 
     This uses the node's latest observation, which it may not have published yet.
     """
-    own_status = NodeStatus(node=view.node, local_objects=view.engine.local_objects)
+    own_status = NodeStatus(
+        node=view.node, local_objects=view.engine.local_objects, collations=view.engine.collations
+    )
     nodes = {**view.store.nodes, view.node: own_status}
     return lasting(left_behind(nodes, view.store.suspects, view.node, target))
 
 
 def _obstacles(view: View, policy: Policy, target: NodeId) -> list[LeftBehind]:
     """List those of the things left behind for which an operator's switchover is refused."""
-    refused_harms = SERIOUS if policy.refuses_stranding else ("destroyed",)
-    return [each for each in _left_behind(view, target) if each.harm in refused_harms]
+    return refused(_left_behind(view, target), refuses_stranding=policy.refuses_stranding)
 
 
 def _hold_for_left_behind(
@@ -251,8 +252,7 @@ def _hold_for_left_behind(
         return None
     lacking = f"{target} has no ready copy of {named(each.what for each in obstacles)}"
     left_s = policy.handover_catch_up_s - view.store.switchover_for_s
-    # Only failover slots have this harm, and a replica's copy of one may still become ready.
-    are_being_copied = all(each.harm == "destroyed" for each in obstacles)
+    are_being_copied = all(each.is_being_copied for each in obstacles)
     if are_being_copied and left_s > 0 and not request.is_begun:
         return wait(f"{lacking} yet: writes continue meanwhile", look_again_s=left_s)
     why = f"{lacking}. {remedies(obstacles)} `primacy switchover --force` goes ahead regardless"
@@ -341,7 +341,8 @@ def _return_to_preferred(
         return None
     if obstacles := _obstacles(view, policy, target):
         lacking = named(each.what for each in obstacles)
-        return wait(f"{idle.reason}; back to {target} once it has {lacking}", idle.look_again_s)
+        why = f"not back to {target}, which lacks {lacking}"
+        return wait(f"{idle.reason}; {why}", idle.look_again_s)
     left_s = policy.return_calm_s - min(view.store.durability_for_s, view.store.switchover_for_s)
     if left_s > 0:
         return wait(f"{idle.reason}; then back to {target}", look_again_s=left_s)

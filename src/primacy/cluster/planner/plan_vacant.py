@@ -23,7 +23,7 @@ from dataclasses import replace
 
 from primacy.cluster.actions import Claim, Initialise, Plan, Salvage, Seal, Start, act, wait
 from primacy.cluster.following import is_recent
-from primacy.cluster.left_behind import left_behind
+from primacy.cluster.left_behind import has_unlogged_data, left_behind
 from primacy.cluster.older_copies import seal_shortfall
 from primacy.cluster.planner import plan_former
 from primacy.cluster.planner.plan_step_down import STARTS_PER_CLAIM
@@ -138,7 +138,8 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
     left_s = timeout_s - view.store.vacant_for_s
     epoch = Epoch(view.store.epoch + 1)
     is_after_upgrade = _has_left_for_upgrade(view, record)
-    is_deferring = bool(candidates) and left_s > 0 and not is_after_upgrade
+    goes_first = is_after_upgrade or _has_stopped_with_unlogged_data(view, record)
+    is_deferring = bool(candidates) and left_s > 0 and not goes_first
     is_compared = view.store.tracks_damage and len(policy.data_nodes) > 1 and not is_after_upgrade
     if is_compared and (not is_deferring or plan_former.is_doubtful(view, record)):
         own = plan_former.current_seal(view, view.node)
@@ -168,6 +169,23 @@ def _has_left_for_upgrade(view: View, record: DurabilityRecord) -> bool:
     if upgrade is None or upgrade.phase not in BEFORE_SWITCH or not upgrade.failure:
         return False
     return upgrade.epoch == record.epoch == view.store.epoch
+
+
+def _has_stopped_with_unlogged_data(view: View, record: DurabilityRecord) -> bool:
+    """Whether all nodes were stopped on purpose, and only the recorded primary has some data."""
+    status = view.store.nodes.get(record.primary.node)
+    was_stopped = view.store.stopped_epoch == record.epoch == view.store.epoch
+    return was_stopped and status is not None and has_unlogged_data(status.local_objects)
+
+
+def _defer_to_former(view: View, policy: Policy, own: SealNote) -> Plan | None:
+    """Wait for a limited time for a former primary that has unlogged data or more of the log."""
+    record = view.store.durability
+    left_s = plan_former.SEALS_WITHIN_S + policy.lease_ttl_s - view.store.vacant_for_s
+    if record is None or left_s <= 0 or not _has_stopped_with_unlogged_data(view, record):
+        return plan_former.plan_deference(view, policy, own)
+    reason = f"{record.primary.node} may return first, since only it has the unlogged tables"
+    return wait(reason, look_again_s=left_s)
 
 
 def _who_may_go_first(
@@ -233,7 +251,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
     if not verdict.is_allowed:
         reason = f"{verdict.reason}{_advice(view, policy, verdict)}"
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
-    if not accepted and (deferring := plan_former.plan_deference(view, policy, own)) is not None:
+    if not accepted and (deferring := _defer_to_former(view, policy, own)) is not None:
         return deferring
     verdict = _prefer_copies(view, policy, own, verdict)
     left_s = _defer_s(view, policy, own, verdict)
@@ -308,7 +326,7 @@ def _slots_lacking(view: View, node: NodeId) -> int:
     """Count the former primary's failover slots that the election of `node` would destroy."""
     record = view.store.durability
     former = record.primary.node if record else node
-    return sum(each.harm == "destroyed" for each in left_behind(view.store.nodes, {}, former, node))
+    return sum(each.is_being_copied for each in left_behind(view.store.nodes, {}, former, node))
 
 
 def _prefer_copies(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> Verdict:

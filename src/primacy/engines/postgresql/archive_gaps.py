@@ -8,10 +8,12 @@ The agent cannot look into that archive, so an operator has to. `archive_queue.p
   range.
 
 Both are files in one directory, so they are reported across restarts and in any role, until the
-operator deletes them or `KEPT_S` has passed. All methods but `report` block.
+operator deletes them. Once the copies take `KEPT_BYTES_MAX`, no further file is given up: it stays
+in the server's queue and is tried again. All methods but `report` block.
 """
 
 import asyncio
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,9 +22,10 @@ from pathlib import Path
 
 from primacy.engines.postgresql.server import Server
 from primacy.model import Finding
+from primacy.replication.records import UNARCHIVED_WAL, LocalObject
 from primacy.runtime.files import replace_file
 
-KEPT_S = 7 * 86_400.0
+KEPT_BYTES_MAX = 1 << 30
 REPORT_EVERY_S = 5.0
 COPY_BYTES = 1 << 20
 _RANGE_SUFFIX = ".missing"
@@ -32,8 +35,17 @@ class ArchiveGaps:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._directory = server.layout.root / "unarchived"
+        self._copies_bytes = 0
+
+    @property
+    def local_objects(self) -> tuple[LocalObject, ...]:
+        return (LocalObject(UNARCHIVED_WAL, str(self._directory)),) if self._copies_bytes else ()
 
     def keep(self, refused: Path) -> None:
+        """Keep a copy of the file, or raise `OSError` if there is no room for it."""
+        self.read()
+        if self._copies_bytes >= KEPT_BYTES_MAX:
+            raise OSError(errno.EDQUOT, "the limit for unarchived WAL is reached")
         self._directory.mkdir(exist_ok=True)
         with reading_wal_file(refused) as pieces:
             replace_file(self._directory / refused.name, pieces, owner=self._server.settings.owner)
@@ -45,7 +57,7 @@ class ArchiveGaps:
 
     async def report(self) -> list[Finding]:
         """Renew a notice for each case. Unlike a returned finding, a notice is also logged."""
-        for path in await asyncio.to_thread(self._current_files):
+        for path in await asyncio.to_thread(self.read):
             if path.suffix == _RANGE_SUFFIX:
                 message = (
                     f"the WAL from {path.stem.replace('-', '/')} may be missing from the archive of"
@@ -64,16 +76,17 @@ class ArchiveGaps:
             self._server.notices.add(message, remedy, for_s=3 * REPORT_EVERY_S)
         return []
 
-    def _current_files(self) -> list[Path]:
-        """Delete the files that have expired, and return the others."""
-        current = []
+    def read(self) -> list[Path]:
+        """Return the files, and bring `local_objects` up to date."""
+        sizes = {}
         for path in self._directory.glob("*"):
             with suppress(FileNotFoundError):
-                if self._server.clock.wall_s() - path.stat().st_mtime > KEPT_S:
+                if path.suffix == ".new":  # That is a copy that has failed.
                     path.unlink()
-                elif path.suffix != ".new":  # That is a copy that has failed.
-                    current.append(path)
-        return current
+                else:
+                    sizes[path] = path.stat().st_size
+        self._copies_bytes = sum(sizes.values())
+        return list(sizes)
 
 
 @contextmanager

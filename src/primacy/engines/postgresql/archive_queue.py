@@ -15,7 +15,8 @@ has no status file, as on a former primary or a new copy. All that the archive m
 inherited by then, so such a file is marked as archived.
 
 Standbys retain unarchived WAL only up to `max_slot_wal_keep_size`. If a segment is missing,
-`status` asks for a new base backup. After a switchover, the former primary's command gets 10 s to
+`status` asks for a new base backup. While the command fails, a switchover to a standby that lacks
+the start of the queue is refused. After a switchover, the former primary's command gets 10 s to
 finish its file, or 1 s if commits wait for that node. The command should therefore write each file
 atomically.
 
@@ -41,6 +42,7 @@ from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import ARCHIVE_RECORD
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name, segment_lsn
 from primacy.model import Finding
+from primacy.replication.records import ARCHIVE_QUEUE, LocalObject
 from primacy.runtime.files import replace_file
 from primacy.runtime.threads import to_its_end
 
@@ -51,6 +53,8 @@ FAILING_AFTER_S = 10.0
 HANGING_AFTER_S = 120.0
 """The same for a command that neither fails nor finishes."""
 
+_STUCK_QUEUE = LocalObject(ARCHIVE_QUEUE, "archive_command")
+_COPY_OF_QUEUE = LocalObject(ARCHIVE_QUEUE, "archive_command", is_copy=True)
 _ARCHIVER = """
 SELECT json_strip_nulls(json_build_object(
   'mode', current_setting('archive_mode'), 'archived', archived_count, 'failed', failed_count,
@@ -104,6 +108,12 @@ class ArchiveQueue:
         """When the number of archived files last rose, or nothing was waiting."""
         self._timeline = 0
         """The timeline for which the partial segments have been copied."""
+        self._queue_object: tuple[LocalObject, ...] = ()
+        """A primary's queue while it is stuck, or a standby's complete copy of any queue."""
+
+    @property
+    def local_objects(self) -> tuple[LocalObject, ...]:
+        return self._queue_object + self.gaps.local_objects
 
     async def mirror(self, upstream: Pool) -> None:
         """On a standby, copy the upstream's record and retain the WAL that it has not archived."""
@@ -116,6 +126,13 @@ class ArchiveQueue:
             await slots.hold(self._server.sql, SLOT, record.lsn)
         if not self._server.role.is_primary:
             await asyncio.to_thread(self._write, record)
+            has_all = record is not None and await asyncio.to_thread(self._has_wal_at, record.lsn)
+            self._queue_object = (_COPY_OF_QUEUE,) if has_all else ()
+
+    def _has_wal_at(self, lsn: int) -> bool:
+        wal = self._server.wal
+        starts = (segment_lsn(each.name, wal.segment_bytes) for each in wal.directory.iterdir())
+        return any(start is not None and start <= lsn for start in starts)
 
     async def maintain(self, flushed: int) -> list[Finding]:
         """On a primary, bring the queue and the record up to date, and report a failing command.
@@ -128,6 +145,7 @@ class ArchiveQueue:
             if self._path.exists():
                 await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
                 self._path.unlink()
+            self._queue_object = ()
             return []
         before = await asyncio.to_thread(self._read)
         record, is_changed = await asyncio.to_thread(self._advance, before, archiver, flushed)
@@ -139,7 +157,9 @@ class ArchiveQueue:
             server.signal(signal.SIGHUP, child=archiver.pid)  # This wakes it.
         if record != before and not record.inherited:
             await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
-        return self._findings(archiver)
+        findings = self._findings(archiver)
+        self._queue_object = (_STUCK_QUEUE,) if findings else ()
+        return findings
 
     def _copy_partial_segments(self) -> None:
         """Give the segments that promotions have renamed their plain names too.
@@ -261,7 +281,7 @@ class ArchiveQueue:
             is_changed = True
             # It has failed before, and another file has been archived since, so give it up.
             if self._deferred.get(name, archiver.archived) != archiver.archived:
-                with suppress(OSError):  # On a full disk, it is put aside once more.
+                with suppress(OSError):  # Without room for a copy, it is put aside once more.
                     self.gaps.keep(self._server.wal.directory / name)
                     write_owned(self._status / f"{name}.done", "", self._server.settings.owner)
                     inherited.remove(name)

@@ -143,7 +143,9 @@ class PostgresEngine(ReleasedNames):
         if mark is not None and self._directory.state()[0] is ServerState.STOPPED:
             # Discard the saved replication state if it describes data that has been replaced.
             await to_its_end(self._seals.bind, mark.incarnation, current_position=ORIGIN)
-        if not await self.server.attach():
+        is_running = await self.server.attach()
+        await to_its_end(self.upkeep.read_kept_files)
+        if not is_running:
             return False
         self._standby.resume()
         with suppress(PrimacyError, OSError):  # A hung server or a full disk shows in `observe`.
@@ -337,11 +339,16 @@ class PostgresEngine(ReleasedNames):
 
     async def prepare_handover(self) -> None:
         await self._handover.prepare()
-        await self.upkeep.read_slots()  # The planner checks them again before it disables writes.
+        await self.survey()  # The planner checks the result before it disables writes.
+
+    async def survey(self) -> None:
+        await self.upkeep.read_slots()
         await self.upkeep.read_unlogged()
 
-    async def stop_for_handover(self, target: NodeId) -> int:
-        return await self._handover.stop(target)
+    async def stop_for_handover(self, target: NodeId, *, keeps_data: bool = False) -> int:
+        return await self._handover.stop(
+            target, self.upkeep.refuse_unlogged if keeps_data else None
+        )
 
     async def write_marker(self) -> int:
         return await self._primary.write_marker()

@@ -83,11 +83,11 @@ class Handover:
             raise Unavailable("a checkpoint is still running", hint="Writes are not interrupted.")
         self._checkpoint = None
 
-    async def stop(self, target: NodeId) -> int:
-        """Disable writes, shut down, and return the end of the WAL."""
+    async def stop(self, target: NodeId, check: Callable[[], Awaitable[None]] | None) -> int:
+        """Disable writes, shut down, and return the end of the WAL. `check` is that of `close`."""
         sample = await self._server.sample()
         self._is_needed_for_acks = len(sample.senders) <= sample.role.acks
-        await self.close([target])
+        await self.close([target], check)
         return await self.shut_down()
 
     async def close(

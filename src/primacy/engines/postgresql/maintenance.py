@@ -3,7 +3,7 @@
 The engine calls `run_once` every second, and `_steps` lists what it does. Each step repairs what it
 can and returns findings for the rest, which stand as the node's *conditions* until its next run.
 The steps also collect the *local objects*, which a change of primary may leave behind: users'
-slots, the contents of unlogged tables, and ALTER SYSTEM's settings.
+slots, the contents of unlogged tables, unarchived WAL, and ALTER SYSTEM's settings.
 
 A `Sample` is one reading of the server. `server.role` is its stored configuration, which
 `server.configure` changes before it rewrites and reloads the files. The agent connects to the first
@@ -13,9 +13,10 @@ of `DATABASES`, and to the other one while a user needs the first.
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from primacy.codes import ReasonCode
-from primacy.engines.postgresql import catalog, risks, slots, user_slots
+from primacy.engines.postgresql import catalog, risks, slots, unlogged, user_slots
 from primacy.engines.postgresql.archive_gaps import REPORT_EVERY_S
 from primacy.engines.postgresql.archive_queue import ArchiveQueue
 from primacy.engines.postgresql.config_file import overrides, remove_overrides
@@ -31,7 +32,7 @@ from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import DATABASES, node_role
 from primacy.engines.postgresql.unlogged_survey import survey_unlogged
 from primacy.engines.postgresql.wraparound import check_id_ages
-from primacy.errors import PrimacyError
+from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Finding
 from primacy.net.names import known
 from primacy.replication.records import SYSTEM_SETTING, UNLOGGED_CONTENTS, LocalObject
@@ -80,14 +81,25 @@ class Maintenance:
         self._user_slots: tuple[LocalObject, ...] = ()
         self._unlogged: tuple[LocalObject, ...] = ()
         self._overrides: tuple[LocalObject, ...] = ()
+        self._surveying = asyncio.Lock()
+        """Without it, an older survey could replace the result of a newer one."""
 
     @property
     def local_objects(self) -> tuple[LocalObject, ...]:
         """What was last read. A successor compares it after the server has stopped."""
-        return self._user_slots + self._unlogged + self._overrides
+        return self._user_slots + self._unlogged + self._overrides + self._archive.local_objects
 
     def forget_local_objects(self) -> None:
         self._user_slots = self._unlogged = self._overrides = ()
+
+    def read_kept_files(self) -> None:
+        """Find the local objects that need no running server, when the agent starts. Blocks."""
+        layout = self._server.layout
+        with suppress(OSError):
+            self._archive.gaps.read()
+            has_stopped = self._server.wal.is_shut_down and unlogged.find(layout.pgdata)
+            if has_stopped or layout.unlogged.exists():
+                self._unlogged = (LocalObject(UNLOGGED_CONTENTS, "tables"),)
 
     async def run_once(self) -> None:
         """Run the steps that are due, and then raise the first failure."""
@@ -245,10 +257,18 @@ class Maintenance:
 
     async def read_unlogged(self) -> list[Finding]:
         """Survey the primary's unlogged relations, and bring `local_objects` up to date."""
-        relations = await survey_unlogged(self._settings, self._sql)
-        filled = sorted(filter(relations.get, relations))[:PUBLISHED_MAX]
-        self._unlogged = tuple(LocalObject(UNLOGGED_CONTENTS, name) for name in filled)
-        return risks.of_unlogged(relations)
+        async with self._surveying:
+            filled = await survey_unlogged(self._settings, self._sql)
+            self._unlogged = tuple(
+                LocalObject(UNLOGGED_CONTENTS, it) for it in filled[:PUBLISHED_MAX]
+            )
+        return []
+
+    async def refuse_unlogged(self) -> None:
+        """Raise `Unavailable` if an unlogged relation has contents that are not disposable."""
+        await self.read_unlogged()
+        if names := listed(each.name for each in self._unlogged):
+            raise Unavailable(f"unlogged data has just been written: {names}", hint="Try again.")
 
     async def _tidy_slots(self, sample: Sample) -> list[Finding]:
         """Drop the node slots that have long been unused, and report users' stuck slots."""

@@ -18,12 +18,16 @@ WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
 """
 """All unlogged tables and sequences, even empty or disposable ones, for backups and restores."""
 
+_IS_LOCKED = "c.oid IN (SELECT relation FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock')"
+_IS_DISPOSABLE = f"""EXISTS (SELECT FROM pg_description WHERE objsubid = 0
+  AND (classoid = 1259 AND objoid = c.oid OR classoid = 2615 AND objoid = relnamespace)
+  AND description ~ '(^|[^[:alnum:]_-]){DISPOSABLE}($|[^[:alnum:]_-])')"""
+
 RELATIONS = f"""
 SELECT c.oid, relname, c.oid::regclass::text AS name, CASE
   WHEN pg_is_in_recovery() THEN 'empty'
   WHEN relkind = 'S' THEN 'filled'
-  WHEN c.oid IN (SELECT relation FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock')
-    THEN 'filled'
+  WHEN {_IS_LOCKED} THEN 'filled'
   WHEN pg_relation_size(c.oid) = 0 THEN 'empty'
   WHEN pg_relation_size(c.oid) + coalesce(pg_relation_size(reltoastrelid), 0) > {READ_BYTES_MAX}
     THEN 'filled'
@@ -31,9 +35,7 @@ SELECT c.oid, relname, c.oid::regclass::text AS name, CASE
 FROM pg_class c WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
 AND NOT EXISTS (SELECT FROM pg_depend JOIN pg_class t ON t.oid = refobjid WHERE c.relkind = 'S'
   AND classid = 1259 AND refclassid = 1259 AND objid = c.oid AND t.relpersistence = 'u')
-AND NOT EXISTS (SELECT FROM pg_description WHERE objsubid = 0
-  AND (classoid = 1259 AND objoid = c.oid OR classoid = 2615 AND objoid = relnamespace)
-  AND description ~ '(^|[^[:alnum:]_-]){DISPOSABLE}($|[^[:alnum:]_-])')
+AND NOT {_IS_DISPOSABLE}
 OFFSET 0
 """
 """The unlogged relations that are not disposable, without the sequences of unlogged tables.
@@ -49,6 +51,20 @@ The cases for `contents` are, in order:
 The OFFSET keeps an outer condition from being evaluated for other relations.
 """
 
+USED_SEQUENCES = f"""
+SELECT name FROM (
+  SELECT c.oid, c.oid::regclass::text AS name FROM pg_class c
+  WHERE relpersistence = 'u' AND relkind = 'S' AND NOT {_IS_DISPOSABLE} AND NOT EXISTS (
+    SELECT FROM pg_depend JOIN pg_class t ON t.oid = refobjid
+    WHERE classid = 1259 AND refclassid = 1259 AND objid = c.oid AND t.oid IN (
+      SELECT oid FROM pg_class c WHERE relpersistence = 'u' AND {_IS_DISPOSABLE}))
+  OFFSET 0) c
+WHERE CASE WHEN {_IS_LOCKED} THEN true ELSE pg_sequence_last_value(oid) IS NOT NULL END
+"""
+"""The unlogged sequences that have given out a value, for a superuser on a primary.
+
+A column's sequence counts even if its table is empty, unless that table is disposable.
+"""
 
 _REQUIRE_TRUSTED_OWNERS = """
 SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, pg_database,

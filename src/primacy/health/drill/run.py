@@ -19,6 +19,7 @@ from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.requests import ControlContext, Report
 from primacy.cluster.control.status_reader import read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.control.switchover_check import FORCE, check_switchover
 from primacy.cluster.diagnostics import (
     DRILL_REQUEST_KEY,
     DRILLED_EPOCH_KEY,
@@ -42,6 +43,7 @@ from primacy.operations.membership.records import is_healthy
 from primacy.replication.records import (
     NODES_PREFIX,
     PRIMARY_KEY,
+    UNLOGGED_CONTENTS,
     DurabilityPolicy,
     NodeStatus,
     PrimaryRecord,
@@ -58,8 +60,13 @@ SETTLE_S = 15.0
 """How long a cluster whose nodes are all running gets to become healthy."""
 
 
-async def check_ready(config: Config, context: ControlContext, fault: DrillFault) -> PrimaryRecord:
-    """Return the primary, or raise if the cluster would not survive its failure."""
+async def check_ready(
+    config: Config, context: ControlContext, fault: DrillFault, *, force: bool = False
+) -> PrimaryRecord:
+    """Return the primary, or raise if the cluster would not survive its failure.
+
+    Without `force`, this also raises if something would be left behind.
+    """
     if len(config.candidates) < 2:
         raise Rejected("no other node can become primary", hint="Add one with `primacy node add`.")
     if fault == "host" and not config.store.url and len(config.voters) < 3:
@@ -76,8 +83,10 @@ async def check_ready(config: Config, context: ControlContext, fault: DrillFault
             await require_level(context.store, Level.V3, "a drill")
             policy = snapshot.policy or configured_durability(config)
             check_policy(config, policy, snapshot.primary.node, fault)
-            if fault != "switchover":
-                _check_slots(snapshot)
+            if not force:
+                await check_switchover(context.store, context.roster, clock)
+                if fault != "switchover":
+                    _check_slots(snapshot)
             return snapshot.primary
         # Waiting does not cure a pause, diverged transactions, or a member that does not answer.
         is_lasting = (
@@ -112,12 +121,18 @@ def check_policy(
 def _check_slots(snapshot: ClusterStatus) -> None:
     """Refuse the drill if it could destroy something that only the primary has.
 
-    After a crash, the former primary may be rewound, which removes its replication slots.
+    After a crash, the former primary may be rewound, which removes its replication slots. Any
+    successor may win the election, so each of them needs the copies. None has unlogged data, for
+    which `check_switchover` has a more recent answer.
     """
-    if at_risk := [each for each in left_behind_answers(snapshot) if each.harm in SERIOUS]:
+    if at_risk := [
+        each
+        for each in left_behind_answers(snapshot)
+        if each.harm in SERIOUS and not each.what.startswith(UNLOGGED_CONTENTS)
+    ]:
         raise Conflict(
             f"this drill could destroy the last copy of {named(each.what for each in at_risk)}",
-            hint=f"Nothing was interrupted. {at_risk[0].remedy}",
+            hint=f"Nothing was interrupted. {at_risk[0].remedy} {FORCE}",
         )
 
 
@@ -144,8 +159,11 @@ class DrillRun:
         fault: DrillFault,
         probe: Probe | None,
         report: Report,
+        *,
+        force: bool = False,
     ) -> None:
         self._context = context
+        self._force = force
         self._old = old
         self._probe = probe
         self._report = report
@@ -213,7 +231,9 @@ class DrillRun:
         if primary != self._old:
             raise Conflict("the primary has changed meanwhile", hint="Run the drill again.")
         if fault == "switchover":
-            await requests.switchover(self._context, to=None, timeout_s=timeout_s)
+            await requests.switchover(
+                self._context, to=None, timeout_s=timeout_s, force=self._force
+            )
             return
         request = DrillRequest(node=self._old.node, primary_mod=mod, fault=fault)
         put = Put(DRILL_REQUEST_KEY, encoded(request), (await store.grant(REQUEST_TTL_S)).lease)

@@ -44,6 +44,8 @@ def roster(config: Config) -> Roster:
         placements={name: _placement(config, name) for name in config.members},
         ack_sites=config.ack_sites,
         compares_migrations=compares_migrations(config),
+        refuses_stranding=config.cluster.on_left_behind == "refuse",
+        has_surveys=config.cluster.engine == "postgresql",
         objectives=Objectives(
             rpo_s=config.durability.rpo_s,
             rto_s=config.durability.rto_s,

@@ -21,6 +21,7 @@ from primacy.cluster.control.display import when
 from primacy.cluster.control.requests import ControlContext, Report
 from primacy.cluster.control.status_reader import read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
+from primacy.cluster.control.switchover_check import WouldLeaveBehind, check_switchover
 from primacy.config import Config
 from primacy.config.changes import changes, digest
 from primacy.coordination.api import Delete, Put, Txn, absent, unchanged
@@ -107,6 +108,20 @@ async def plan_promotion(config: Config, text: str, context: ControlContext) -> 
         after = checked(promoted_text(text, config, plan), config.directory)
         changed = [str(each) for each in changes(config, after) if "nodes_version" not in each.key]
     return msgspec.structs.replace(plan, changes=changed)
+
+
+async def check_handover(context: ControlContext, plan: Promotion) -> None:
+    """Raise `WouldLeaveBehind` if the plan's switchover would be refused.
+
+    A cascading replica begins to copy failover slots only once it is an ordinary node.
+    """
+    if plan.method == "switchover":
+        try:
+            await check_switchover(context.store, context.roster, context.clock, [plan.node])
+        except WouldLeaveBehind as error:
+            is_cascading = context.roster.placements[plan.node].is_cascading
+            if not (is_cascading and all(each.is_being_copied for each in error.obstacles)):
+                raise
 
 
 async def _settled_snapshot(config: Config, context: ControlContext) -> ClusterStatus:
@@ -239,7 +254,13 @@ async def _record_members(config: Config, context: ControlContext) -> None:
 
 
 async def move_primary(
-    after: Config, context: ControlContext, plan: Promotion, timeout_s: float, report: Report
+    after: Config,
+    context: ControlContext,
+    plan: Promotion,
+    timeout_s: float,
+    report: Report,
+    *,
+    force: bool,
 ) -> NodeId:
     """Fail or switch over as needed, and return the site's node once it accepts writes."""
     store = context.store
@@ -261,7 +282,9 @@ async def move_primary(
                         report=report,
                     )
             elif primary.node not in after.preferred_nodes:
-                await requests.switchover(context, to=plan.node, timeout_s=left_s, report=report)
+                await requests.switchover(
+                    context, to=plan.node, timeout_s=left_s, report=report, force=force
+                )
             elif await records.healthy_nodes(store, [primary.node], clock):
                 return primary.node
         except (Conflict, Unavailable, OutcomeUnknown) as error:  # The node is still joining.

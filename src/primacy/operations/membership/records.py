@@ -1,5 +1,7 @@
 """Reads the store records that changes of nodes depend on."""
 
+from collections.abc import Collection
+
 from primacy.clock import Clock
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.config import Config
@@ -55,6 +57,16 @@ def is_healthy(status: NodeStatus, primary: PrimaryRecord | None) -> bool:
     if status.node == primary.node:
         return not status.is_read_only
     return status.is_healthy_replica and status.applied.epoch == primary.epoch
+
+
+async def successor(
+    store: Store, config: Config, leaving: Collection[str], clock: Clock
+) -> NodeId | None:
+    """Choose the healthy node that takes over from a primary among the `leaving` nodes."""
+    nodes = config.nodes
+    able = [n for n in config.active_nodes if n not in leaving and not nodes[n].never_promote]
+    healthy = await healthy_nodes(store, able, clock)
+    return max(healthy, key=lambda n: (not nodes[n].upstream, nodes[n].priority), default=None)
 
 
 async def healthy_nodes(store: Store, nodes: list[NodeId], clock: Clock) -> list[NodeId]:

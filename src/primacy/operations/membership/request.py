@@ -13,8 +13,10 @@ from pathlib import Path
 import msgspec
 
 from primacy.clock import SystemClock
-from primacy.cluster.control.last_copies import last_copy_warnings
+from primacy.cluster.control.last_copies import last_copy_warnings, refuse_last_copies
+from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S, ControlContext, switchover
 from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.features import require_level
 from primacy.config import Config, load
 from primacy.config.changes import digest
@@ -23,7 +25,7 @@ from primacy.coordination.api import Store
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.coordination.records import read
 from primacy.errors import Conflict, PrimacyError, Unavailable
-from primacy.node.store.access import singles_of, store_of
+from primacy.node.store.access import roster, singles_of, store_of
 from primacy.operations.config_sync import is_node_change, take_over
 from primacy.operations.links.control import check_site, is_site
 from primacy.operations.membership import checks, records
@@ -31,9 +33,14 @@ from primacy.operations.membership.change import JOB_GROUP, JOB_KIND, NodeChange
 from primacy.operations.membership.steps import job_steps
 from primacy.replication.records import (
     CONFIG_KEY,
+    FAILOVER_SLOT,
+    LOGICAL_SLOT,
     POLICY_KEY,
+    PRIMARY_KEY,
+    UNARCHIVED_WAL,
     ConfigRecord,
     DurabilityPolicy,
+    PrimaryRecord,
 )
 from primacy.runtime.features import Level
 from primacy.textfile import read_text
@@ -46,11 +53,13 @@ async def change_nodes(
     prepare: Callable[[NodeChange], None],
     report: Report,
     timeout_s: float | None,
+    force: bool = False,
 ) -> Job:
     """Carry out `change` on the cluster of the configuration file at `path`, and update that file.
 
     `prepare` is called once the change has passed its checks. With `timeout_s=None` the job is only
-    created. An agent continues a job that this call leaves unfinished.
+    created. An agent continues a job that this call leaves unfinished. `force` accepts the loss
+    of what only the nodes concerned have.
     """
     config = load(path)
     checks.require_raft(config)
@@ -70,7 +79,9 @@ async def change_nodes(
         job = await _same_job(jobs, change)
         if job is None:
             change = msgspec.structs.replace(change, text=read_text(path))
-            await _check(store, config, change)
+            await _check(store, config, change, force=force)
+        await _move_or_check_primary(store, config, change, force=force)
+        if job is None:
             if change.action in ("remove", "replace"):
                 for warning in await last_copy_warnings(store, change.nodes):
                     report(f"warning: {warning}")
@@ -95,7 +106,7 @@ async def change_nodes(
         return job
 
 
-async def text_during(path: Path, change: NodeChange) -> str:
+async def text_during(path: Path, change: NodeChange, *, force: bool = False) -> str:
     """Check `change` without starting it, and return the file that its new nodes start with."""
     config = load(path)
     async with store_of(config) as store:
@@ -103,7 +114,7 @@ async def text_during(path: Path, change: NodeChange) -> str:
         if job := await _same_job(Jobs(store, SystemClock()), change):
             return change.first_text(job.params["text"])
         change = msgspec.structs.replace(change, text=read_text(path))
-        await _check(store, config, change)
+        await _check(store, config, change, force=force)
         return change.first_text(change.text)
 
 
@@ -137,10 +148,36 @@ async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
     return None
 
 
-async def _check(store: Store, config: Config, change: NodeChange) -> None:
+async def _move_or_check_primary(
+    store: Store, config: Config, change: NodeChange, *, force: bool
+) -> None:
+    """Raise if the job's switchover would be refused, or with `force` make that switchover now.
+
+    The job itself never forces one, so it loses nothing that appears after the command.
+    """
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if (
+        change.action not in ("remove", "address")
+        or not primary
+        or primary.node not in change.nodes
+    ):
+        return
+    context = ControlContext(store, roster(config), SystemClock())
+    best = await records.successor(store, config, change.nodes, context.clock)
+    if best is not None and force:
+        await switchover(context, to=best, timeout_s=SWITCHOVER_WITHIN_S, force=True)
+    elif best is not None:
+        await check_switchover(store, context.roster, context.clock, [best])
+
+
+async def _check(store: Store, config: Config, change: NodeChange, *, force: bool) -> None:
     """Raise unless the files agree, and the cluster keeps its majority and its durability."""
     after = checks.check_request(config, change)
     await require_level(store, Level.V2, "changing nodes")
+    if change.action in ("remove", "replace") and not force:
+        # The data of a replaced node, and so its slots, is gone already.
+        slots = (FAILOVER_SLOT, LOGICAL_SLOT) if change.action == "remove" else ()
+        await refuse_last_copies(store, change.nodes, (UNARCHIVED_WAL, *slots))
     if change.action == "add" and await is_site(store, config):
         check_site(after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
     reachable = await records.reachable_members(config)

@@ -353,13 +353,9 @@ class NodeJob:
         primary, _ = await read(self._store, keys.PRIMARY_KEY, PrimaryRecord)
         if primary is None or primary.node not in self._names:
             return ""
-        nodes = self._config.nodes
-        others = [name for name in self._config.active_nodes if name not in self._names]
-        able = [name for name in others if not nodes[name].never_promote]
-        healthy = await records.healthy_nodes(self._store, able, self._clock)
-        if not healthy:
+        best = await records.successor(self._store, self._config, self._names, self._clock)
+        if best is None:
             return f"waiting for a healthy replica to take over from {primary.node}"
-        best = max(healthy, key=lambda name: (not nodes[name].upstream, nodes[name].priority))
         context = requests.ControlContext(self._store, roster(self._config), self._clock)
         await requests.switchover(context, to=best, timeout_s=SWITCHOVER_WITHIN_S)
         return f"switched over to {best}"

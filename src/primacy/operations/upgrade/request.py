@@ -12,6 +12,7 @@ import msgspec
 
 from primacy.backup.state import read_state
 from primacy.cluster.control.health import expected_members, health_problems
+from primacy.cluster.control.switchover_check import WouldLeaveBehind, check_switchover
 from primacy.cluster.features import require_level
 from primacy.cluster.policy import DEGRADE_ADVICE, Policy
 from primacy.cluster.upgrade import replica_to_hold
@@ -25,6 +26,7 @@ from primacy.engines.upgrading import Assessment
 from primacy.errors import Conflict, Rejected
 from primacy.model import NodeId
 from primacy.node.policy import policy as configured_policy
+from primacy.node.store.access import roster
 from primacy.operations.links.control import is_site
 from primacy.operations.membership.change import JOB_GROUP
 from primacy.operations.upgrade.orders import ask
@@ -91,8 +93,10 @@ async def unfinished_job(jobs: Jobs, action: str, bin_dir: str = "") -> Job | No
     return None
 
 
-async def propose(config: Config, jobs: Jobs, bin_dir: str, report: Report) -> Proposal:
-    """Have every node run its checks. Nothing is changed."""
+async def propose(
+    config: Config, jobs: Jobs, bin_dir: str, report: Report, *, force: bool = False
+) -> Proposal:
+    """Have every node run its checks. Nothing is changed. `force` is that of the switchover."""
     check_path(bin_dir)
     view = await _settled_cluster(config, jobs, report)
     running = {node: view.nodes[node].version for node in config.data_nodes if node in view.nodes}
@@ -121,7 +125,10 @@ async def propose(config: Config, jobs: Jobs, bin_dir: str, report: Report) -> P
         blockers += await _of_backups(config, jobs, has_fallback=held is not None)
         warnings += [f"{node} is delayed, and will be copied again." for node in config.delays_s]
     else:
-        blockers += _of_rolling(config, policy)
+        blockers += [
+            *_of_rolling(config, policy),
+            *([] if force else await _of_switchover(config, jobs)),
+        ]
     if is_major and ((await jobs.store.range(MAP_KEY)).items or await is_site(jobs.store, config)):
         warnings.append("other shards or sites keep their version. Upgrade each of them in turn.")
     return Proposal(
@@ -203,6 +210,14 @@ def _of_rolling(config: Config, policy: Policy) -> Iterator[str]:
         )
 
 
+async def _of_switchover(config: Config, jobs: Jobs) -> list[str]:
+    try:
+        await check_switchover(jobs.store, roster(config), jobs.clock)
+    except WouldLeaveBehind as error:
+        return [f"{error.what}. {error.hint}"]
+    return []
+
+
 async def _of_backups(config: Config, jobs: Jobs, *, has_fallback: bool) -> list[str]:
     """Return what blocks a conversion: failing archiving, or no way back.
 
@@ -221,10 +236,10 @@ async def _of_backups(config: Config, jobs: Jobs, *, has_fallback: bool) -> list
     ]
 
 
-async def create_upgrade(jobs: Jobs, proposal: Proposal) -> Job:
+async def create_upgrade(jobs: Jobs, proposal: Proposal, *, force: bool = False) -> Job:
     names = ("bin_dir", "version", "method", "is_major", "pause_s")
     params = {name: getattr(proposal, name) for name in names}
-    params |= {"action": "upgrade", "has_fallback": proposal.held is not None}
+    params |= {"action": "upgrade", "has_fallback": proposal.held is not None, "force": force}
     title = f"Upgrade to version {proposal.version}"
     return await jobs.create(KIND, title, params, group=JOB_GROUP, auto_resume=True)
 

@@ -62,7 +62,10 @@ class Rolling(Steps):
             return Waiting("a switchover is under way")
         self._count(f"the switchover from {view.primary.node}")
         try:
-            await requests.switchover(self._context, to=None, timeout_s=SWITCHOVER_WITHIN_S)
+            force = self.job.params.get("force", False)
+            await requests.switchover(
+                self._context, to=None, timeout_s=SWITCHOVER_WITHIN_S, force=force
+            )
         except Conflict as error:
             self._refusal = error.what
         return Waiting("switching over")

@@ -29,7 +29,7 @@ class StoppingModel(ModelEngine):
     async def prepare_handover(self) -> None:
         await self._pass(POLL_S)
 
-    async def stop_for_handover(self, target: NodeId) -> int:
+    async def stop_for_handover(self, target: NodeId, *, keeps_data: bool = False) -> int:  # noqa: ARG002 - its log carries all data.
         """Shut down, and return the last sequence. A marker stands for the shutdown checkpoint."""
         del target
         await self.disable_writes()

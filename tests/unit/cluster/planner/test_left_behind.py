@@ -28,6 +28,7 @@ from primacy.replication.records import (
     PHYSICAL_SLOT,
     SYSTEM_SETTING,
     UNLOGGED_CONTENTS,
+    Collation,
     LocalObject,
     SwitchoverRequest,
 )
@@ -81,6 +82,15 @@ def test_stranding_is_refused_only_if_configured(kind, policy, expected):
     assert isinstance(planned(to(C), LocalObject(kind, "feed"), policy=policy).action, expected)
 
 
+def test_unlogged_contents_are_refused_at_once_whatever_is_configured():
+    own = LocalObject(UNLOGGED_CONTENTS, "cache")
+    refusal = planned(to(C), own, switchover_for_s=0.0).action
+    assert all(each in refusal.reason for each in ("cache", "primacy:disposable", "--force"))
+    assert isinstance(planned(to(C, is_forced=True), own).action, do.BeginHandover)
+    policy = replace(POLICY, preferred=frozenset({C}), return_to_preferred=True, return_calm_s=0.0)
+    assert planned(None, own, policy=policy).action is None
+
+
 def test_a_forced_switchover_and_a_damaged_primary_do_not_wait():
     assert isinstance(planned(to(C, is_forced=True)).action, do.BeginHandover)
     mark = SuspectRecord(node=A, incarnation=INC[A], cause="damaged", detail="")
@@ -95,7 +105,7 @@ def test_the_return_to_the_preferred_site_waits_for_the_copy():
     assert isinstance(planned(None, on_c=(COPY,), policy=policy).action, do.AskSwitchover)
 
 
-@pytest.mark.parametrize("kind", [LOGICAL_SLOT, PHYSICAL_SLOT, UNLOGGED_CONTENTS, SYSTEM_SETTING])
+@pytest.mark.parametrize("kind", [LOGICAL_SLOT, PHYSICAL_SLOT, SYSTEM_SETTING])
 def test_an_unattended_switchover_leaves_nothing_behind(kind):
     own = LocalObject(kind, "feed")
     assert isinstance(planned(to(C), own).action, do.BeginHandover)
@@ -128,7 +138,33 @@ def test_a_failover_prefers_an_equally_advanced_replica_that_has_the_slot():
     assert winners(3 * POLICY.lease_ttl_s) == [B, C]
 
 
+def test_replicas_wait_for_a_primary_with_unlogged_data_only_after_a_stop_of_all_nodes():
+    nodes = {**store().nodes, A: status(A, local_objects=(LocalObject(UNLOGGED_CONTENTS, "t"),))}
+    stopped = {"stopped_epoch": store().epoch}
+    assert winners(2.0, nodes=nodes) == winners(2.0, nodes=store().nodes, **stopped) == [B, C]
+    assert winners(2.0, nodes=nodes, **stopped) == []
+    assert winners(60.0, nodes=nodes, **stopped) == [B, C]
+
+
 def test_a_slot_never_outranks_a_longer_log_or_sound_data():
     assert winners(seals={B: seal(B, received=AHEAD), C: seal(C)}) == [B]
     mark = SuspectRecord(node=C, incarnation=INC[C], cause="damaged", detail="")
     assert winners(suspects={C: mark}) == [B]
+
+
+@pytest.mark.parametrize(
+    ("own", "on_c", "is_forced", "expected"),
+    [
+        ("2.36", "2.41", False, do.EndRequest),
+        ("2.36", "2.41", True, do.BeginHandover),
+        ("2.36", "2.36", False, do.BeginHandover),
+        ("2.41", "2.41", False, do.BeginHandover),
+    ],
+)
+def test_a_node_that_sorts_text_differently_does_not_take_over(own, on_c, is_forced, expected):
+    ours, theirs = ((Collation("app", "default", "2.36", each),) for each in (own, on_c))
+    nodes = {**store().nodes, C: status(C, collations=theirs)}
+    request = to(C, is_forced=is_forced)
+    view = primary(store=store(primary=record(), switchover=request, nodes=nodes))
+    step = plan(replace(view, engine=replace(view.engine, collations=ours)), POLICY)
+    assert type(step.action) is expected

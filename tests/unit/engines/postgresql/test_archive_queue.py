@@ -2,19 +2,19 @@
 
 import asyncio
 import os
-import time
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.postgresql import archive_queue
-from primacy.engines.postgresql.archive_gaps import KEPT_S
+from primacy.cluster.left_behind import left_behind, refused
+from primacy.engines.postgresql import archive_gaps, archive_queue
 from primacy.engines.postgresql.archive_queue import ArchiveQueue, Archiver, Record
 from primacy.engines.postgresql.notices import Notices
 from primacy.engines.postgresql.settings import ARCHIVE_RECORD
 from primacy.engines.postgresql.timelines import History
+from primacy.replication.records import NodeStatus
 
 SIZE = 1 << 20
 FORK = 5 * SIZE + 160
@@ -137,7 +137,7 @@ def test_a_segment_whose_retry_succeeds_after_it_was_put_aside_is_not_offered_ag
     assert [each.name for each in successor.status.iterdir()] == [f"{AFTER_RECORD}.done"]
 
 
-def test_a_segment_that_is_given_up_is_kept_and_reported_until_it_expires(successor, tmp_path):
+def test_a_segment_that_is_given_up_is_kept_and_reported_until_it_is_deleted(successor, tmp_path):
     successor.add(AFTER_RECORD)
     successor.add(OWN)
     successor.unwritable.add(AFTER_RECORD)
@@ -148,9 +148,50 @@ def test_a_segment_that_is_given_up_is_kept_and_reported_until_it_expires(succes
     assert copy.read_text() == AFTER_RECORD
     [message] = successor.notices_after_restart()
     assert str(copy.parent) in message
-    os.utime(copy, (0, time.time() - KEPT_S - 60))
-    assert successor.notices_after_restart() == []
-    assert not copy.exists()
+    os.utime(copy, (0, 0))
+    assert successor.notices_after_restart() == [message]
+    successor.queue.gaps.read()
+    assert [str(each) for each in successor.queue.local_objects] == [
+        f"the unarchived WAL in {copy.parent}"
+    ]
+    copy.unlink()
+    assert successor.notices_after_restart() == successor.queue.gaps.read() == []
+    assert successor.queue.local_objects == ()
+
+
+def test_a_segment_stays_in_the_queue_once_the_copies_have_reached_their_limit(successor, tmp_path):
+    (tmp_path / "unarchived").mkdir()
+    with (tmp_path / "unarchived" / BEFORE_RECORD).open("wb") as earlier:
+        earlier.truncate(archive_gaps.KEPT_BYTES_MAX)
+    successor.unwritable.add(AFTER_RECORD)
+    successor.add(AFTER_RECORD)
+    successor.add(OWN)
+    successor.maintain()
+    assert (successor.settle().inherited, successor.archive) == ({AFTER_RECORD}, {OWN})
+    assert [each.name for each in (tmp_path / "unarchived").iterdir()] == [BEFORE_RECORD]
+
+
+@pytest.mark.parametrize(("oldest", "is_refused"), [(AFTER_RECORD, False), (OWN, True)])
+def test_a_stuck_queue_is_left_behind_unless_the_standby_has_its_start(
+    successor, tmp_path, monkeypatch, oldest, is_refused
+):
+    async def upstream_value(*_):
+        return successor.record.read_text()
+
+    monkeypatch.setattr(archive_queue, "FAILING_AFTER_S", 0.0)
+    monkeypatch.setattr(archive_queue.slots, "hold", upstream_value)
+    successor.add(AFTER_RECORD)
+    successor.archiver = Archiver("on", archived=0, failed=1, failing=AFTER_RECORD)
+    successor.maintain()
+    standby = Successor(tmp_path / "standby")
+    standby.server.role = SimpleNamespace(is_primary=False)
+    standby.add(oldest)
+    asyncio.run(standby.queue.mirror(SimpleNamespace(value=upstream_value)))
+    nodes = {
+        name: NodeStatus(node=name, local_objects=each.queue.local_objects)
+        for name, each in (("a", successor), ("b", standby))
+    }
+    assert bool(refused(left_behind(nodes, {}, "a", "b"), refuses_stranding=False)) == is_refused
 
 
 def test_a_segment_that_cannot_be_kept_is_neither_given_up_nor_blocks(successor, tmp_path):

@@ -28,12 +28,10 @@ from primacy.engines.installations import (
     write_installations,
 )
 from primacy.engines.installed_programs import InstalledPrograms
-from primacy.engines.postgresql import risks
 from primacy.engines.postgresql.config_file import render_parameters, write_owned
 from primacy.engines.postgresql.programs import Programs, chosen_bin_dir
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.standby import Standby
-from primacy.engines.postgresql.unlogged_survey import survey_unlogged
 from primacy.engines.postgresql.upgrade.checks import VersionCheck
 from primacy.engines.postgresql.upgrade.workspace import (
     Workspace,
@@ -118,9 +116,7 @@ class PostgresUpgrader:
                 blockers = [f"the new server refuses its settings: {reasons}"]
             else:
                 blockers = await check.minor()
-            unlogged = risks.of_unlogged(await survey_unlogged(self._settings, self._server.sql))
-            warnings = [f"{each.message}. {each.remedy}" for each in unlogged]
-            return Assessment(version=version, blockers=blockers, warnings=warnings)
+            return Assessment(version=version, blockers=blockers)
         finally:
             await to_its_end(workspace.remove)
 
