@@ -57,6 +57,7 @@ from primacy.cluster.publisher import Activity, Publisher
 from primacy.cluster.roles import RoleSeen, role_of
 from primacy.cluster.snapshot import AgentSnapshot
 from primacy.cluster.stalls import StoreStalls
+from primacy.cluster.surveyor import Surveyor
 from primacy.cluster.upgrade import live_attempt
 from primacy.cluster.view import HostView, PageView, View
 from primacy.cluster.view_builder import Records, ViewBuilder
@@ -166,6 +167,7 @@ class Agent:
             node=node, store=store, clock=clock, events=events, stalls=self._stalls
         )
         self._pruner = Pruner(store, self._records, clock, events)
+        self._surveyor = Surveyor(node, store, engine, self._observe_once)
         self._wake = asyncio.Event()
         """Set to make the planner run again."""
         self._poll_now = asyncio.Event()
@@ -202,6 +204,9 @@ class Agent:
             tasks.create_task(self._observe(), name="agent-observe")
             if isinstance(self._engine, ReadsSafeguards):
                 tasks.create_task(self._watch_safeguards(self._engine), name="agent-safeguards")
+            tasks.create_task(
+                self._surveyor.run(lambda: self._builder.engine.local_objects), name="agent-survey"
+            )
             tasks.create_task(self._watch_exit(), name="agent-exit")
             tasks.create_task(self._write_heartbeats(), name="agent-heartbeat")
             tasks.create_task(self._lease.run(self._wake.set), name="agent-lease")
@@ -257,6 +262,7 @@ class Agent:
                     self._wake.set()
                 updates = {change.key: change.after for change in batch.changes}
                 self._pruner.note_changes(updates, self._policy)
+                self._surveyor.note_changes(updates)
                 # The primary record is gone. Time the failover from the last heartbeat.
                 if had_primary and PRIMARY_KEY in updates and updates[PRIMARY_KEY] is None:
                     unobserved_s = now_s - self._observed_at_s

@@ -9,7 +9,10 @@ import psycopg
 import pytest
 from tests.integration.postgresql.conftest import command, eventually, query, start_cluster
 
+from primacy.coordination.records import read
 from primacy.local.stop_record import record_stop
+from primacy.node.store.access import store_of
+from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
@@ -21,13 +24,19 @@ def cluster():
         yield running
 
 
+async def is_switchover_begun(cluster):
+    async with store_of(cluster.config) as store:
+        request, _ = await read(store, SWITCHOVER_KEY, SwitchoverRequest)
+    return request is not None and request.is_begun
+
+
 def test_a_used_unlogged_sequence_and_a_row_of_the_last_moment_prevent_a_switchover(cluster):
     primary = cluster.wait_until_ready()
     query(cluster.url, "CREATE UNLOGGED TABLE queue (id serial); CREATE UNLOGGED SEQUENCE unused")
     with psycopg.connect(cluster.url) as late, ThreadPoolExecutor() as pool:
         late.execute("SELECT 1")
         switching = pool.submit(command, cluster, "switchover")
-        eventually(lambda: "disabling writes next" in command(cluster, "why").stdout)
+        eventually(lambda: asyncio.run(is_switchover_begun(cluster)))
         late.execute("INSERT INTO queue VALUES (7)")
         late.commit()
         assert switching.result().returncode == 1
