@@ -31,9 +31,6 @@ class LocalEngine(Protocol):
         Raises `Unavailable` to be called again.
         """
 
-    def shell(self, config: Config) -> str:
-        """Return the command that opens a SQL shell."""
-
 
 def local_engine(name: str) -> LocalEngine:
     """Return the module for an engine, or raise `Rejected` if there is no such engine."""

@@ -81,7 +81,3 @@ def prepare(config: Config, primary: str) -> None:
         ).close()
     except (pymysql.err.Error, OSError) as error:
         raise Unavailable(f"the server on {primary}: {error}", hint="See its error log.") from error
-
-
-def shell(_config: Config) -> str:
-    return "primacy sql"

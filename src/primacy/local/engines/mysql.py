@@ -1,8 +1,8 @@
 """Connections to a local MySQL cluster. They work as for MariaDB."""
 
-from primacy.local.engines.mariadb import ALLOW_TRIGGERS, prepare, shell, url
+from primacy.local.engines.mariadb import ALLOW_TRIGGERS, prepare, url
 
-__all__ = ["SETTINGS", "prepare", "shell", "url"]
+__all__ = ["SETTINGS", "prepare", "url"]
 
 SETTINGS = {
     "mysql": {

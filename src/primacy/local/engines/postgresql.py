@@ -82,7 +82,3 @@ def prepare(config: Config, primary: str) -> None:
         reset_imported_password(config, lambda: admin.execute(alter))
         for is_read in (False, True):  # Check that the application can log in on both ports.
             psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
-
-
-def shell(_config: Config) -> str:
-    return "primacy sql"

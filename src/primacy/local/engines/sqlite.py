@@ -1,7 +1,7 @@
 """Connections to a local SQLite cluster, which needs no login unless it has a users file.
 
 This module is the `LocalEngine` of SQLite. `primacy up` takes from it the defaults of a new
-cluster, the application's URL, a check that the URL works, and the command for a SQL shell.
+cluster, the application's URL, and a check that the URL works.
 """
 
 from contextlib import closing
@@ -36,7 +36,3 @@ def prepare(config: Config, _primary: str) -> None:
     if config.users_path is None:
         with closing(connect(url(config, is_read=False))) as connection:
             connection.execute("SELECT 1")
-
-
-def shell(_config: Config) -> str:
-    return "primacy sql"
