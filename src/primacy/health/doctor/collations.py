@@ -28,7 +28,7 @@ def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
                 f"the nodes have different versions of {what}, so its indexes can miss rows:"
                 f" {versions}",
                 "Give all hosts the same release of the C library and of ICU, and run"
-                " `primacy restart --rolling --databases`.",
+                " `primacy restart --rolling --databases --force`.",
             )
         elif changed:
             collation = next(iter(changed.values()))
