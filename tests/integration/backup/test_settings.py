@@ -25,7 +25,7 @@ from primacy.engines.postgresql.backup import parameters
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.servers,
-    pytest.mark.filterwarnings("ignore:.*not taken over", "ignore:without --isolate"),
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
     pytest.mark.filterwarnings("ignore:.*unlogged tables"),
 ]
 SEED = int(os.environ.get("SEED", "1"))
