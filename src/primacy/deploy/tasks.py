@@ -42,7 +42,7 @@ from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.health.doctor.checks import examiner
 from primacy.health.drill.connections import open_connection
 from primacy.model import NodeId, Revision
-from primacy.node.adapter import adapter_for
+from primacy.node.adapter import adapter_for, server_setting_problems
 from primacy.node.components import Components
 from primacy.node.preflight import check_run
 from primacy.node.store.access import roster, singles_of, store_of
@@ -95,6 +95,8 @@ async def check(*, config: str, text: str, node: str, is_new: bool) -> list[str]
             check_run(parsed, node)
         elif parsed is not None and parsed.node(node).database:
             problems += adapter_for(parsed).program_problems(parsed)
+        if parsed is not None and parsed.node(node).database:
+            problems += server_setting_problems(parsed)
     except ConfigRejected as error:
         problems += error.problems
     return [str(each) for each in problems]
