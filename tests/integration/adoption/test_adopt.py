@@ -211,13 +211,14 @@ def test_adoption_stops_if_the_cluster_would_admit_or_refuse_other_roles(source)
     source.admin(
         "CREATE ROLE staff; CREATE USER dba SUPERUSER PASSWORD 'x' IN ROLE staff",
         "CREATE USER cron PASSWORD 'x'; CREATE USER unable",
+        "CREATE USER root SUPERUSER PASSWORD 'x'",
     )
-    rules = ["host all +staff all reject", "host all,replication admin,app,dba all scram-sha-256"]
+    rules = ["host all +staff all reject", "host all,replication admin,app,dba,root all md5"]
     (source.data / "pg_hba.conf").write_text("\n".join(rules) + "\n")
     source.admin("SELECT pg_reload_conf()")
     with source.connect(user="admin"):
         refusal = str(begin(source, "--dry-run", code=2)["must_change"])
-    assert "would admit them: cron, dba" in refusal
+    assert "would admit them: cron, dba'" in refusal
     assert "which log in as admin: 127.0.0.1" in refusal
     with source.connect(user="admin"):
         begin(source, "--dry-run", "--set=postgresql.hba=['host all admin,app all scram-sha-256']")

@@ -97,16 +97,19 @@ SELECT DISTINCT host(client_addr) FROM pg_stat_activity
 WHERE usename = %s AND backend_type = 'client backend' AND client_addr IS NOT NULL
   AND application_name <> 'primacy adopt'"""
 _KEPT_OFF_THE_NETWORK = """
+WITH RECURSIVE groups (member, roleid) AS (
+  SELECT oid, oid FROM pg_authid
+  UNION SELECT g.member, m.roleid FROM groups g JOIN pg_auth_members m ON m.member = g.roleid)
 SELECT rolname FROM pg_authid AS role
 WHERE rolcanlogin AND rolpassword IS NOT NULL AND rolname <> %s AND NOT coalesce((
-  SELECT auth_method <> 'reject' FROM pg_hba_file_rules WITH ORDINALITY
+  SELECT auth_method <> 'reject' FROM pg_hba_file_rules() WITH ORDINALITY
   WHERE type <> 'local' AND database <> '{replication}'
     AND CASE WHEN auth_method = 'reject'
       THEN type = 'host' AND 'all' = ANY (database) AND address IN ('all', '0.0.0.0')
       ELSE %s OR address !~ '^(127\\.|::1$|localhost$|samehost$)' END
     AND EXISTS (
       SELECT FROM unnest(user_name) AS name WHERE CASE left(name, 1)
-        WHEN '+' THEN pg_has_role(role.oid, to_regrole(quote_ident(substr(name, 2))), 'member')
+        WHEN '+' THEN (role.oid, to_regrole(quote_ident(substr(name, 2)))::oid) IN (TABLE groups)
         WHEN '/' THEN rolname ~ substr(name, 2)
         ELSE name IN ('all', rolname) END)
   ORDER BY ordinality LIMIT 1), false)
