@@ -12,11 +12,12 @@ import zlib
 from dataclasses import replace
 
 from primacy.routing.cancels import POLL_S, may_cancel
-from primacy.routing.pipe import ServerOwner, ServerSide
+from primacy.routing.pipe import Gate, ServerOwner, ServerSide
 from primacy.routing.postgresql_wire import (
     CANCEL_REQUEST,
     HEADER_BYTES,
     CancelledCommitDetector,
+    ReadOnlyStartup,
     RefusalDialogue,
     error_response,
 )
@@ -53,8 +54,25 @@ class CommitWatcher(ServerSide):
             super()._receive(data)
 
 
+class ReaderSide(CommitWatcher):
+    """The primary's socket for a client of a read-only port, whose session begins read-only.
+
+    An encrypted startup packet cannot be changed. That session can write, so it gets the gate.
+    """
+
+    def __init__(self, owner: ServerOwner, gate: Gate | None) -> None:
+        super().__init__(owner)
+        self._startup = ReadOnlyStartup()
+        self._gate_of_writers = gate
+
+    def write(self, data: bytes | bytearray) -> None:
+        super().write(self._startup.feed(bytes(data)))
+        if self._startup.has_failed:
+            self.gate = self._gate_of_writers
+
+
 class PostgresSession(Session):
-    """"""
+    """A connection whose bytes pass through, after a look at its first packet."""
 
     client_speaks_first = True
 
@@ -97,7 +115,7 @@ class PostgresSession(Session):
         # Otherwise the router that opened the connection reads the messages itself.
         is_read_here = self._purpose is Purpose.CLIENT
         if isinstance(destination, ToDatabase) and destination.epoch is not None and is_read_here:
-            return CommitWatcher(self)
+            return ReaderSide(self, self._context.gate) if self._is_reader else CommitWatcher(self)
         return super()._server_side(destination)
 
     async def _reach(self) -> str | None:

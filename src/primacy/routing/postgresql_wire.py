@@ -2,7 +2,7 @@
 
 `RefusalDialogue` tells a client why the router has no server for it. `CancelledCommitDetector`
 notices that a commit has stopped waiting for the replicas, which the server reports only with a
-warning, followed by success.
+warning, followed by success. `ReadOnlyStartup` makes a session begin read-only.
 """
 
 import ssl
@@ -39,6 +39,42 @@ def error_response(refusal: Refusal, message: str) -> bytes:
     fields = ("SFATAL", "VFATAL", f"C{_SQLSTATE[refusal]}", "M" + message.replace("\0", ""))
     body = "\0".join(fields).encode() + b"\0\0"
     return b"E" + struct.pack("!I", len(body) + 4) + body
+
+
+def as_read_only(startup: bytes) -> bytes:
+    """Add `default_transaction_read_only` to a startup packet. The server takes the last value."""
+    body = startup[4:-1] + b"default_transaction_read_only\0on\0\0"
+    return (len(body) + 4).to_bytes(4) + body
+
+
+class ReadOnlyStartup:
+    """Applies `as_read_only` to the bytes that a client sends, unless they are encrypted."""
+
+    def __init__(self) -> None:
+        self._pending = b""
+        self._is_done = False
+        self.has_failed = False
+        """Set once the client has sent something else than a startup packet in plain text."""
+
+    def feed(self, data: bytes) -> bytes:
+        """Take the client's next bytes, and return those that the server may have."""
+        if self._is_done:
+            return data
+        passed, pending = b"", self._pending + data
+        while pending[:4] == HEADER_BYTES.to_bytes(4) and pending[4:8] in (
+            SSL_REQUEST,
+            GSS_REQUEST,
+        ):
+            passed, pending = passed + pending[:HEADER_BYTES], pending[HEADER_BYTES:]
+        length = int.from_bytes(pending[:4])
+        is_startup = HEADER_BYTES < length <= STARTUP_BYTES_MAX and pending[4:6] == b"\0\3"
+        if len(pending) < (length if is_startup else HEADER_BYTES):
+            self._pending = pending
+            return passed
+        self._is_done, self.has_failed = True, not is_startup
+        return passed + (
+            as_read_only(pending[:length]) + pending[length:] if is_startup else pending
+        )
 
 
 class RefusalDialogue:

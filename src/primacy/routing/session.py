@@ -255,11 +255,16 @@ class BaseSession(ABC, Generic[ClientT]):
         problem = gate.problem() if gate is not None and self.intent is Intent.RW else ""
         return problem and f"the router holds the primary's replies, because {problem}"
 
+    @property
+    def _is_reader(self) -> bool:
+        """Whether the client has used a read-only port, of this router or of another."""
+        forwarded = self._arrival.forwarded
+        return self.intent is Intent.RO or (forwarded is not None and forwarded.is_reader)
+
     def _gate_for(self, found: Destination) -> Gate | None:
         """The gate applies to the clients of read-write ports, at the router beside the primary."""
-        forwarded = self._arrival.forwarded
-        is_reader = self.intent is Intent.RO or (forwarded is not None and forwarded.is_reader)
-        if is_reader or self._purpose is Purpose.AUXILIARY or not isinstance(found, ToDatabase):
+        is_exempt = self._is_reader or self._purpose is Purpose.AUXILIARY
+        if is_exempt or not isinstance(found, ToDatabase):
             return None
         return self._context.gate
 

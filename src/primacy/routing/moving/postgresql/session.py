@@ -50,6 +50,7 @@ from primacy.routing.pgwire.frontend import Frontend
 from primacy.routing.pgwire.messages import Cancel, Startup
 from primacy.routing.pipe import ClientSide
 from primacy.routing.postgresql import REFUSAL_S
+from primacy.routing.postgresql_wire import as_read_only
 from primacy.routing.proxyprotocol import Purpose
 from primacy.routing.remote.client import RemoteCluster
 from primacy.routing.remote.protocol import ClusterSettings
@@ -174,7 +175,9 @@ class PostgresMovableSession(MovableSession):
         if isinstance(request, Cancel):
             await self._pass_on(request)
             return False
-        self._startup = request
+        # The read-only port can lead to the primary, where a write would not pass the reply gate.
+        packet = as_read_only(request.packet) if self._is_reader else request.packet
+        self._startup = Startup(packet, request.parameters)
         self._can_move = not request.is_replication
         return self._arrival.forwarded is None
 
