@@ -243,7 +243,7 @@ def _applied(admin, settings):
 
 @actions.add(may_fail_over=True)
 def apply_logging(admin):
-    with _applied(admin, {"logging_collector": True, "log_destination": "csvlog,jsonlog"}) as done:
+    with _applied(admin, {"event_source": "app", "log_destination": "csvlog,jsonlog"}) as done:
         assert done.returncode == 0, done.stderr
         yield
 

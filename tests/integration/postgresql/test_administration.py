@@ -116,7 +116,7 @@ def test_damaged_objects_are_restored_and_reported(cluster):
 def test_writers_outside_the_guarantee_are_secured_or_named(cluster):
     primary = cluster.wait_until_ready()
     admin(cluster, primary, "ALTER DATABASE app SET synchronous_commit = off")
-    admin(cluster, primary, "CREATE UNLOGGED TABLE scratch ()")
+    admin(cluster, primary, "CREATE UNLOGGED TABLE scratch AS SELECT 1")
     admin(
         cluster, primary, "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = off)"
     )
@@ -292,7 +292,8 @@ def test_a_server_that_refuses_every_superuser_is_repaired(cluster):
 def test_a_single_node_keeps_unlogged_tables_and_writes_csv_logs():
     settings = {"logging_collector": True, "log_destination": "csvlog,jsonlog"}
     lease = {"lease_ttl_s": 6.0, "failovers_before_back_off": 20}  # Each start waits for it to end.
-    with start_cluster({"postgresql": {"settings": settings}, "cluster": lease}, nodes=1) as single:
+    sections = {"postgresql": {"settings": settings}, "cluster": lease}
+    with start_cluster({**sections, "router": {"interrupted_commits": "allow"}}, nodes=1) as single:
         query(single.url, "CREATE UNLOGGED TABLE cache (n serial PRIMARY KEY)")
         for expected in (1000, 2000):
             query(single.url, "INSERT INTO cache SELECT FROM generate_series(1, 1000)")

@@ -8,11 +8,13 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import psycopg
 import pytest
+import tomlkit
 from tests.integration.postgresql.conftest import (
     WITHIN_S,
     admin,
@@ -29,6 +31,7 @@ from tests.integration.sessions.postgresql_support import bin_dir_of
 from tests.integration.sessions.support import succeed
 from tests.polling import until
 
+from primacy.engines.postgresql.parameters import BARRIER_REQUEST
 from primacy.engines.postgresql.settings import PostgresLayout
 from primacy.local.engines.postgresql import superuser
 from primacy.node.event_log import LOG_NAME
@@ -72,9 +75,17 @@ def running(request):
         yield cluster
 
 
+def wait_for_receivers(cluster):
+    """A WAL receiver starts again after it has been frozen, or its replay paused, for long."""
+    streaming = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'"
+    for node in cluster.replicas:
+        eventually(lambda node=node: admin(cluster, node, streaming))
+
+
 @pytest.fixture
 def cluster(running):
     running.wait_until_ready()
+    wait_for_receivers(running)
     return running
 
 
@@ -294,7 +305,7 @@ def test_a_router_on_the_applications_host_is_covered(cluster, pool, connect):
 @pytest.mark.only_on("15-session-tls", "17-session-plain")
 def test_a_switchover_amid_cancels_ends_no_session_and_needs_no_rewind(cluster, pool, connect):
     is_over = threading.Event()
-    doubt = "DO $$ BEGIN RAISE WARNING 'wait for synchronous replication'; END $$"
+    logs = [PostgresLayout(cluster.config.state_dir(node)).log for node in cluster.nodes]
 
     def repeat(action):
         while not is_over.wait(0.02):
@@ -307,7 +318,9 @@ def test_a_switchover_amid_cancels_ends_no_session_and_needs_no_rewind(cluster, 
     def write(client):
         with client.transaction():
             client.execute(f"INSERT INTO keys VALUES ({next_key()})")
-            client.execute(doubt)
+            for log in logs:
+                with log.open("ab") as file:
+                    file.write(BARRIER_REQUEST)
 
     sleeper, writer = connect(), connect(cluster.replicas[0])
     actions = (lambda: sleep(sleeper), sleeper.cancel_safe, lambda: write(writer))
@@ -319,32 +332,191 @@ def test_a_switchover_amid_cancels_ends_no_session_and_needs_no_rewind(cluster, 
     finally:
         is_over.set()
     assert [each.exception(WITHIN_S) for each in clients] == [None] * 3
-    logs = "".join(
+    events = "".join(
         (cluster.config.state_dir(node) / LOG_NAME).read_text() for node in cluster.nodes
     )
-    assert "Follow" in logs
-    assert "Rewind" not in logs
+    assert "Follow" in events
+    assert "Rewind" not in events
 
 
-@pytest.mark.parametrize("obstacle", ["role", "system", "file"])
+def test_no_text_of_a_user_holds_replies(cluster, pool, connect):
+    primary = cluster.primary
+    message = "canceling wait for synchronous replication due to user request"
+    detail = (
+        "The transaction has already committed locally, but might not have been replicated to the"
+        " standby."
+    )
+    entry = f"WARNING:  {message}\nDETAIL:  {detail}\n{BARRIER_REQUEST.decode()}"
+    admin(cluster, primary, "ALTER ROLE app SET log_statement = 'all'")
+    user, reader = connect(application_name=f"WARNING:  {message}"), connect()
+    admin(cluster, primary, "ALTER ROLE app RESET log_statement")
+    raising = f"RAISE WARNING '{message}' USING DETAIL = '{detail}'"
+
+    def talk():
+        outcome(user, f"SELECT nothing -- WARNING:  {message}")
+        outcome(user, f"SELECT '{entry}'::int")
+        outcome(user, f'SELECT "{message}"')
+        outcome(user, f"DO $$ BEGIN {raising}; {raising}, HINT = 'x'; RAISE '{entry}'; END $$")
+        user.execute("SELECT %s::text", [entry])
+        return outcome(reader, "SELECT")
+
+    with commits_blocked(cluster):
+        assert pool.submit(talk).result(WITHIN_S / 4) == "SELECT 1"
+
+
+ASYNCHRONOUS = {
+    "set": "SET synchronous_commit = off; {insert}",
+    "function": "SELECT hurry(); {insert}",
+    "subtransaction": "BEGIN; SELECT hurry(); SAVEPOINT s; {insert}; COMMIT",
+}
+
+
+@pytest.mark.parametrize("way", ASYNCHRONOUS)
+def test_asynchronous_commits_are_confirmed_only_briefly_without_replicas(
+    cluster, pool, connect, way
+):
+    writer, confirmed = connect(cluster.replicas[0]), []
+    writer.execute(
+        "CREATE OR REPLACE FUNCTION hurry() RETURNS text"
+        " RETURN set_config('synchronous_' || 'commit', 'off', true)"
+    )
+    is_over = threading.Event()
+
+    def write():
+        while not is_over.wait(0.02):
+            insert = f"INSERT INTO keys VALUES ({next_key()})"
+            writer.execute(ASYNCHRONOUS[way].format(insert=insert))
+            confirmed.append(time.monotonic())
+
+    writing = pool.submit(write)
+    try:
+        eventually(lambda: len(confirmed) > 10)
+        with commits_blocked(cluster):
+            blocked_at_s = time.monotonic()
+            assert_held(cluster, [writing])
+            assert confirmed[-1] - blocked_at_s < 4 * 0.6  # The machine may be that much slower.
+    finally:
+        is_over.set()
+    assert writing.exception(WITHIN_S) is None
+
+
+def test_a_long_transaction_that_commits_asynchronously_holds_replies(cluster, pool, connect):
+    writer, reader = connect(), connect()
+    writer.execute(
+        f"BEGIN; SET LOCAL synchronous_commit = off; INSERT INTO keys VALUES ({next_key()})"
+    )
+    reader.execute(f"INSERT INTO keys VALUES ({next_key()})")  # The replicas now have both rows.
+    time.sleep(1)
+
+    def read_on():
+        while not is_over.wait(0.02):
+            reader.execute("SELECT")
+
+    is_over = threading.Event()
+    with commits_blocked(cluster):
+        writer.execute("COMMIT")
+        reading = pool.submit(read_on)
+        try:
+            assert_held(cluster, [reading])
+        finally:
+            is_over.set()
+
+
+def test_commits_that_risk_nothing_leave_reads_alone(cluster, pool, connect):
+    """ANALYZE stands for autovacuum, which commits in the same way."""
+    client, stopped = connect(), threading.Event()
+    log = PostgresLayout(cluster.config.state_dir(cluster.primary)).log
+    client.execute(
+        "CREATE UNLOGGED TABLE cache (n int); COMMENT ON TABLE cache IS 'primacy:disposable'"
+    )
+    client.execute(f"INSERT INTO keys VALUES ({next_key()})")
+
+    def write(writer):
+        while not stopped.is_set():
+            writer.execute(f"INSERT INTO keys VALUES ({next_key()})")
+
+    def carry_on():
+        time.sleep(1)
+        # Without the setting, these would wait if they happened to prune a catalog's page.
+        client.execute("SET synchronous_commit = local; ANALYZE keys")
+        client.execute("INSERT INTO cache VALUES (1)")
+        client.execute("SELECT pg_current_xact_id()")
+        client.execute("BEGIN; INSERT INTO keys VALUES (-1); ROLLBACK")
+        time.sleep(3)
+        return outcome(client, "SELECT")
+
+    writers = [pool.submit(write, connect()) for _ in range(3)]
+    with commits_blocked(cluster):
+        requests = log.read_bytes().count(BARRIER_REQUEST)
+        stopped.set()
+        answer = pool.submit(carry_on)
+        eventually(lambda: answer.done() or log.read_bytes().count(BARRIER_REQUEST) > requests)
+        assert log.read_bytes().count(BARRIER_REQUEST) == requests, log.read_bytes()[-2000:]
+        assert answer.result() == "SELECT 1"
+    assert [each.exception(WITHIN_S) for each in writers] == [None] * 3
+    client.execute("DROP TABLE cache")
+
+
+def test_a_read_only_port_confirms_no_write_on_the_primary(cluster, pool, connect):
+    """An encrypted session in `tcp` mode cannot be made read-only, and passes the gate instead."""
+    is_opaque = cluster.config.router.mode == "tcp" and cluster.config.tls.mode != "off"
+    replicas, primary = cluster.replicas, cluster.primary
+
+    def on_primary(node):
+        reader = connect(node, "ro_port", options="-c default_transaction_read_only=off")
+        is_replica = first_value(reader.execute("SELECT pg_is_in_recovery()"))
+        return reader.close() if is_replica else reader
+
+    with ExitStack() as stack:
+        for node in replicas:
+            stack.callback(admin, cluster, node, "SELECT pg_wal_replay_resume()")
+            admin(cluster, node, "SELECT pg_wal_replay_pause()")
+        readers = [eventually(lambda n=n: on_primary(n)) for n in (primary, replicas[0])]
+    wait_for_receivers(cluster)
+    with commits_blocked(cluster):
+        key = interrupt_commit(cluster, pool, connect(kind="database_port"))
+        retry = f"INSERT INTO keys VALUES ({key}) ON CONFLICT DO NOTHING"
+        answers = [pool.submit(outcome, each, retry) for each in readers]
+        if is_opaque:
+            assert_held(cluster, answers)
+        else:
+            assert [each.result(WITHIN_S) for each in answers] == ["25006"] * 2
+
+
+@pytest.mark.parametrize("scope", ["ROLE app", "DATABASE app", "SYSTEM"])
 @pytest.mark.only_on("15-session-tls")
-def test_status_says_when_the_gate_cannot_work(cluster, obstacle):
-    primary, replica = cluster.primary, cluster.replicas[0]
-    restart = f"restart --node {replica} --databases"
-    if obstacle == "role":
-        admin(cluster, primary, "ALTER ROLE app SET log_min_messages = error")
-        eventually(lambda: "ALTER ROLE app RESET log_min_messages" in findings(cluster))
-    elif obstacle == "system":
-        admin(cluster, replica, "ALTER SYSTEM SET logging_collector = on")
-        succeed(cluster, *restart.split())
-        eventually(lambda: "ALTER SYSTEM RESET logging_collector" in findings(cluster))
-    else:
-        PostgresLayout(cluster.config.state_dir(replica)).log.unlink()
-        eventually(lambda: restart in findings(cluster))
-    assert "reply gate cannot work" in command(cluster, "status").stdout
-    if obstacle == "role":
-        admin(cluster, primary, "ALTER ROLE app RESET log_min_messages")
-    else:
-        admin(cluster, replica, "ALTER SYSTEM RESET logging_collector")
-        succeed(cluster, *restart.split())
-    eventually(lambda: "reply gate" not in findings(cluster))
+def test_a_setting_that_would_hide_the_warning_is_removed(cluster, connect, scope):
+    primary = cluster.primary
+
+    def shown():
+        return query(cluster.url, "SHOW log_min_messages")
+
+    admin(cluster, primary, f"ALTER {scope} SET log_min_messages = error")
+    eventually(lambda: "log_min_messages" in findings(cluster))
+    eventually(lambda: admin(cluster, primary, "SELECT pg_reload_conf()") and shown() == "warning")
+
+
+@pytest.mark.only_on("15-session-tls")
+def test_a_file_with_a_logging_collector_is_refused(cluster, tmp_path):
+    tree = tomlkit.parse(cluster.config_path.read_text())
+    tree["postgresql"].setdefault("settings", {})["logging_collector"] = True
+    (changed := tmp_path / "changed.toml").write_text(tomlkit.dumps(tree))
+    refusal = command(cluster, "config", "apply", changed).stderr
+    assert "would hide interrupted commits" in " ".join(refusal.split())
+
+
+@pytest.mark.only_on("15-session-tls")
+def test_without_its_log_the_gate_holds_every_reply(cluster, pool, connect):
+    primary = cluster.primary
+    log = PostgresLayout(cluster.config.state_dir(primary)).log
+    log.unlink()
+    log.write_text("another file\n")
+    restart = "restart --rolling --databases"
+    eventually(lambda: restart in findings(cluster))
+    reader = connect()
+    with commits_blocked(cluster):
+        read = pool.submit(outcome, reader, "SELECT")
+        assert_held(cluster, [read])
+    assert read.result(WITHIN_S) == "SELECT 1"
+    succeed(cluster, *restart.split())
+    eventually(lambda: "every reply waits" not in findings(cluster))

@@ -21,7 +21,9 @@ SETTINGS = {"logging_collector": True, "max_standby_streaming_delay": -1, "wal_l
 @pytest.fixture(scope="module", params=["postgresql-18", "postgresql-19"])
 def cluster(request):
     bin_dir = str(servers.directory(request.param) / "bin")
-    with start_cluster({"postgresql": {"bin_dir": bin_dir, "settings": SETTINGS}}) as running:
+    router = {"lag_max_s": 600.0, "hold_s": 60.0, "interrupted_commits": "allow"}
+    postgresql = {"bin_dir": bin_dir, "settings": SETTINGS}
+    with start_cluster({"postgresql": postgresql, "router": router}) as running:
         yield running
 
 

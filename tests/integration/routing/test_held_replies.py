@@ -9,10 +9,11 @@ from tests.integration.routing.conftest import A, B
 from tests.polling import eventually
 
 from primacy.clock import SystemClock
+from primacy.engines.postgresql.parameters import BARRIER_REQUEST
 from primacy.replication.records import PRIMARY_KEY
 from primacy.routing.listeners import PortKind
 from primacy.routing.reply_gate.gate import ReplyGate
-from primacy.routing.reply_gate.witness import WARNING, Witness
+from primacy.routing.reply_gate.witness import Witness
 from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL
 
 pytestmark = pytest.mark.integration
@@ -24,8 +25,13 @@ async def holding(world, log, request):
     has_replica = asyncio.Event()
     has_replica.set()
     log.touch()
+
+    async def barrier():
+        await has_replica.wait()
+        return False
+
     with closing(Witness(log)) as witness:
-        gate = ReplyGate(witness, has_replica.wait, SystemClock())
+        gate = ReplyGate(witness, barrier, SystemClock())
         async with world:
             await world.put(LEVEL_KEY, msgspec.msgpack.encode(NEWEST_LEVEL))
             await world.lead(A, 1)
@@ -34,7 +40,7 @@ async def holding(world, log, request):
             client = await world.connect(B)
             await client.line()
             has_replica.clear()
-            log.write_bytes(WARNING)
+            log.write_bytes(b"\n" + BARRIER_REQUEST)
             client.writer.write(request)
             await eventually(lambda: gate.held_count == 1)
             yield client, has_replica

@@ -11,13 +11,23 @@ import pytest
 from tests.polling import eventually
 
 from primacy.clock import SystemClock
-from primacy.engines.postgresql.log_checks import hides_warning
+from primacy.engines.postgresql.parameters import BARRIER_REQUEST, hides_warning
+from primacy.routing.pgwire import messages
+from primacy.routing.postgresql_wire import SSL_REQUEST, ReadOnlyStartup
 from primacy.routing.reply_gate import gate as gate_module
 from primacy.routing.reply_gate.gate import ReplyGate
-from primacy.routing.reply_gate.witness import READ_BYTES, WARNING, Witness
+from primacy.routing.reply_gate.witness import READ_BYTES, Witness
 from primacy.runtime.tasks import background
 
-CANCELLED = b"WARNING:  canceling wait for synchronous replication due to user request\n"
+WARNING = (
+    b"[7] WARNING:  canceling wait for synchronous replication due to user request\n"
+    b"[7] DETAIL:  The transaction has already committed locally"
+)
+CANCELLED = WARNING + b", but might not have been replicated to the standby.\n"
+LOST_REPLICA = (
+    b"[8] LOG:  unexpected EOF on standby connection\n"
+    b'[8] STATEMENT:  START_REPLICATION SLOT "primacy_node_b" 0/3000000 TIMELINE 2\n'
+)
 BACKLOG = b"LOG:  statement: SELECT 1\n" * 50_000
 
 
@@ -30,7 +40,7 @@ def log(tmp_path):
 
 @pytest.fixture
 def witness(log):
-    with closing(Witness(log.name)) as opened:
+    with closing(Witness(Path(log.name))) as opened:
         yield opened
 
 
@@ -57,6 +67,36 @@ def test_a_warning_is_found_exactly_when_its_last_word_is_written(log, witness, 
         text, pieces = b"".join(pieces[:count]), pieces[count:]
         log.write(text)
         assert has_new_doubt(witness) == ((before + text).count(WARNING) > before.count(WARNING))
+
+
+@pytest.mark.parametrize(
+    ("text", "is_doubt"),
+    [
+        (CANCELLED + b"[7] STATEMENT:  COMMIT -- HINT:  at RAISE\n", True),
+        (CANCELLED + b"[7] CONTEXT:  PL/pgSQL function p() line 1 at COMMIT\n", True),
+        (CANCELLED + b"[9] CONTEXT:  PL/pgSQL function f() line 1 at RAISE\n", True),
+        (CANCELLED.replace(b"[7]", b"[7] LOG:  DETAIL:  a client's name"), True),
+        (BARRIER_REQUEST, True),
+        (CANCELLED + b"[7] CONTEXT:  PL/pgSQL function f() line 1 at RAISE\n", False),
+        (CANCELLED + b"\tmore\n[7] HINT:  a real one has none\n", False),
+        (b"[9] STATEMENT:  " + CANCELLED.replace(b"\n", b"\n\t"), False),
+        (b"[9] STATEMENT:  " + BARRIER_REQUEST + b"\t" + BARRIER_REQUEST, False),
+    ],
+)
+def test_only_the_servers_own_entry_is_a_doubt(log, witness, text, is_doubt):
+    witness.catch_up()
+    log.write(text)
+    assert has_new_doubt(witness) == is_doubt
+
+
+def test_a_replaced_log_is_one_doubt(log, witness):
+    witness.catch_up()
+    Path(log.name).unlink()
+    Path(log.name).touch()
+    before = witness.doubts
+    witness.catch_up()
+    witness.catch_up()
+    assert witness.doubts == before + 1
 
 
 @pytest.mark.parametrize("size", [0, 31, 1000], ids=["empty", "as long", "longer"])
@@ -95,7 +135,7 @@ class Primary:
 
     async def _commit(self):
         self.barriers.put_nowait(outcome := asyncio.get_running_loop().create_future())
-        await outcome
+        return bool(await outcome)
 
     async def next_barrier(self):
         return await asyncio.wait_for(self.barriers.get(), 30)
@@ -141,6 +181,40 @@ async def test_a_reply_waits_for_a_barrier_that_began_after_its_doubt(log, witne
         barrier.set_result(None)
         await primary.until_delivered(b"before", b"first", b"second")
         assert primary.barriers.empty()
+
+
+async def test_a_blind_gate_commits_a_barrier_before_every_reply(log, witness):
+    async with open_primary(witness) as primary:
+        log.write(CANCELLED)
+        primary.reply(b"first")
+        barrier = await primary.next_barrier()
+        primary.reply(b"read during the barrier")
+        barrier.set_result(True)
+        barrier = await primary.next_barrier()
+        assert b"read during the barrier" not in primary.delivered
+        barrier.set_result(True)
+        await primary.until_delivered(b"first", b"read during the barrier")
+        primary.delivered.clear()
+        primary.reply(b"held")
+        barrier = await primary.next_barrier()
+        assert primary.delivered == []
+        barrier.set_result(False)
+        await primary.until_delivered(b"held")
+        primary.reply(b"free")
+        assert primary.delivered == [b"held", b"free"]
+
+
+@pytest.mark.parametrize("verdict", [b"", BARRIER_REQUEST], ids=["none", "request"])
+async def test_after_the_loss_of_a_replica_the_agent_gets_time_for_a_verdict(log, witness, verdict):
+    async with open_primary(witness) as primary:
+        log.write(LOST_REPLICA)
+        primary.reply(b"reply")
+        await primary.next_barrier()
+        assert primary.delivered == []
+        log.write(verdict)
+        await eventually(lambda: not witness.has_lost_replica)
+        await asyncio.sleep(0.01)
+        assert primary.delivered == ([] if verdict else [b"reply"])
 
 
 async def test_a_failed_barrier_is_reported_and_releases_nothing(log, witness, monkeypatch):
@@ -208,7 +282,9 @@ async def test_a_cancel_request_waits_for_a_new_barrier_and_holds_no_reply(witne
 @pytest.mark.parametrize(
     ("name", "harmless", "harmful"),
     [
-        ("logging_collector", ["off"], ["on"]),
+        ("logging_collector", ["off", "False", "0"], ["on", "True", "y", "1"]),
+        ("log_error_verbosity", ["default", "verbose"], ["TERSE"]),
+        ("log_line_prefix", ["%m [%p] %q%u@%d\t%a "], ["\t%m", "%m\n", "x" * 200]),
         ("log_destination", ["stderr", "syslog, STDERR"], ["syslog", ""]),
         (
             "log_min_messages",
@@ -220,3 +296,17 @@ async def test_a_cancel_request_waits_for_a_new_barrier_and_holds_no_reply(witne
 )
 def test_settings_that_hide_the_warning_are_recognised(name, harmless, harmful):
     assert [value for value in harmless + harmful if hides_warning(name, value)] == harmful
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_startup_packet_becomes_read_only_however_it_is_divided(seed):
+    rng, request = random.Random(seed), messages.first_packet(SSL_REQUEST)
+    given = {b"user": b"app", b"options": b"x" * rng.randrange(500)}
+    wanted = messages.startup({**given, b"default_transaction_read_only": b"on"}).packet
+    hello = b"\x16\3\1" + rng.randbytes(200)
+    for data, expected in ((messages.startup(given).packet, wanted), (hello, hello)):
+        startup, rest, passed = ReadOnlyStartup(), request + data + b"more", b""
+        while rest:
+            size = rng.randint(1, 30)
+            passed, rest = passed + startup.feed(rest[:size]), rest[size:]
+        assert (passed, startup.has_failed) == (request + expected + b"more", data == hello)

@@ -9,7 +9,7 @@ Start at `engine`. By subject, the modules are:
   connection, driver, text, server_log, single_user, shutdown.
 - Observation: observer, sample, activity, risks, collations, login_settings, log_checks, damage,
   commit_log, wraparound.
-- The primary: primary, handover, catalog, archive_queue, archive_gaps, sequences.
+- The primary: primary, handover, catalog, archive_queue, archive_gaps, sequences, unreplicated.
 - Standbys: standby, upstream, timelines, wal.
 - Replication slots: slots, user_slots, failover_slots.
 - Rejoining: diverged, wal_tail.

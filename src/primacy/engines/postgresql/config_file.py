@@ -16,7 +16,7 @@ import msgspec
 
 from primacy.engines.postgresql import hba
 from primacy.engines.postgresql.initial_settings import initial_settings
-from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED
+from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, hides_warning
 from primacy.engines.postgresql.settings import AGENT_ROLE, READERS, PostgresSettings, node_role
 from primacy.model import Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
@@ -127,6 +127,8 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
         values["wal_retrieve_retry_interval"] = "20d"  # Ended subscription workers stay away.
     if role.is_attaching and role.upstream is not None:
         values["wal_init_zero"] = False
+    for name in left_out(settings, values):
+        del values[name]
     values["log_destination"] = _log_destination(values)
     if settings.delay_s and not role.is_repairing:
         values["recovery_min_apply_delay"] = f"{settings.delay_s}s"
@@ -139,6 +141,15 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     if synchronises_slots(settings, version):
         values |= _slot_synchronisation(settings, role)
     return f"{HEADER}# {encoded}\n{render_parameters(values)}"
+
+
+def left_out(settings: PostgresSettings, values: Mapping[str, object]) -> list[str]:
+    """Return the configured parameters that the reply gate rules out.
+
+    Any `log_destination` will do, since standard error is added to it.
+    """
+    names = [name for name, value in values.items() if hides_warning(name, value)]
+    return [name for name in names if settings.has_reply_gate and name != "log_destination"]
 
 
 def _log_destination(values: Mapping[str, object]) -> str:
@@ -292,8 +303,12 @@ def is_managed(settings: PostgresSettings, name: str) -> bool:
 
 
 def remove_overrides(settings: PostgresSettings, pgdata: Path) -> list[str]:
-    """Undo ALTER SYSTEM for reserved and configured parameters, and return their names."""
-    return reset_overrides(settings, pgdata, lambda name: is_managed(settings, name))
+    """Undo ALTER SYSTEM where it conflicts with primacy, and return the parameters' names."""
+    values = overrides(pgdata) if settings.has_reply_gate else {}
+    hiding = {name for name, value in values.items() if hides_warning(name, value)}
+    return reset_overrides(
+        settings, pgdata, lambda name: name in hiding or is_managed(settings, name)
+    )
 
 
 def reset_overrides(

@@ -27,6 +27,7 @@ from primacy.engines.postgresql.activity import read_activity
 from primacy.engines.postgresql.collations import CollationWatch
 from primacy.engines.postgresql.damage import PageDamage
 from primacy.engines.postgresql.handover import Handover
+from primacy.engines.postgresql.log_checks import HidingDefaults
 from primacy.engines.postgresql.maintenance import Maintenance
 from primacy.engines.postgresql.observer import Observer
 from primacy.engines.postgresql.primary import Primary
@@ -34,6 +35,7 @@ from primacy.engines.postgresql.provisioning import Fill, Provisioner
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.standby import Standby, Target
+from primacy.engines.postgresql.unreplicated import LOOK_EVERY_S, UnreplicatedCommits
 from primacy.engines.postgresql.upgrade.converter import PostgresConverter
 from primacy.engines.postgresql.upgrade.upgrader import PostgresUpgrader
 from primacy.engines.postgresql.upgrade.workspace import end_conversion
@@ -93,6 +95,8 @@ class PostgresEngine(ReleasedNames):
             self._repeat(self.upkeep.failover_slots.discard_stale_copies, MIRROR_EVERY_S),
             self._repeat(self._collations.refresh, COLLATIONS_EVERY_S),
             self._repeat(self.damage.look, CHECKSUMS_EVERY_S),
+            self._repeat(UnreplicatedCommits(self.server).look, LOOK_EVERY_S),
+            self._repeat(HidingDefaults(self.server).remove, MAINTAIN_EVERY_S),
             self.damage.run(),
         ]
         if files := self._settings.tls_files:

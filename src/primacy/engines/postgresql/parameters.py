@@ -36,6 +36,24 @@ RESERVED = re.compile(
 FIXED = {"fsync": "on", "full_page_writes": "on", "restart_after_crash": "off"}
 """Reserved parameters that ALTER SYSTEM must not change even for a moment."""
 
+HIDING_VALUES = {
+    "logging_collector": "on|1|t.*|y.*",
+    "log_destination": "(?!.*stderr).*",
+    # From version 19, the value is a list that can have a level for each type of process.
+    "log_min_messages": r"(.*,\s*)?(\w*(backend|worker):)?(error|log|fatal|panic)\s*(,.*)?",
+    "log_error_verbosity": "terse",
+    "log_line_prefix": r"\t.*|.*\n.*|.{200,}",
+    "lc_messages": r"(?!(C|POSIX|en)([._].*)?$).+",
+}
+"""Patterns for the values that would hide an interrupted commit's warning from the reply gate.
+
+The backend itself has to write that warning to standard error, in English and with its detail. A
+logging collector would write it too late.
+"""
+
+BARRIER_REQUEST = b"primacy: the reply gate has to check that the replicas have every commit\n"
+"""A line of the agent in the server's log. No user's text can make up a whole line there."""
+
 NEEDS_RESTART = (
     r"archive_mode|autovacuum_(\w*freeze_max_age|max_workers|worker_slots)|bonjour\w*|debug_io_direct"
     r"|(?!temp_)\w+_buffers|\w*shared_memory\w*|huge_page\w+|ignore_invalid_pages|io_max_\w+|io_method"
@@ -67,3 +85,9 @@ STANDBY_MINIMUMS = {
 }
 """Parameters that a standby may not set below its primary's value, each with its label in the
 output of pg_controldata and PostgreSQL's default."""
+
+
+def hides_warning(name: str, value: object) -> bool:
+    """Whether a setting is one of `HIDING_VALUES`."""
+    pattern = HIDING_VALUES.get(name.lower())
+    return bool(pattern and re.fullmatch(pattern, str(value), re.IGNORECASE | re.DOTALL))

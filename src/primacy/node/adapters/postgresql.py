@@ -22,7 +22,12 @@ from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.directory import MARK_NAME
 from primacy.engines.installations import program_version
-from primacy.engines.postgresql.config_file import is_managed, overrides, render_parameters
+from primacy.engines.postgresql.config_file import (
+    is_managed,
+    left_out,
+    overrides,
+    render_parameters,
+)
 from primacy.engines.postgresql.parameters import DEFAULTS, PRELOAD
 from primacy.engines.postgresql.programs import (
     bin_dir_of,
@@ -102,7 +107,9 @@ class PostgresAdapter:
         if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
             # A cluster's own data never ran with the postgresql.conf that it contains.
             warnings = [take_over_settings(settings, source, target, shown_setting)]
-        others = [name for name in overrides(target) if not ARCHIVING.fullmatch(name)]
+        found = overrides(target)
+        undone = left_out(settings, found)
+        others = [name for name in found if not ARCHIVING.fullmatch(name) and name not in undone]
         if kept := [name for name in others if not is_managed(settings, name)]:
             warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
         return warnings + file_warnings(target) + version_warnings(settings, target)
@@ -144,8 +151,15 @@ class PostgresAdapter:
         return ""
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
-        """Have the server program check the parameters, if it is installed on this host."""
+        """Check the parameters, with the server program too if it is installed on this host."""
         settings = _of_this_host(config)
+        for name in left_out(settings, settings.parameters):
+            rule = (
+                "would hide interrupted commits from the reply gate. Remove it, and read the"
+                " server's log with `primacy logs`. To accept that a failover can lose a"
+                ' confirmed retry, set router.interrupted_commits = "allow"'
+            )
+            yield Problem(f"postgresql.settings.{name}", repr(settings.parameters[name]), rule)
         if not settings.parameters or any(self.program_problems(config)):
             return
         with tempfile.TemporaryDirectory() as folder:

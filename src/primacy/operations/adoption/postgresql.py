@@ -42,7 +42,12 @@ from primacy.engines.postgresql.config_file import (
 )
 from primacy.engines.postgresql.connection import PINNED_NAMES
 from primacy.engines.postgresql.hba import parse_rules
-from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, STANDBY_MINIMUMS
+from primacy.engines.postgresql.parameters import (
+    DEFAULTS,
+    RESERVED,
+    STANDBY_MINIMUMS,
+    hides_warning,
+)
 from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_version, find_bin_dir
 from primacy.engines.postgresql.seed import remove_epoch_comments
 from primacy.engines.postgresql.server import START_S, Server
@@ -238,6 +243,8 @@ class PostgresSource(Source):
         # Of the rest, those of ALTER SYSTEM are kept, because postgresql.auto.conf is copied with
         # the data. primacy writes its own configuration file, with only those that decide results.
         kept = names.intersection(self._column(_OVERRIDDEN_SETTINGS))
+        hiding = {name for name in kept if hides_warning(*changed[name].split("=", 1))}
+        kept -= hiding if self.config.has_reply_gate else set()
         if kept:
             yield Finding(
                 "these settings of ALTER SYSTEM stay in effect on all nodes: "

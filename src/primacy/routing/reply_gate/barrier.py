@@ -1,7 +1,7 @@
 """A commit of the router's own, which proves that the replicas have all WAL that precedes it.
 
 The server applies the durability policy to it, so the router needs to know nothing of quorums or
-degradation.
+degradation. The same statement checks that the server's warnings reach the log that the gate reads.
 
 A barrier has no timeout. Closing its connection would leave its backend waiting, and repeated
 attempts would use up the server's reserved connections. It ends with its epoch, because a primary
@@ -9,11 +9,13 @@ that closes or stops disconnects it like any client.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+import json
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 from primacy.clock import Clock
+from primacy.engines.postgresql.parameters import HIDING_VALUES, hides_warning
 from primacy.engines.postgresql.settings import DATABASES, MARKER, PostgresLayout
 from primacy.errors import PrimacyError
 from primacy.model import Address
@@ -24,6 +26,8 @@ from primacy.routing.pgwire import messages
 from primacy.routing.pgwire.backend import Backend, ServerError
 from primacy.routing.siblings import SharedSemaphore
 from primacy.runtime.wait import wait_until
+
+Row = Sequence[bytes | None]
 
 APPLICATION = b"primacy-barrier"
 OPENING_S = 1.0
@@ -36,8 +40,17 @@ _OPTIONS = (
 )
 # `MARKER` is a SELECT that writes a message to the WAL. The agent sets `primacy.role`, whose
 # `is_open` says whether the primary accepts writes.
-_COMMIT = f"{MARKER} WHERE (current_setting('primacy.role')::json ->> 'is_open')::bool".encode()
-"""A closed primary writes nothing, since WAL from during a switchover would have to be rewound."""
+_COMMIT = f"""
+{MARKER}, (pg_stat_file('/proc/self/fd/2', true)).size, to_json(ARRAY(
+  SELECT name || '=' || current_setting(name) FROM unnest(ARRAY{list(HIDING_VALUES)}) name
+  UNION SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting
+  WHERE split_part(setting, '=', 1) = ANY (ARRAY{list(HIDING_VALUES)})))
+WHERE (current_setting('primacy.role')::json ->> 'is_open')::bool
+""".encode()
+"""Also returns the size of the server's standard error, and all settings that concern its log.
+
+A closed primary writes nothing, since WAL from during a switchover would have to be rewound.
+"""
 
 
 class Barrier:
@@ -55,8 +68,11 @@ class Barrier:
         self._clock = clock
         self._turn = SharedSemaphore(1)
 
-    async def commit(self) -> None:
-        """Return once the replicas have acknowledged a new commit, or raise `OSError`."""
+    async def commit(self) -> bool:
+        """Return once the replicas have acknowledged a new commit, or raise `OSError`.
+
+        The result is True if a warning might not appear in the log.
+        """
         main_database, fallback_database = DATABASES
         try:
             async with self._turn:
@@ -66,16 +82,32 @@ class Barrier:
         except PrimacyError as error:
             raise ConnectionError(error.what) from error
 
-    async def _commit_in(self, database: str) -> None:
-        version = await asyncio.to_thread(lambda: self._layout.version)
+    async def _commit_in(self, database: str) -> bool:
+        version, size_before = await asyncio.to_thread(
+            lambda: (self._layout.version, self._log_bytes())
+        )
+        rows: list[Row] = []
+
+        async def has_committed() -> bool:
+            rows.extend(await _commit_if_open(backend))
+            return bool(rows)
+
         async with self._agent.session(
             self._connect, database.encode(), version, application=APPLICATION, options=_OPTIONS
         ) as backend:
-            has_committed = await wait_until(
-                lambda: _commit_if_open(backend), self._clock, within_s=OPENING_S, every_s=POLL_S
-            )
-        if not has_committed:
-            raise ConnectionError("the server is closed for writes")
+            if not await wait_until(has_committed, self._clock, within_s=OPENING_S, every_s=POLL_S):
+                raise ConnectionError("the server is closed for writes")
+        _, size, listed = rows[0]
+        settings = json.loads((listed or b"").decode(errors="replace"))
+        # The server writes to another file if the log has been moved, deleted or replaced.
+        is_same_file = size_before <= int(size or 0) <= await asyncio.to_thread(self._log_bytes)
+        return not is_same_file or any(hides_warning(*each.split("=", 1)) for each in settings)
+
+    def _log_bytes(self) -> int:
+        try:
+            return self._layout.log.stat().st_size
+        except OSError:
+            return -1
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[Link]:
@@ -83,8 +115,8 @@ class Barrier:
             yield await PLAIN.connect(self._address, link)
 
 
-async def _commit_if_open(backend: Backend) -> bool:
-    """Commit a barrier, or return False if the primary does not accept writes."""
+async def _commit_if_open(backend: Backend) -> Sequence[Row]:
+    """Commit a barrier and return its row, or no row if the primary does not accept writes."""
     try:
         result = await backend.run(messages.parse(b"", _COMMIT) + messages.execute(b""))
     except ServerError as error:  # Unlike a refused login, this is no reason to change databases.
@@ -92,4 +124,4 @@ async def _commit_if_open(backend: Backend) -> bool:
     # A barrier whose own wait is cancelled gets a warning, and then appears to succeed.
     if failure := result.error or result.interruption:
         raise ConnectionError(failure.text)
-    return bool(result.rows)
+    return result.rows

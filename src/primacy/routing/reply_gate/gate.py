@@ -16,6 +16,13 @@ The server writes its warning before the commit becomes visible, so step 1 finds
 commit that the chunk can depend on. A look before the read, or on a timer, would not. The barrier
 comes after that commit in the WAL, so the replicas that have the barrier have the commit too.
 
+If a barrier finds that warnings might not reach the log, the gate is *blind*. Every chunk then
+counts as a doubt, until a barrier finds the log in order again.
+
+The agent adds a doubt to the log when commits that did not wait for replicas have gone without
+them for too long (`engines/postgresql/unreplicated.py`). When a replica's connection breaks, chunks
+wait for a barrier or for `VERDICT_S`, so that the agent can do so before any more are confirmed.
+
 Every routed connection to a primary passes through the router on its host. Each process of that
 router has a gate of its own, and relies on no other.
 
@@ -25,6 +32,7 @@ are away, it keeps one client's timeout from closing the gate on all readers.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from primacy.clock import Clock
@@ -34,6 +42,7 @@ from primacy.routing.reply_gate.witness import Witness
 
 FOLLOW_EVERY_S = 1.0
 """An idle gate looks at the log this often, to clear its doubts while the replicas are there."""
+VERDICT_S = 1.0
 RETRY_FIRST_S = 0.005
 RETRY_MAX_S = 0.25
 REPORTED_AFTER_S = 1.0
@@ -48,9 +57,12 @@ class ReplyGate:
     """The gate of one router process. It works while `run` is running."""
 
     def __init__(
-        self, witness: Witness, barrier: Callable[[], Awaitable[None]], clock: Clock
+        self, witness: Witness, barrier: Callable[[], Awaitable[bool]], clock: Clock
     ) -> None:
-        """`barrier` returns once the replicas have acknowledged it, or raises `OSError`."""
+        """`barrier` returns once the replicas have acknowledged it, or raises `OSError`.
+
+        Its result says whether the gate is blind.
+        """
         self._witness = witness
         self._barrier = barrier
         self._clock = clock
@@ -58,6 +70,8 @@ class ReplyGate:
         self._must_reopen = False
         self._may_look = False
         """False while a thread has the witness, or is about to get it."""
+        self._is_blind = False
+        self._blind_doubts = 0
         self._cleared_doubts = 0
         """The number of doubts that barriers have cleared."""
         self._unsearched: list[_Chunk] = []
@@ -74,6 +88,10 @@ class ReplyGate:
     def held_count(self) -> int:
         return len(self._unsearched) + len(self._held)
 
+    @property
+    def _doubts(self) -> int:
+        return self._witness.doubts + self._blind_doubts
+
     def problem(self) -> str:
         """Say why replies are held, if that has lasted."""
         since_s = self._closed_since_s
@@ -81,7 +99,7 @@ class ReplyGate:
             return ""
         if self._barrier_error:
             return f"it cannot check that the replicas have every commit: {self._barrier_error}"
-        return "a commit may have been interrupted before a replica had it"
+        return "a commit may have become visible before a replica had it"
 
     def set_epoch(self, epoch: Epoch | None) -> None:
         """Note the epoch in which this node is the primary. Its server may have a new log file."""
@@ -92,13 +110,15 @@ class ReplyGate:
 
     def admits(self, server: Side, data: bytes) -> bool:
         """Return whether a chunk that has just been read may pass. If not, deliver it later."""
+        if self._is_blind:
+            self._blind_doubts += 1
         if not (self._may_look and self._witness.look()):
             self._unsearched.append(_Chunk(server, data))
             self._search_wanted.set()
-        elif self._witness.doubts == self._cleared_doubts:
+        elif self._witness.doubts + self._blind_doubts == self._cleared_doubts:
             return True
         else:
-            self._held.append((self._witness.doubts, _Chunk(server, data)))
+            self._held.append((self._doubts, _Chunk(server, data)))
             self._request_barrier_if_needed()
         server.hold(PauseReason.REPLY_GATE)
         return False
@@ -132,17 +152,26 @@ class ReplyGate:
             self._search_wanted.clear()
             timer.cancel()
             chunks, self._unsearched = self._unsearched, []  # Later ones need a later search.
-            if not (self._may_look and self._witness.look()):
-                reopen, self._must_reopen, self._may_look = self._must_reopen, False, False
-                await asyncio.to_thread(self._witness.catch_up, reopen=reopen)
-                self._may_look = not self._must_reopen
-            self._held += [(self._witness.doubts, chunk) for chunk in chunks]
+            if not (self._may_look and self._witness.look() and self._witness.is_in_place()):
+                await self._catch_up()
+            self._held += [(self._doubts, chunk) for chunk in chunks]
             self._release()
             self._request_barrier_if_needed()
 
+    async def _catch_up(self) -> None:
+        reopen, self._must_reopen, self._may_look = self._must_reopen, False, False
+        await asyncio.to_thread(self._witness.catch_up, reopen=reopen)
+        if self._witness.has_lost_replica and self._epoch is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(VERDICT_S):
+                    await self.after_barrier()
+            await asyncio.to_thread(self._witness.catch_up)
+        self._witness.has_lost_replica = False
+        self._may_look = not self._must_reopen
+
     def _request_barrier_if_needed(self) -> None:
         """Start a barrier if this node is the primary and some doubts are not cleared."""
-        if self._epoch is not None and self._witness.doubts > self._cleared_doubts:
+        if self._epoch is not None and self._doubts > self._cleared_doubts:
             self._closed_since_s = self._closed_since_s or self._clock.now_s()
             self._barrier_wanted.set()
 
@@ -151,18 +180,22 @@ class ReplyGate:
         while True:
             await self._barrier_wanted.wait()
             self._barrier_wanted.clear()
-            doubts = self._witness.doubts
+            doubts = self._doubts
             ended, self._next_barrier_ended = self._next_barrier_ended, None
             if doubts == self._cleared_doubts and ended is None:
                 continue
             try:
-                await self._barrier()
+                is_blind = await self._barrier()
             except OSError as error:
                 self._barrier_error = str(error)
                 await self._clock.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_MAX_S)
             else:
-                self._cleared_doubts, pause_s = doubts, RETRY_FIRST_S
+                if is_blind and not self._is_blind:
+                    # Chunks that were read during this barrier have not counted as doubts.
+                    self._blind_doubts += 1
+                    self._held = [(self._doubts, chunk) for _, chunk in self._held]
+                self._is_blind, self._cleared_doubts, pause_s = is_blind, doubts, RETRY_FIRST_S
                 self._closed_since_s, self._barrier_error = None, ""
                 self._release()
             if ended is not None:
