@@ -142,6 +142,11 @@ class MySql(MariaDb):
     list_replicas = "SHOW REPLICAS"
     description = "server id 22"
 
+    def command(self):
+        """With --no-defaults, the server would ignore what SET PERSIST has stored."""
+        program, _, *options = super().command()
+        return [program, "--defaults-file=/dev/null", *options]
+
     def installer(self):
         return [self.program, "--no-defaults", "--initialize-insecure"]
 
