@@ -350,7 +350,9 @@ def marked(node: NodeId, cause: str, incarnation: str = ONE, detail: str = "") -
         (marked(A, "outvoted", incarnation="replaced"), True),
     ],
 )
-def test_wrong_primary_serves_only_after_a_failed_check(wrong: RouterView, *, is_served: bool) -> None:
+def test_wrong_primary_serves_only_after_a_failed_check(
+    wrong: RouterView, *, is_served: bool
+) -> None:
     alone = replace(wrong, nodes={A: wrong.nodes[A]})
     primary = ToDatabase(A, Epoch(4))
     for question in (rw(A), ro(A), rw(A, is_forwarded=True)):
