@@ -135,6 +135,9 @@ class Maintenance:
         }
         if sample.in_recovery:
             return steps
+        survey: dict[str, tuple[Step, float]] = {
+            "look for unlogged tables": (self.read_unlogged, 10)
+        }
         return {
             "restore primacy's roles": (repairs.roles, 0),
             "check the subscriptions": (repairs.subscriptions, 0),
@@ -145,7 +148,7 @@ class Maintenance:
             "restore primacy.heartbeat": (repairs.heartbeat_table, 2),
             "check role defaults": (lambda: risks.in_shared_catalogs(sql), 2),
             "check the age of transaction IDs": (lambda: check_id_ages(sql), 10),
-            "look for unlogged tables": (self.read_unlogged, 10),
+            **(survey if sample.role.is_open else {}),
         }
 
     async def _run(self, name: str, step: Step, every_s: float) -> Exception | None:
@@ -256,17 +259,25 @@ class Maintenance:
         return current
 
     async def read_unlogged(self) -> list[Finding]:
-        """Survey the primary's unlogged relations, and bring `local_objects` up to date."""
+        """Survey the unlogged relations of an open primary, and bring `local_objects` up to date.
+
+        A promotion repairs the files of blank sequences before it opens. A read before that would
+        keep the blank page in the server's buffers.
+        """
+        if self._server.role.is_open:
+            await self._survey_unlogged()
+        return []
+
+    async def _survey_unlogged(self) -> None:
         async with self._surveying:
             filled = await survey_unlogged(self._settings, self._sql)
             self._unlogged = tuple(
                 LocalObject(UNLOGGED_CONTENTS, it) for it in filled[:PUBLISHED_MAX]
             )
-        return []
 
     async def refuse_unlogged(self) -> None:
         """Raise `Unavailable` if an unlogged relation has contents that are not disposable."""
-        await self.read_unlogged()
+        await self._survey_unlogged()
         if names := listed(each.name for each in self._unlogged):
             raise Unavailable(f"unlogged data has just been written: {names}", hint="Try again.")
 
