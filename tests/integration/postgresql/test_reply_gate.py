@@ -472,6 +472,8 @@ def test_a_read_only_port_confirms_no_write_on_the_primary(cluster, pool, connec
             stack.callback(admin, cluster, node, "SELECT pg_wal_replay_resume()")
             admin(cluster, node, "SELECT pg_wal_replay_pause()")
         readers = [eventually(lambda n=n: on_primary(n)) for n in (primary, replicas[0])]
+    # The agents attach a paused standby again, until they have seen that it replays.
+    eventually(lambda: command(cluster, "status").returncode == 0)
     wait_for_receivers(cluster)
     with commits_blocked(cluster):
         key = interrupt_commit(cluster, pool, connect(kind="database_port"))
