@@ -1,7 +1,8 @@
 """Which connections a closed reply gate holds, and what becomes of their replies."""
 
 import asyncio
-from contextlib import asynccontextmanager, closing
+import subprocess
+from contextlib import asynccontextmanager, closing, suppress
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from primacy.engines.postgresql.parameters import BARRIER_REQUEST
 from primacy.replication.records import PRIMARY_KEY
 from primacy.routing.listeners import PortKind
 from primacy.routing.reply_gate.gate import ReplyGate
-from primacy.routing.reply_gate.witness import Witness
+from primacy.routing.reply_gate.witness import RESERVED_BYTES, Witness
 from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL
 
 pytestmark = pytest.mark.integration
@@ -71,3 +72,35 @@ async def test_the_end_of_the_epoch_resets_a_client_that_waits(world, tmp_path, 
             await world.delete(PRIMARY_KEY)
         with pytest.raises(ConnectionResetError):
             await client.line()
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={2 * RESERVED_BYTES}", "tmpfs", tmp_path]
+    if subprocess.run(mount, check=False).returncode != 0:
+        pytest.skip("unavailable: mounting a file system")
+    yield tmp_path
+    subprocess.run(["umount", tmp_path], check=True)
+
+
+@pytest.mark.servers
+def test_a_full_disk_makes_every_look_a_doubt_before_any_text_is_lost(small_disk):
+    path, filler = small_disk / "log", small_disk / "filler"
+    with path.open("ab", buffering=0) as log, closing(Witness(path)) as witness:
+
+        def has_new_doubt():
+            before = witness.doubts
+            if not witness.look():
+                witness.catch_up()
+            return witness.doubts > before
+
+        witness.catch_up()
+        with suppress(OSError):
+            filler.write_bytes(bytes(2 * RESERVED_BYTES))
+        doubts = []
+        for _ in range(4):
+            assert log.write(bytes(RESERVED_BYTES // 5)) == RESERVED_BYTES // 5
+            doubts.append(has_new_doubt())
+        assert [*doubts, has_new_doubt()] == [False, False, True, True, True]
+        filler.unlink()
+        assert [has_new_doubt(), has_new_doubt()] == [True, False]

@@ -107,8 +107,9 @@ class Witness:
             if reopen or file is None or not (self.is_in_place() and self._search_to_end(file)):
                 file = self._open_at_end()
                 self.doubts += 1
-            _reserve_space(file)
-            self._renew_at = self._tail_offset + RESERVED_BYTES // 2
+            if self._tail_offset >= self._renew_at:
+                _reserve_space(file)
+                self._renew_at = self._tail_offset + RESERVED_BYTES // 2
         except OSError:
             self.close()
             self.doubts += 1
@@ -143,6 +144,7 @@ class Witness:
 
     def _open_at_end(self) -> int:
         self.close()
+        self._renew_at = 0
         self._file = file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
         self._tail_offset = max(0, os.fstat(file).st_size - KEPT_BYTES)
         self._tail = os.pread(file, KEPT_BYTES, self._tail_offset)
