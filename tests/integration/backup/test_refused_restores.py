@@ -48,7 +48,16 @@ def test_restore_needs_a_trusted_backup_and_the_keys(tmp_path):
 
     folder = tmp_path / "new"
     folder.mkdir()
-    init = [*PRIMACY, "init", "--node", "a=127.0.0.1", "--backup", tmp_path / "archive"]
+    init = [
+        *PRIMACY,
+        "init",
+        "--name",
+        "n",
+        "--node",
+        "a=127.0.0.1",
+        "--backup",
+        tmp_path / "archive",
+    ]
     done = subprocess.run(init, cwd=folder, text=True, capture_output=True, check=False)
     assert "belongs to another cluster" in done.stderr
     assert not list(folder.iterdir())
