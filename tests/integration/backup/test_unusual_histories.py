@@ -86,7 +86,8 @@ def test_replica_supplies_the_log_that_a_cloned_primary_lacks(engine, tmp_path):
 
 def test_archived_tail_that_a_failover_discards_is_not_restored(engine, tmp_path):
     archive, output = tmp_path / "archive", tmp_path / "restored"
-    with start(engine, more={"durability": {"acks": 0}}, backup=archive) as cluster:
+    durability = {"acks": 0, "absent_failover": "lossy"}
+    with start(engine, more={"durability": durability}, backup=archive) as cluster:
         sql(cluster, "CREATE TABLE t (x int)", insert(1))
         cluster.wait_until_archived()
         primary, (survivor, other) = cluster.primary, cluster.replicas
