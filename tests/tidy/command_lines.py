@@ -13,6 +13,7 @@ def problem_of(command: object, words: list[str]) -> str:
         return problem_of(commands[words[0]], words[1:])
     if commands and words and not words[0].startswith("-"):
         return f"no command {words[0]}"
-    known = {name for each in getattr(command, "params", []) for name in each.opts}
+    options = getattr(command, "params", [])
+    known = {name for each in options for name in (*each.opts, *each.secondary_opts)}
     given = {word.partition("=")[0] for word in words if word.startswith("-")}
     return f"no option {', '.join(sorted(given - known))}" if given - known else ""
