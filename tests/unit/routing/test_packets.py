@@ -83,7 +83,8 @@ def test_driver_reads_whether_a_refusal_is_retryable(refusal: Refusal, text: str
     (payload,) = decoder.feed(failure_frame(refusal, text))
     failure = from_server(payload)
     assert isinstance(failure, Failure)
-    branch = Branch.REJECTED if refusal is Refusal.NOT_ALLOWED else Branch.UNAVAILABLE
+    is_final = refusal in (Refusal.NOT_ALLOWED, Refusal.UNIX_USER)
+    branch = Branch.REJECTED if is_final else Branch.UNAVAILABLE
     assert (failure.number, failure.branch) == (0, branch)
     assert text.startswith(failure.what)
     assert failure.what

@@ -5,7 +5,7 @@ docs/contributors/protocols/postgresql.md explains how it keeps the guarantees.
 Start at `engine`. By subject, the modules are:
 
 - Assembly: engine, settings, notices.
-- The server's process: server, backends, programs, config_file, parameters, initial_settings,
+- The server's process: server, backends, programs, config_file, hba, parameters, initial_settings,
   connection, driver, text, server_log, single_user, shutdown.
 - Observation: observer, sample, activity, risks, collations, login_settings, log_checks, damage,
   commit_log, wraparound.
