@@ -174,7 +174,7 @@ class Demo:
             root,
             clock=self._clock,
             names=list(regions.SITES) if self._has_regions else NODES,
-            settings=self._settings(is_beyond_loopback=network.clients_host != LOOPBACK),
+            settings=self._settings(network.clients_host),
             network=network,
         )
         disk: SmallDisk | None = None
@@ -189,7 +189,7 @@ class Demo:
             if disk is not None:
                 disk.close(is_kept=self._options.is_kept)
 
-    def _settings(self, *, is_beyond_loopback: bool) -> Settings:
+    def _settings(self, clients_host: str) -> Settings:
         cluster = {
             "name": "demo",
             "engine": self._options.engine,
@@ -197,7 +197,7 @@ class Demo:
             "profile": self._options.profile,
             "lease_ttl_s": PROFILES[self._options.profile],
             "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
-            "insecure": is_beyond_loopback,  # The network exists only inside this machine.
+            "insecure": clients_host != LOOPBACK,  # The network exists only inside this machine.
         }
         if self._options.store:
             cluster["name"] = f"demo-{secrets.token_hex(4)}"
@@ -205,6 +205,8 @@ class Demo:
         return merged(
             {"store": {"url": self._options.store}} if self._options.store else {},
             {"cluster": cluster, "durability": {"acks": self._options.acks}},
+            # Some writers bypass the routers, to see whether a former primary confirms a write.
+            {"router": {"direct_clients": [clients_host]}},
             regions.SETTINGS if self._has_regions else {},
             tomllib.loads(database_of(self._options.engine).settings),
         )

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import tomlkit
 from tests import releases
 from tests.integration.crash import checks, testbed
 from tests.integration.crash.dialects import column
@@ -143,6 +144,10 @@ def is_upgraded(bed):
 
 
 def follow_upgrade_notes(bed):
+    if bed.config.cluster.engine == "postgresql":
+        document = tomlkit.parse(bed.config_path.read_text())
+        document["router"]["direct_clients"] = [bed.processes.network.clients_host]
+        bed.config_path.write_text(tomlkit.dumps(document))
     if bed.config.cluster.engine == "mariadb":
         run(bed, "verify")  # The notes ask for it before the next change of primary.
     run(bed, *ROLLING_RESTART)

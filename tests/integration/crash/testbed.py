@@ -98,6 +98,7 @@ class Bed:
 
 class Testbed(Bed):
     __test__ = False
+    promises_retries = True
 
     def __init__(self, processes: LocalCluster, server: str, setup: Setup, report: Report) -> None:
         self.processes = processes
@@ -118,12 +119,6 @@ class Testbed(Bed):
         self.logs = Logs(state_dirs, processes.root / "logs")
         members = self.nodes if SHAPES[setup.shape].has_etcd else ()
         self.etcd = Etcd(processes.root, processes.network, members)
-
-    @property
-    def promises_retries(self) -> bool:
-        """Whether a confirmed retry must survive. A file of an earlier release has no such key."""
-        has_key = "interrupted_commits" in self.config.router.model_fields_set
-        return has_key or self.config.cluster.engine != "postgresql"
 
     def start(self, nodes: Iterable[str]) -> None:
         for node in nodes:

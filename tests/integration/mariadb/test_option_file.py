@@ -46,8 +46,7 @@ def test_only_server_can_read_option_file(tmp_path: Path) -> None:
     wish = InitOptions(
         name="shop", engine="mariadb", nodes=(("a", "127.0.0.1"),), acks=0, state_dir="state"
     )
-    table = "[mariadb.settings]\n"
-    text = rendered(wish).replace(table, f'{table}ssl_passphrase = "hush-hush"\n')
+    text = f'{rendered(wish)}[mariadb.settings]\nssl_passphrase = "hush-hush"\n'
     settings = mariadb_settings(checked(text, tmp_path), NodeId("a"))
     file = settings.layout.config_file
     file.parent.mkdir(parents=True)

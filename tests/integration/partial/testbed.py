@@ -129,6 +129,8 @@ def configured(
         bundles.write_file(root / "users", f"{clients.USER} {verifier}\n".encode())
     bundles.create_secret(root / bundles.TOKEN_FILE)
     with closing(network_type((*names, SPARE), random.Random())) as network:
+        # The checks read each server's rows without a router.
+        settings = merged({"router": {"direct_clients": [network.clients_host]}}, settings)
         options = ClusterOptions(
             engine=engine, nodes=len(names), tls=True, store=store_url(network), settings=settings
         )
