@@ -58,7 +58,9 @@ UPDATE items SET day = 'infinity', x = 'NaN', note = NULL WHERE id = 30;
 def started():
     with support.site() as site:
         with connect(site.group.members["s2"].url) as second:  # So that its OIDs differ.
-            second.execute("CREATE TYPE spacer AS ENUM ('a'); DROP TYPE spacer")
+            # Each label takes an OID. A few could be matched by the first shard's own work.
+            labels = ", ".join(f"'{number}'" for number in range(500))
+            second.execute(f"CREATE TYPE spacer AS ENUM ({labels}); DROP TYPE spacer")
         site.shard("table items --key id --by hash")
         site.shard("table kinds --reference")
         site.on_both(SCHEMA)
