@@ -104,7 +104,7 @@ class Cluster(Section):
     """The disaster-recovery site. Its nodes follow asynchronously and become primary only through
     `primacy promote`."""
     insecure: bool = False
-    """Allow listening on non-loopback addresses without TLS and without authentication. Whoever
+    """Allow listening on non-loopback addresses without TLS and without authentication. Anyone who
     reaches the ports, including every Unix user of the hosts, can then control the cluster."""
     unix_users: Annotated[list[UnixUser], Field(max_length=1000)] = []
     """Further Unix users, such as `["www-data", "1001"]`, who may use the ports that demand no
