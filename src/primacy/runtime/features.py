@@ -18,7 +18,7 @@ from primacy.runtime.files import new_file, replace_file
 FIRST_LEVEL = 1
 """The level of release 0.1.0, which does not announce one."""
 
-NEWEST_LEVEL = 9
+NEWEST_LEVEL = 10
 """The highest level that this release supports."""
 
 LEVEL_FILE = "feature-level"
@@ -37,6 +37,7 @@ class Level(IntEnum):
     V7 = 7
     V8 = 8
     V9 = 9
+    V10 = 10
 
 
 def level_too_low(what: str, needed: int, level: int) -> Rejected:

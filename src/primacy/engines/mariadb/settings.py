@@ -110,6 +110,15 @@ class Layout(engine_layout.Layout):
         return self.run / "db.sock"
 
     @property
+    def checks_socket(self) -> Path:
+        """Where the router asks the agent to check the results of a connection's statements.
+
+        It sends the connection's ID in four bytes, lowest first, and gets one byte once the reply
+        may pass.
+        """
+        return self.root / "checks.sock"
+
+    @property
     def pid_file(self) -> Path:
         return self.run / "db.pid"
 
