@@ -146,7 +146,9 @@ class StoreView:
     def is_barred(self, node: NodeId) -> bool:
         """Whether the node must serve no client, because its data is known to be wrong."""
         is_primary = self.primary is not None and self.primary.node == node
-        return node in self.suspects and self.suspects[node].bars_clients(is_primary=is_primary)
+        return node in self.suspects and self.suspects[node].bars_clients(
+            is_primary=is_primary, has_intact_copy=not all(map(self.is_wrong, self.nodes))
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -88,14 +88,16 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a crash may have made the copy differ from its log, on a sound disk."""
         return self.detail.startswith(CRASHED)
 
-    def bars_clients(self, *, is_primary: bool) -> bool:
+    def bars_clients(self, *, is_primary: bool, has_intact_copy: bool) -> bool:
         """Whether this copy must serve no client.
 
         A primary that has only failed its own check goes on until it can hand over, because its
-        clients then fare as they would on a single server.
+        clients then fare as they would on a single server. After a crash, however, it may have a
+        change that its log lacks, which is undone when a copy without a mark takes over. It then
+        serves only if there is no such copy, not even on a node that is down.
         """
         if is_primary and self.cause == "damaged":
-            return self.is_by_operator
+            return self.is_by_operator or (self.is_by_crash and has_intact_copy)
         return self.is_wrong
 
     @property

@@ -151,13 +151,20 @@ class RouterView:
 
     def is_barred(self, node: NodeId) -> bool:
         """Whether the node must serve no client, because its data is known to be wrong."""
-        mark = self.suspects.get(node)
-        if self.primary is not None and self.primary.node == node:
-            is_current = mark is not None and mark.incarnation == self.primary.incarnation
-            return mark is not None and is_current and mark.bars_clients(is_primary=True)
+        if self.primary is None or self.primary.node != node:
+            return self._is_wrong(node)
+        if (
+            mark := self.suspects.get(node)
+        ) is None or mark.incarnation != self.primary.incarnation:
+            return False
+        has_intact_copy = not all(map(self._is_wrong, self.nodes.keys() - {node}))
+        return mark.bars_clients(is_primary=True, has_intact_copy=has_intact_copy)
+
+    def _is_wrong(self, node: NodeId) -> bool:
         if (seen := self.nodes.get(node)) is None:
             return False
         # The mark counts before the node has reported it, since its agent may be down.
+        mark = self.suspects.get(node)
         is_marked = mark is not None and mark.incarnation == seen.status.incarnation
         return seen.status.is_wrong or (mark is not None and is_marked and mark.is_wrong)
 

@@ -12,7 +12,7 @@ from primacy.replication.records import (
     PrimaryRecord,
     SealNote,
 )
-from primacy.replication.suspicion import BY_OPERATOR, SuspectRecord
+from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SuspectRecord
 from primacy.routing.route import (
     Hold,
     Intent,
@@ -339,6 +339,11 @@ def marked(node: NodeId, cause: str, incarnation: str = ONE, detail: str = "") -
     return view(nodes=nodes, suspects={node: mark})
 
 
+def crashed(*nodes: NodeId) -> RouterView:
+    marks = {each: marked(each, "damaged", detail=CRASHED).suspects[each] for each in nodes}
+    return replace(marked(A, "damaged"), suspects=marks)
+
+
 @pytest.mark.parametrize(
     ("wrong", "is_served"),
     [
@@ -346,6 +351,10 @@ def marked(node: NodeId, cause: str, incarnation: str = ONE, detail: str = "") -
         (marked(A, "older"), False),
         (marked(A, "damaged", detail=BY_OPERATOR), False),
         (marked(A, "damaged"), True),
+        (crashed(A), False),
+        (crashed(A, B), False),
+        (crashed(A, B, C), True),
+        (replace(crashed(A), nodes={A: seen(A, incarnation=ONE)}), True),
         (marked(A, "disputed"), True),
         (marked(A, "outvoted", incarnation="replaced"), True),
     ],

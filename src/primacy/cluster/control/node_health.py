@@ -158,7 +158,9 @@ def _of_silent(snapshot: ClusterStatus, status: NodeStatus, age_s: float) -> Nod
 def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
     """Describe a node whose data is marked as wrong or, without `is_wrong`, as merely disputed."""
     node = mark.node
-    if role(snapshot, node) is Role.PRIMARY and mark.bars_clients(is_primary=True):
+    wrong = {name for name, each in snapshot.suspects.items() if each.is_wrong}
+    is_barred = mark.bars_clients(is_primary=True, has_intact_copy=snapshot.nodes.keys() > wrong)
+    if role(snapshot, node) is Role.PRIMARY and is_barred:
         return _of_barred_primary(snapshot, mark)
     disk_advice = "" if mark.is_by_operator or mark.is_by_crash else "Check its disk. "
     has_intact = any(each not in snapshot.suspects for each in snapshot.nodes)
