@@ -62,6 +62,10 @@ OTHER_FILE = (
     "`primacy config fetch` updates the one here. To change a running cluster, edit a copy and"
     " give it to `primacy config apply`."
 )
+CHECKED_LATER = (
+    "whether the upgrade would cut off clients, or its switchover leave something behind, is"
+    " checked once the new program is installed, before any node is restarted."
+)
 WAITING = "Waiting for the cluster to be healthy."
 
 
@@ -139,6 +143,20 @@ class Deployment:
             host: self._renewal.steps(host) + self._plans[host].steps(self._goal) for host in wanted
         }
         return steps | {host: ["install Python", "check again"] for host in self._without_python}
+
+    async def check_upgrade(self) -> None:
+        """After `check`, raise what `carry_out` would find before it restarts the first node.
+
+        That takes the new installation and running nodes. Without them, this only leaves a note.
+        """
+        if self._goal.mode != "deploy" or not self._switches:
+            return
+        if any(each.installs or each.starts for each in self._plans.values()):
+            self.notes.append(CHECKED_LATER)
+            return
+        if obstacles := [it for host in self._plans for it in await self._cut_off_clients(host)]:
+            raise Obstructed(obstacles, "Nothing was changed")
+        await self._check_handover()
 
     async def _check_files(self) -> None:
         """Read the hosts' certificates, and note the files that differ from those here."""
@@ -434,10 +452,13 @@ class Deployment:
                 host, tasks.check, text=text, node=node, is_new=node in new
             )
         ]
-        return obstacles or [
+        return obstacles or await self._cut_off_clients(host)
+
+    async def _cut_off_clients(self, host: str) -> list[Obstacle]:
+        return [
             Obstacle(host, *each)
-            for node in host_plan.switches
-            for each in await self._task(host, tasks.cut_off, text=text, node=node)
+            for node in self._plans[host].switches
+            for each in await self._task(host, tasks.cut_off, text=self._text_on(host), node=node)
         ]
 
     def _service(self, host: str, node: str) -> dict[str, str]:
@@ -475,12 +496,15 @@ class Deployment:
         )
         return msgspec.convert(answer, ClusterAnswer)
 
-    async def _switch_nodes(self) -> None:
-        left = self._switches
-        if left and not self._options.force:
+    async def _check_handover(self) -> None:
+        if self._switches and not self._options.force:
             primary = (await self._status(until_healthy=False)).primary
-            if primary is not None and primary in left:
-                await self._task(left[primary], tasks.check_handover)
+            if primary is not None and primary in self._switches:
+                await self._task(self._switches[primary], tasks.check_handover)
+
+    async def _switch_nodes(self) -> None:
+        await self._check_handover()
+        left = self._switches
         while left:
             node = plan.next_to_switch(list(left), await self._status(until_healthy=False))
             host = left.pop(node)

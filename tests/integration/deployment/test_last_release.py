@@ -140,15 +140,18 @@ def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(si
     admin = site.admin
     site.add_hosts()
     url = deploy_earlier_release(site, "postgresql --acks 0", tmp_path, "0.8.0")
-    direct = url.replace(":3307", ":3306") + "&target_session_attrs=read-write"
+    direct = url.replace("3307,3307,3307", "3306,3306,3306") + "&target_session_attrs=read-write"
+    assert "port=3306" in direct
     before = site.programs()
     with site.writing(direct):
         assert "durability.acks is 0" in site.refusal("primacy deploy --check")
         admin.sh("sed 's/^acks = 0/acks = 1/' primacy.toml >new.toml")
         admin.sh("primacy config apply new.toml")
 
-        refusal = site.refusal("primacy deploy")
-        assert "bypass the routers on port 3306: app at 10.0.0.100" in " ".join(refusal.split())
+        assert "would cut off clients" in " ".join(admin.sh("primacy deploy --check").split())
+        for command in ("primacy deploy", "primacy deploy --check"):
+            refusal = " ".join(site.refusal(command).split())
+            assert f"bypass the routers on port 3306: app at {admin.address}" in refusal
         assert site.programs() == before
         admin.sh("""sed -i 's/^.router.$/&\\ndirect_clients = ["10.0.0.100"]/' primacy.toml""")
         admin.sh("primacy deploy")

@@ -157,6 +157,8 @@ def run_deployment(
                 steps = await deployment.check()
                 for host, each in steps.items():
                     show(f"  To do on {host}: {'; '.join(each) or 'nothing'}")
+                if is_check:
+                    await deployment.check_upgrade()
             finally:
                 for note in deployment.notes:
                     complain(f"note: {note}")
