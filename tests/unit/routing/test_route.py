@@ -339,9 +339,12 @@ def marked(node: NodeId, cause: str, incarnation: str = ONE, detail: str = "") -
     return view(nodes=nodes, suspects={node: mark})
 
 
-def crashed(*nodes: NodeId) -> RouterView:
-    marks = {each: marked(each, "damaged", detail=CRASHED).suspects[each] for each in nodes}
-    return replace(marked(A, "damaged"), suspects=marks)
+def test_crashed_primary_serves_only_if_no_intact_copy_is_left():
+    marks = {each: marked(each, "damaged", detail=CRASHED).suspects[each] for each in (A, B, C)}
+    everyone = replace(marked(A, "damaged"), suspects=marks)
+    assert not everyone.is_barred(A)
+    assert replace(everyone, suspects={A: marks[A], B: marks[B]}).is_barred(A)
+    assert not replace(everyone, suspects={A: marks[A]}, nodes={A: everyone.nodes[A]}).is_barred(A)
 
 
 @pytest.mark.parametrize(
@@ -351,10 +354,6 @@ def crashed(*nodes: NodeId) -> RouterView:
         (marked(A, "older"), False),
         (marked(A, "damaged", detail=BY_OPERATOR), False),
         (marked(A, "damaged"), True),
-        (crashed(A), False),
-        (crashed(A, B), False),
-        (crashed(A, B, C), True),
-        (replace(crashed(A), nodes={A: seen(A, incarnation=ONE)}), True),
         (marked(A, "disputed"), True),
         (marked(A, "outvoted", incarnation="replaced"), True),
     ],
