@@ -156,7 +156,7 @@ def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(si
         admin.sh("""sed -i 's/^.router.$/&\\ndirect_clients = ["10.0.0.100"]/' primacy.toml""")
         admin.sh("primacy deploy")
     assert all(programs.isdisjoint(before[name]) for name, programs in site.programs().items())
-    assert "To do: nothing" in admin.sh("primacy deploy --check")
+    assert admin.sh("primacy deploy --check").count(": nothing") == 3
     text = (admin.home / "primacy.toml").read_text()
     assert {host.sh("cat /etc/primacy/primacy.toml") for host in site.hosts.values()} == {text}
     other = site.hosts[min(site.hosts.keys() - {site.status()["primary"]})]
