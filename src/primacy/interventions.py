@@ -30,7 +30,7 @@ from primacy.engines.mariadb.settings import Timing
 from primacy.engines.postgresql import failover_slots, maintenance
 from primacy.engines.postgresql.upgrade import upgrader
 from primacy.node.policy import WAN_POLICY
-from primacy.operations.verify import migration_schedule, schedule
+from primacy.operations.verify import schedule
 from primacy.runtime import hangs
 from primacy.sharding.transactions import resolver
 
@@ -485,8 +485,8 @@ SECTIONS = (
             ),
             Row(
                 ReasonCode.DATA_WRONG,
-                "The data has failed the node's own check, is an older copy, or has been"
-                " outvoted. An intact copy exists.",
+                "The data has failed the node's own check, is an older copy, has been outvoted,"
+                " or has got another result from a schema change. An intact copy exists.",
                 f"{_REJOIN}:plan_replacement",
                 delay="Until the node has left the sync set, if it still works",
                 effect="The old files are kept until you dismiss them.",
@@ -734,11 +734,10 @@ SECTIONS = (
                 effect="The copies are compared, and one that is outvoted is marked as wrong.",
             ),
             Row(
-                "migration-compared",
-                "On MariaDB or MySQL, schema changes have stopped, or a primary has crashed.",
-                "operations.verify.migration_schedule:MigrationSchedule",
-                delay=f"{migration_schedule.QUIET_S:g} s, if `verify.every_s` is set",
-                effect="What they named is compared, and a difference is reported.",
+                "table-repaired",
+                "On MariaDB or MySQL, a schema change has given a replica other rows.",
+                "verification.statements.repair:repair",
+                effect="The table is locked, and the primary's rows are sent through the log.",
             ),
             Row(
                 "shard-transaction-resolved",

@@ -40,7 +40,6 @@ from primacy.replication.suspicion import (
     DETAIL_MAX,
     SUSPECTED_DONOR,
     SUSPECTS_PREFIX,
-    UNCOMPARED,
     CopyRecord,
     describe,
     has_vote,
@@ -222,7 +221,7 @@ class DamageHandler:
         is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
         # `tracks_damage` says that the feature level allows these records.
         if view.store.tracks_damage and not is_first:
-            record = _copy_record(view, donor, await self._uncompared_change(view))
+            record = _copy_record(view, donor)
             if record != view.store.copies.get(view.node):
                 await self._put(key, encoded(record))
         try:
@@ -237,19 +236,6 @@ class DamageHandler:
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)
             await self._put(key, encoded(first))
-
-    async def _uncompared_change(self, view: View) -> str:
-        """Describe the rows that clients have seen here and that the other nodes may not have.
-
-        A clone would replace them before the comparison that is due could find a difference.
-        """
-        if view.incarnation is None or not self._engine.capabilities.replicas_share_mistakes:
-            return ""
-        from primacy.verification.migrations import uncompared_tables
-
-        if not (tables := await uncompared_tables(self._store, view.node)):
-            return ""
-        return f"{UNCOMPARED}, so it may have had other rows in {', '.join(tables)}"[:DETAIL_MAX]
 
     def _note_fatal_record(self, donor: NodeId, view: View) -> None:
         """If the server keeps failing, note the stretch of the log that it could not apply.
@@ -290,12 +276,12 @@ def _is_first_copy(view: View, policy: Policy) -> bool:
     return store.durability is None or store.epoch <= min(store.branches, default=store.epoch)
 
 
-def _copy_record(view: View, donor: NodeId, uncompared_change: str) -> CopyRecord:
+def _copy_record(view: View, donor: NodeId) -> CopyRecord:
     """Describe the clone that is about to be made.
 
     `why_kept` is the reason to keep the replaced data for an operator. It is empty if there is no
-    data, if nothing speaks against either copy, or if this one merely lacks an unreplicated change.
-    An `uncompared_change` is a reason by itself, and is added to any other.
+    data, if nothing speaks against either copy, or if this one merely lacks the primary's result of
+    a change.
     """
     store, incarnation = view.store, view.incarnation or Incarnation("")
     mark, donor_mark = store.suspects.get(view.node), store.suspects.get(donor)
@@ -303,6 +289,8 @@ def _copy_record(view: View, donor: NodeId, uncompared_change: str) -> CopyRecor
     # This copy does not have that change (`is_origin`), and no majority has voted against `seen_on`
     # (`is_vote`), so the copy has nothing worth keeping.
     lacks_change = mark is not None and mark.seen_on and not (mark.is_origin or mark.is_vote)
+    if mark is not None and mark.cause == "differing":
+        lacks_change = not (view.engine.checks and view.engine.checks.may_be_intact)
     if is_before_horizon(view):
         # The data is so old that its log cannot be compared with the history that the store keeps.
         why_kept = BEFORE_HORIZON.text
@@ -326,7 +314,7 @@ def _copy_record(view: View, donor: NodeId, uncompared_change: str) -> CopyRecor
         # The old data keeps any vote until it is replaced. The clone's incarnation has none.
         voter=incarnation if is_voter else Incarnation(""),
         replaces=incarnation,
-        why_kept="; ".join(filter(None, (why_kept, uncompared_change))),
+        why_kept=why_kept,
         # If the donor's mark is of a kind that clones inherit, `inherit_mark` copies it later.
         awaits_mark=donor_mark is not None and donor_mark.is_inherited,
     )

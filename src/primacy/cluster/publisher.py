@@ -256,6 +256,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         collations=engine.collations,
         bin_dir=engine.bin_dir,
         is_wrong=view.store.is_wrong(view.node),
+        unchecked=engine.unchecked,
         mismatch=mismatch,
         mismatch_by=view.damage.mismatch_by if mismatch else ORIGIN,
         unapplied=view.damage.unapplied if view.store.level >= Level.V7 else None,

@@ -317,7 +317,7 @@ def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
             Put(f"{OUTCOMES_PREFIX}{request.request_id}", encoded(outcome)),
         )
     mark = store.suspects.get(history.node)
-    if history.accepted_loss and mark is not None and mark.cause == "older":
+    if history.accepted_loss and mark is not None and mark.cause in ("older", "differing"):
         ended = (*ended, Delete(node_key(SUSPECTS_PREFIX, history.node)))
     return Txn(
         compares=(unchanged(PRIMARY_KEY, store.primary_mod),),

@@ -41,6 +41,9 @@ def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment
         return Attachment(node=view.node, upstream=holder, reason=reason)
     if not policy.upstreams:
         return Attachment(node=view.node, upstream=record.node, reason="it leads")
+    if view.engine.checks is not None and view.engine.checks.needs_primary:
+        reason = "a check of a schema change has to come from the primary itself"
+        return Attachment(node=view.node, upstream=record.node, reason=reason)
     counted = ack_nodes(view, policy)
     replicas = [
         Replica(

@@ -143,6 +143,10 @@ class StoreView:
         """Whether the node's data is known to be damaged, older or outvoted."""
         return node in self.suspects and self.suspects[node].is_wrong
 
+    def is_unchecked(self, node: NodeId) -> bool:
+        """Whether the node has reported that a statement may have had another result on it."""
+        return node in self.nodes and bool(self.nodes[node].unchecked)
+
     def is_barred(self, node: NodeId) -> bool:
         """Whether the node must serve no client, because its data is known to be wrong."""
         is_primary = self.primary is not None and self.primary.node == node

@@ -65,7 +65,6 @@ from primacy.operations.config_sync import ConfigSync
 from primacy.operations.membership.follower import NodeFollower, removal_file, stop_services
 from primacy.operations.upgrade.update_schedule import schedule_updates
 from primacy.operations.upgrade.worker import serve_upgrades
-from primacy.operations.verify.migration_schedule import MigrationSchedule
 from primacy.operations.verify.schedule import Schedule
 from primacy.operations.verify.store_digests import publish_digests
 from primacy.runtime import kept_listeners, loops
@@ -262,10 +261,6 @@ async def _start_store(
     Comparisons cover the store and the data, so their schedule starts here too.
     """
     tasks.create_task(Schedule(parts, store).run(), name="comparisons")
-    # If the engine's replicas can all misapply the log in the same way without an error, the copies
-    # are also compared after each schema change.
-    if parts.config.engine.capabilities.replicas_share_mistakes:
-        tasks.create_task(MigrationSchedule(parts, store).run(), name="migrations")
     if parts.config.store.url:
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")

@@ -34,7 +34,7 @@ from primacy.runtime.memory import use_one_heap
 from primacy.runtime.tasks import background
 from primacy.sharding import MAP_KEY
 from primacy.telemetry import Event
-from primacy.verification.records import ACTIVE_KEY, ROUND_KEY
+from primacy.verification.records import ACTIVE_KEY
 
 PROGRAM = "primacy.daemon.services"
 
@@ -102,7 +102,7 @@ SERVICES: dict[str, Service] = {
     "verify": Service(
         module="primacy.operations.verify.service",
         is_enabled=lambda config, node: node in config.data_nodes,
-        keys=(ACTIVE_KEY, ROUND_KEY),
+        keys=(ACTIVE_KEY,),
     ),
 }
 

@@ -121,6 +121,26 @@ class Sending:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Checks:
+    """What is known of the results of statements that each copy runs by itself."""
+
+    is_author: bool = False
+    """Whether the node has been primary since it last followed one, so that its results count."""
+    unchecked: str = ""
+    """Why the copy may differ from the primary's. It must then not be promoted or copied."""
+    is_lasting: bool = False
+    """Whether it does differ, and only a clone can repair it."""
+    may_be_intact: bool = False
+    """Whether no statement has named what differs, so that the primary could be at fault."""
+    needs_primary: bool = False
+    """Whether it needs a check that cannot come through another replica."""
+    examined: Position = ORIGIN
+    """The position at the last `drain`. Later statements may not show in `unchecked` yet."""
+    problem: str = ""
+    """Why the primary cannot log a check."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
     """A snapshot of the database's state. Unknown positions are `ORIGIN`."""
 
@@ -158,6 +178,8 @@ class Observation:
     lost_table: str = ""
     """A table that an incomplete transaction has dropped here. The node is then promoted only if an
     operator accepts the loss."""
+    checks: Checks | None = None
+    """None if the engine has no such statements, or the feature level is too low."""
     heartbeat: int = 0
     """The number of the newest heartbeat row applied here."""
     heartbeat_age_s: float = 0.0
@@ -194,6 +216,16 @@ class Observation:
     """
     detail: str = ""
     """A human-readable reason for `state`."""
+
+    @property
+    def unchecked(self) -> str:
+        return self.checks.unchecked if self.checks else ""
+
+    @property
+    def is_examined(self) -> bool:
+        """Whether `unchecked` covers everything that was received."""
+        checks = self.checks
+        return checks is None or checks.is_author or checks.examined == self.received
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -438,7 +470,10 @@ class Engine(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Wait until everything received is applied. Receiving must already be stopped."""
+        """Wait until everything received is applied, and bring `checks` up to that position.
+
+        Receiving must already be stopped, or the primary must have disabled writes.
+        """
         ...
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:

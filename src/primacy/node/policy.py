@@ -70,10 +70,3 @@ def policy(config: Config) -> Policy:
 def compared_nodes(config: Config) -> list[NodeId]:
     """Return the data nodes except delayed replicas, which are never at the primary's position."""
     return [node for node in config.data_nodes if not config.node(node).delay_s]
-
-
-def compares_migrations(config: Config) -> bool:
-    """Whether the copies are compared after a schema change."""
-    # With some engines, all replicas can apply a change wrongly in the same way, without an error.
-    is_needed = config.engine.capabilities.replicas_share_mistakes
-    return is_needed and config.verify.every_s > 0 and len(compared_nodes(config)) > 1

@@ -281,6 +281,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A few of those that have versions, beginning with those whose version has changed."""
     is_wrong: bool = False
     """The node's data is marked as damaged, older or outvoted, so it should serve no reads."""
+    unchecked: str = ""
+    """Why a statement may have had another result here than on the primary. From level 10."""
     mismatch: str = ""
     """The record that does not match this node's rows, in words that are the same on every node."""
     mismatch_by: Position = ORIGIN

@@ -41,9 +41,8 @@ BY_OPERATOR = "an operator has decided so after a dispute"
 CRASHED = "its server crashed"
 """The beginning of each finding that a crash may have made the data differ from its log."""
 SUSPECTED_DONOR = "whose data is suspected"
-UNCOMPARED = "it had not been compared since a schema change"
 
-Cause = Literal["damaged", "older", "outvoted", "disputed"]
+Cause = Literal["damaged", "older", "differing", "outvoted", "disputed"]
 
 
 class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +52,7 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: Incarnation
     cause: Cause
     """`damaged`: it failed its own check. `older`: it lacks what the node once had.
+    `differing`: a statement has had another result on it than on the primary (from level 10).
     `outvoted`: a majority differs from it. `disputed`: it differs, and no side has a majority."""
     detail: str
     """What was found, such as the table and the range, for display."""
@@ -305,6 +305,8 @@ def describe(record: SuspectRecord) -> str:
             return f"its data is damaged: {record.detail}"
         case "older":
             return f"its data is an older copy: {record.detail}"
+        case "differing":
+            return f"its data differs from the primary's: {record.detail}"
         case "outvoted":
             return f"its data differs from that of the majority ({others}): {record.detail}"
         case "disputed" if record.is_vote:

@@ -1,17 +1,17 @@
 """Finds the objects that a schema change of MariaDB or MySQL names. No I/O.
 
-Each replica runs such a statement itself, so the objects are then compared between the nodes. A
-name too many does no harm, since an object that no server has is equal on all of them.
+Each replica runs such a statement itself, so its result is then checked. A name too many does no
+harm, since an object that no server has is equal on all of them.
 
-`ALTER TABLE t ADD INDEX (a)` changes only the definition of `t`. `ALTER TABLE t MODIFY a int` may
-compute new values, so `may_change_rows` asks for its rows to be compared too. A rename computes
-none, but passes on a comparison that is still due. `code` is always a statement's tokens without
-comments.
+Only the forms that are listed here count as safe. `ALTER TABLE t ADD INDEX (a)` is one of them.
+`ALTER TABLE t MODIFY a int` may compute values, so it has `may_change_rows`. A definition with an
+expression may depend on the session, so it `is_doubtful`. An omission from the lists only costs
+time. `code` is always a statement's tokens without comments.
 """
 
 import re
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Token
@@ -20,7 +20,7 @@ from primacy.sqlwire.volatile_defaults import TableName, leading_name, split_at_
 NAME_CHARS_MAX = 64
 SHOWN_CHARS_MAX = 110
 
-_VERBS = frozenset({"CREATE", "ALTER", "DROP", "RENAME"})
+_VERBS = frozenset({"CREATE", "ALTER", "DROP", "RENAME", "OPTIMIZE"})
 # The kind of object by its keyword. An empty kind marks statements whose objects are not compared.
 _KINDS = {
     **dict.fromkeys(("TABLE", "TABLES", "VIEW", "SEQUENCE", "INDEX"), "table"),
@@ -32,7 +32,7 @@ _KINDS = {
 }
 _KEEP_ROWS = re.compile(
     r"DROP|ALTER|RENAME|COMMENT|ALGORITHM|LOCK|AUTO_INCREMENT|ENABLE|DISABLE"
-    r"|DEFAULT|CHARSET|CHARACTER|COLLATE|STATS_\w+"
+    r"|DEFAULT|CHARSET|CHARACTER|COLLATE|STATS_\w+|ENGINE|FORCE|ROW_FORMAT|KEY_BLOCK_SIZE"
 )
 """The first words of the clauses of `ALTER TABLE` that compute no value."""
 _PARTITION_COMMAND = re.compile(r"(?!REPAIR )\w+ PARTITION(ING)?|PARTITION BY|CONVERT TABLE")
@@ -45,32 +45,90 @@ _CONSTANT = re.compile(
     r"|CURRENT_TIMESTAMP|NOW|LOCALTIME(STAMP)?"
 )
 """What can follow DEFAULT, besides a string or a number, and give every node the same value."""
+_DOUBTFUL = re.compile(
+    r"(?ix) SELECT|VALUES|LIKE|AS|CHECK|PARTITION|FULLTEXT|VECTOR|DIRECTORY|RENAME|REAL|[/|]"
+    r"""|".*|'.*[?\\].*""",
+    re.DOTALL,
+)
+"""The tokens of a table or a view whose meaning may depend on more than the log carries."""
+_UTF8 = re.compile(r"(?i)['`]?utf8(_\w+)?['`]?")
+"""On MariaDB, the session's `old_mode` decides which character set this is."""
 
 
 class Named(NamedTuple):
     """An object whose definition a statement may have changed."""
 
     kind: str
-    """A schema, routine, trigger, event or table. Views and sequences count as tables."""
+    """A schema, routine, trigger, event or table. Views and sequences count as tables. The kind
+    "account" has no names, and stands for all accounts."""
     schema: str
     name: str
     """Empty for a schema."""
     may_change_rows: bool = False
-    needs_rewrite: bool = False
-    """Its rows have changed only if the server has written the whole table anew."""
+    is_doubtful: bool = False
+    """The form of the statement is not known to give every node the same definition."""
     rows_from: TableName | None = None
     """The table whose rows it has taken over."""
+    is_renamed: bool = False
+    """That table no longer has its name."""
     is_dropped: bool = False
-    """It is a table that no node has afterwards."""
+    """It is a table or a schema that no node has afterwards."""
+    is_whole_table: bool = False
+    """It is a table that is created or dropped, which changes no other definition."""
 
 
 def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
     """Take a statement without its comments, and the session's default database."""
     code = without_settings(code)
     if not (head := _head(code)):
+        return _named_accounts(code)
+    is_doubtful = _is_doubtful(head, code)
+    is_whole_table = head[0] in ("CREATE", "DROP") and head[-1] in ("TABLE", "TABLES")
+    objects = dict.fromkeys(_named(head, code[len(head) :], schema))
+    return [
+        each._replace(is_doubtful=is_doubtful, is_whole_table=is_whole_table)
+        for each in objects
+        if _is_valid(each)
+    ]
+
+
+def _named_accounts(code: Sequence[Token]) -> list[Named]:
+    """Name the accounts if a statement hashes a password, or may depend on who runs it."""
+    words = [each.keyword for each in code]
+    if words[:1] not in (["CREATE"], ["ALTER"], ["GRANT"], ["REVOKE"]) or "TEMPORARY" in words[:4]:
         return []
-    objects = _named(head, code[len(head) :], schema)
-    return [each for each in dict.fromkeys(objects) if _is_valid(each)]
+    is_doubtful = "CURRENT_USER" in words or "CURRENT_ROLE" in words
+    has_password = any(one == "BY" and it.kind == "string" for one, it in zip(words, code[1:]))  # noqa: B905
+    return [Named("account", "", "", is_doubtful=is_doubtful)] * (is_doubtful or has_password)
+
+
+def _is_doubtful(head: list[str], code: Sequence[Token]) -> bool:
+    """Whether the definitions may differ. The log has the SQL mode and the text of stored code."""
+    if head[0] == "DROP" or head[-1] == "EVENT":
+        return False
+    if not all(each.text.isascii() for each in code):
+        return True
+    if head[-1] == "SEQUENCE" or _KINDS[head[-1]] in ("routine", "trigger"):
+        return False
+    has_expression = any(
+        token.text == "(" and before.text.upper() in ("DEFAULT", "(")
+        for before, token in pairwise(code)
+    )
+    # The server writes out the definition of a copied table, but leaves its character set out.
+    is_copy = head[0] == "CREATE" and code[len(head) :][:1] and _is_written_by_server(code)
+    return bool(has_expression or is_copy) or any(_DOUBTFUL.fullmatch(it.text) for it in code)
+
+
+def _is_written_by_server(code: Sequence[Token]) -> bool:
+    """Whether CREATE TABLE has the server's layout, and ends without a character set."""
+    opening = next((at for at, each in enumerate(code[:-1]) if each.text == "("), 0)
+    first = code[opening + 1]
+    has_layout = first.kind == "quoted" and first.start - code[opening].end == len("\n  ")
+    return has_layout and not any(each.keyword in ("CHARSET", "CHARACTER") for each in code[-12:])
+
+
+def names_utf8(code: Sequence[Token]) -> bool:
+    return any(_UTF8.fullmatch(each.text) for each in code)
 
 
 def is_schema_change(code: Sequence[Token]) -> bool:
@@ -112,13 +170,12 @@ def _named(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Name
     """Yield the objects of a statement. `head` is from `_head`, and `rest` the tokens after it."""
     verb, noun = head[0], head[-1]
     kind = _KINDS[noun]
-    words = [each.keyword for each in rest]
 
-    def named(code: Sequence[Token], kind: str = kind, *, rows: bool = False) -> Named:
-        return Named(kind, *leading_name(code).within(schema), rows)
+    def named(code: Sequence[Token], kind: str = kind) -> Named:
+        return Named(kind, *leading_name(code).within(schema))
 
     if kind == "schema":
-        yield Named(kind, leading_name(rest).name, "")
+        yield Named(kind, leading_name(rest).name, "", is_dropped=verb == "DROP")
         if verb == "ALTER":  # It may leave the name out.
             yield Named(kind, schema, "")
     elif noun == "INDEX":
@@ -127,14 +184,13 @@ def _named(head: list[str], rest: Sequence[Token], schema: str) -> Iterator[Name
         for pair in split_at_commas(rest):
             yield named(pair)
             former = leading_name(pair).within(schema)
-            yield from (named(code)._replace(rows_from=former) for code in _following(pair, "TO"))
-    elif verb == "DROP" and kind == "table":
-        is_table = noun in ("TABLE", "TABLES")
+            for code in _following(pair, "TO"):
+                yield named(code)._replace(rows_from=former, is_renamed=True)
+    elif verb in ("DROP", "OPTIMIZE") and kind == "table":
+        is_table = verb == "DROP" and noun in ("TABLE", "TABLES")
         yield from (named(code)._replace(is_dropped=is_table) for code in split_at_commas(rest))
     elif noun == "TABLE" and verb == "ALTER":
         yield from _altered(rest, schema, is_ignoring="IGNORE" in head)
-    elif noun == "TABLE":
-        yield named(rest, rows="SELECT" in words)
     else:
         yield named(rest)
         yield from (named(code, kind) for code, kind in _further_names(noun, rest))
@@ -163,11 +219,11 @@ def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterat
     start = 2 if rest and rest[0].keyword == "IF" else 0
     actions = rest[start + (3 if table.schema else 1) :]
     clauses = [each for each in split_at_commas(actions) if each]
-    others = [leading_name(code) for code in _following(actions, "TABLE")]
+    new_names = []
     for clause in clauses:
         second = "".join(each.keyword for each in clause[1:2])
         if clause[0].keyword == "RENAME" and second not in ("COLUMN", "INDEX", "KEY"):
-            others.append(leading_name(clause[1 + (second in ("TO", "AS")) :]))
+            new_names.append(leading_name(clause[1 + (second in ("TO", "AS")) :]))
     # It *fills* rows if it adds a column whose default may differ between nodes. That default can
     # be in a later clause. It *converts* them if any other clause computes values.
     defaults = (code[:1] for code in _following(actions, "DEFAULT"))
@@ -176,10 +232,12 @@ def _altered(rest: Sequence[Token], schema: str, *, is_ignoring: bool) -> Iterat
     )
     converts = is_ignoring or not all(map(_keeps_rows, takewhile(_is_about_columns, clauses)))
     table = table.within(schema)
-    yield Named("table", *table, fills or converts, needs_rewrite=converts and not fills)
-    for other in (each.within(schema) for each in others):
+    yield Named("table", *table, fills or converts)
+    for other in (leading_name(code).within(schema) for code in _following(actions, "TABLE")):
         yield Named("table", *other, rows_from=table)
         yield Named("table", *table, rows_from=other)
+    for name in new_names:
+        yield Named("table", *name.within(schema), rows_from=table, is_renamed=True)
 
 
 def _is_about_columns(clause: Sequence[Token]) -> bool:

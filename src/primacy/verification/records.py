@@ -6,12 +6,8 @@ answers/NODE                Reply          that node
 store-digest                (empty)        the primary; each member hashes its state there
 store-digests/NODE          StoreDigest    that member
 summary                     Summary        the primary, at the end of a comparison
-migration                   Migration      an agent that finds a schema change, and the primary
-due/HASH                    Due            the same; see `migrations.py`
-round                       (empty)        the primary, while it compares what is due
 
-An *order* asks replicas for one step of a comparison, such as hashing some ranges of rows. Releases
-up to 0.6.0 ignore the last three keys.
+An *order* asks replicas for one step of a comparison, such as hashing some ranges of rows.
 """
 
 from typing import Literal
@@ -26,9 +22,8 @@ ORDER_KEY = "cluster/verify/order"
 ANSWERS_PREFIX = "cluster/verify/answers/"
 STORE_DIGESTS_PREFIX = "cluster/verify/store-digests/"
 SUMMARY_KEY = "cluster/verify/summary"
-MIGRATION_KEY = "cluster/verify/migration"
-DUE_PREFIX = "cluster/verify/due/"
-ROUND_KEY = "cluster/verify/round"
+CHECKS_PREFIX = "cluster/checks/reports/"
+"""See `statements/reports.py`."""
 
 JOB_KIND = "verify"
 ACTIVE_KEY = "cluster/jobs/active/verify"
@@ -90,25 +85,6 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
         """Whether every copy was compared in full, and all are equal."""
         results = (*self.nodes.values(), *self.members.values())
         return all(each.result == "equal" for each in results)
-
-
-class Migration(msgspec.Struct, frozen=True):
-    """The latest schema change on MariaDB or MySQL, and the state of the comparison after it."""
-
-    changed_at_s: float
-    """When an agent found it in the binary log."""
-    is_due: bool = False
-    """Whether some of the changed objects have yet to be compared on some replica."""
-    obstacle: str = ""
-    """Why the rest has to wait, once everything else has been compared."""
-    due_since_s: float = 0.0
-    """While `is_due`, every change that was found before this time has been compared."""
-
-    @property
-    def words(self) -> str:
-        """Describe a comparison that is due."""
-        why = f" ({self.obstacle})" if self.obstacle else ""
-        return f"a comparison of the copies after a schema change is due{why}"
 
 
 async def read_summary(store: Store) -> Summary | None:

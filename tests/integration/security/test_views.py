@@ -3,7 +3,6 @@
 The witness is a function that counts its calls by other accounts, and then reports damage.
 """
 
-import asyncio
 import subprocess
 from collections import Counter
 from contextlib import closing
@@ -17,12 +16,9 @@ from tests.integration.verification.databases import cli, connect, sql, started
 from primacy.engines.archiving import Fault, Presence
 from primacy.engines.mariadb.base_tables import frozen_name, held_table
 from primacy.engines.mariadb.connection import rows
-from primacy.engines.mariadb.schema_watch import _may_have_rows
-from primacy.node.adapter import adapter_for
 from primacy.operations.backup.engines import backup_adapter
 from primacy.operations.backup.proof_process import prove
 from primacy.operations.verify.copies import reader_for
-from primacy.sqlwire.volatile_defaults import TableName as WatchedName
 from primacy.verification.model import Range, TableGone, TableName
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
@@ -130,10 +126,8 @@ def test_a_view_that_has_taken_a_tables_name_is_not_read(cluster, has_snapshot):
     sql(cluster, swap, "DROP TABLE swapped")
 
 
-def test_the_watcher_and_the_search_for_a_fault_open_no_view(cluster):
+def test_the_search_for_a_fault_opens_no_view(cluster):
     config, node = cluster.config, cluster.primary
-    settings = adapter_for(config).settings(config, node)
-    assert asyncio.run(_may_have_rows(settings, WatchedName("app", "invoked")))
     source = backup_adapter(config.cluster.engine).backup_source(config, node)
     faults = [Fault(("`app`.`invoked`", *index), "", "") for index in ((), ("`PRIMARY`",))]
     assert source.look_up(faults) == [Presence.REPLACED] * 2

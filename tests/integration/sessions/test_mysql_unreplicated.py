@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import pymysql
 import pytest
+from primacy.engines.mariadb.schema_watch import LogScanner
 from tests.integration.postgresql.conftest import command
 from tests.integration.sessions.mysql_hazards import (
     ADD_KEY,
@@ -36,7 +37,6 @@ from tests.polling import until
 
 from primacy.engines.mariadb.audit import EVERY_S
 from primacy.engines.mariadb.keyless_tables import QUIET_S
-from primacy.engines.mariadb.schema_watch import LogScanner
 from primacy.errors import Conflict
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]

@@ -169,8 +169,7 @@ class Batch:
         """The copies are equal, so primacy's own comparisons of the kept tables must say so too."""
 
         def has_compared() -> bool:
-            migration = self._bed.status()["migration"]
-            return migration is None or not migration["is_due"] or bool(migration["obstacle"])
+            return not any(each["unchecked"] for each in self._bed.status()["nodes"])
 
         until(has_compared, "the automatic comparison ends", within_s=TIMEOUT_S)
         if disturbance := self._bed.disturbance():

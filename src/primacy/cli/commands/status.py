@@ -197,8 +197,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
         if change.cause and answer.primary is not None:  # It does not explain a present outage.
             lines.append(f"cause: {change.cause}")
     lines += [*versions(answer), *comparison(answer), *map(describe, answer.objectives)]
-    if answer.migration is not None and answer.migration.is_due:
-        lines.append(printable(answer.migration.words))
+    lines += [printable(f"{it.node}: {it.unchecked}") for it in answer.nodes if it.unchecked]
     return [*lines, *placements(answer), *logical_slots(answer)]
 
 

@@ -12,7 +12,7 @@ from primacy.cluster.earlier_codes import code_of
 from primacy.model import Finding
 from primacy.replication.backup_proofs import Proof
 from primacy.replication.records import Decision, HistoryRecord, RequestOutcome, SessionCounts
-from primacy.verification.records import Migration, Summary
+from primacy.verification.records import Summary
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +67,9 @@ class NodeAnswer(Answer, frozen=True, kw_only=True):
     diverged_count: int = 0
     diverged_path: str = ""
     doing: str = ""
+    unchecked: str = ""
+    """On MariaDB and MySQL, why a schema change may have had another result on this replica than on
+    the primary. It cannot take over meanwhile."""
     reported_at_s: float | None = None
     site: str = ""
     is_dr: bool = False
@@ -279,8 +282,6 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     """The problems and the risks that `primacy doctor` reports, each with its remedy."""
     comparison: Summary | None = None
     """The latest comparison of the copies, or null if there has been none."""
-    migration: Migration | None = None
-    """On MariaDB and MySQL, the latest schema change and whether a comparison is due after it."""
     left_behind: list[LeftBehindAnswer] = []
     logical_slots: list[SlotAnswer] = []
 

@@ -35,7 +35,7 @@ from primacy.cluster.view import StoreView
 from primacy.codes import FindingCode
 from primacy.model import Epoch, Finding, NodeId, Role, Severity
 from primacy.replication.records import DivergedRecord
-from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR, UNCOMPARED
+from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR
 
 WRONG_CLOCK_S = 60.0
 """Far more than the age of a live node's status. `primacy doctor` measures smaller errors."""
@@ -129,6 +129,12 @@ def _no_primary_remedy(snapshot: ClusterStatus) -> str:
         return "Run `primacy resume`."
     if snapshot.durability is not None and snapshot.durability.is_degraded:
         return degraded_remedy(snapshot.durability.primary.node, has_primary=False)
+    if snapshot.durability is not None and any(it.unchecked for it in snapshot.nodes.values()):
+        former = snapshot.durability.primary.node
+        return (
+            f"Start {former}, which has the result of a schema change that a replica may lack. If"
+            f" it is gone for good, give that up with `primacy failover --accept-loss {former}`."
+        )
     return "An election takes a few seconds. If this lasts, repair the nodes listed here."
 
 
@@ -220,7 +226,6 @@ def _of_diverged(record: DivergedRecord) -> Finding:
         # These reasons do not point to a faulty disk.
         harmless = (BY_OPERATOR, CRASHED, SUSPECTED_DONOR, BEFORE_HORIZON.text)
         is_sound = any(each in record.why_replaced for each in harmless)
-        is_sound |= record.why_replaced.startswith(UNCOMPARED)
         first = "Save what you need" if is_sound else f"Check the disk of {record.node}"
         code = FindingCode.REPLACED_DATA_KEPT
         deletes = ", which deletes the kept files" if record.path else ""

@@ -177,6 +177,10 @@ def _of_suspect(snapshot: ClusterStatus, mark: SuspectRecord) -> NodeProblem:
             " reported to be newer than all nodes, accept the loss of the missing writes with"
             f" `primacy failover --accept-loss {node}`, naming every node with an older copy."
         )
+    elif mark.cause == "differing":
+        remedy = (
+            "The node is copied again by itself, as soon as the primary or a checked replica runs."
+        )
     elif has_intact and _is_needed(snapshot):
         remedy = (
             f"{disk_advice}Writes need this node, so it is"

@@ -7,8 +7,7 @@ Requests raise `Rejected` if invalid, `Conflict` if another is in progress or th
 `Withdrawn` on timeout, and `OutcomeUnknown` if they were accepted but no result was seen.
 
 The command only writes a request under its key. An agent carries it out, and writes a
-`RequestOutcome`. A request that has been begun is rewritten, so it can no longer be withdrawn. The
-`Migration` record says whether the copies have been compared since the last schema change.
+`RequestOutcome`. A request that has been begun is rewritten, so it can no longer be withdrawn.
 """
 
 import asyncio
@@ -17,8 +16,6 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-
-from msgspec.structs import replace
 
 from primacy.clock import Clock
 from primacy.cluster.control.roster import Roster
@@ -67,7 +64,6 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
-from primacy.verification.records import MIGRATION_KEY, Migration
 
 Report = Callable[[str], None]
 """A callback that receives progress messages, without repeats."""
@@ -77,13 +73,6 @@ FAILOVER_WITHIN_S = 60.0
 """The default timeouts."""
 DEPARTURES_SHARE = 2 / 3
 """The part of a switchover's timeout in which idle sessions may leave the primary."""
-
-COMPARISON_WAIT_S = 15.0
-COMPARISON_SHARE = 1 / 4
-"""A switchover waits this long for a comparison, but only for this part of its timeout."""
-COMPARISON_POLL_S = 0.1
-NOTICED_WITHIN_S = 0.6
-"""The primary's agent looks for schema changes twice a second."""
 
 LEASE_MARGIN_S = 10.0
 """How long a request's lease outlasts the caller's timeout, leaving time to withdraw it."""
@@ -124,8 +113,7 @@ async def switchover(
     """Move the primary to `to`, or to the best replica. Returns once that is done.
 
     Without `force`, the primary may refuse because something, such as a slot, would be left behind.
-    It also waits briefly for a comparison that is due after a schema change, since that may reveal
-    data which only the primary has. With `is_unattended`, the primary also refuses for the minor
+    With `is_unattended`, the primary also refuses for the minor
     objects that it would otherwise leave behind.
     """
     target = None if to is None else context.roster.candidate(to)
@@ -133,12 +121,6 @@ async def switchover(
     if not force and await _reports_unlogged_data(context.store):
         targets = () if target is None else (target,)
         await check_switchover(context.store, context.roster, context.clock, targets)
-    note = ""
-    if context.roster.compares_migrations:
-        began_s = context.clock.now_s()
-        within_s = 0.0 if force else min(COMPARISON_WAIT_S, timeout_s * COMPARISON_SHARE)
-        note = await _wait_for_comparison(context, within_s, report)
-        timeout_s -= min(context.clock.now_s() - began_s, within_s)
     request = SwitchoverRequest(
         request_id=secrets.token_hex(8),
         target=target,
@@ -147,8 +129,7 @@ async def switchover(
         departures_s=timeout_s * DEPARTURES_SHARE,
         wall_s=context.clock.wall_s(),
     )
-    outcome = await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
-    return replace(outcome, detail=f"{outcome.detail}; {note}") if note else outcome
+    return await ask(context.store, SWITCHOVER_KEY, request, timeout_s, report)
 
 
 async def _reports_unlogged_data(store: Store) -> bool:
@@ -157,32 +138,6 @@ async def _reports_unlogged_data(store: Store) -> bool:
         return False
     status, _ = await read(store, NODES_PREFIX + primary.node, NodeStatus)
     return status is not None and has_unlogged_data(status.local_objects)
-
-
-async def _wait_for_comparison(context: ControlContext, within_s: float, report: Report) -> str:
-    """Wait for the comparison of the copies that follows an earlier schema change.
-
-    Return a description of it if it is still due afterwards, and otherwise an empty string.
-    """
-    clock = context.clock
-    deadline_s = clock.now_s() + within_s
-    await clock.sleep(min(NOTICED_WITHIN_S, within_s))
-    is_reported, last_change_s = False, None
-    while True:
-        migration, _ = await read(context.store, MIGRATION_KEY, Migration)
-        if migration is None or not migration.is_due:
-            return ""
-        # Wait only for the schema changes that had been made at the first read, and not for later
-        # ones. All changes before `due_since_s` have been compared.
-        last_change_s = last_change_s or migration.changed_at_s
-        if migration.due_since_s > last_change_s:
-            return ""
-        if migration.obstacle or not clock.now_s() < deadline_s:
-            return migration.words
-        if not is_reported:
-            is_reported = True
-            report(f"waiting, because {migration.words}")
-        await clock.sleep(COMPARISON_POLL_S)
 
 
 async def failover(

@@ -48,8 +48,6 @@ class Roster:
     ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
     """Each node's location if acknowledgements must come from outside the primary's, else empty."""
     objectives: Objectives = field(default_factory=Objectives)
-    compares_migrations: bool = False
-    """Whether the copies are compared after each schema change."""
     refuses_stranding: bool = False
     has_surveys: bool = False
     """Whether the primary lists its local objects afresh on request; see `cluster.surveyor`."""

@@ -154,7 +154,6 @@ def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None
         findings=list(findings),
         objectives=objectives(snapshot),
         comparison=snapshot.comparison,
-        migration=snapshot.migration,
         left_behind=left_behind_answers(snapshot),
         logical_slots=slot_answers(snapshot),
         notes=[
@@ -228,6 +227,7 @@ def _node_answer(snapshot: ClusterStatus, node: NodeId) -> NodeAnswer:
         blocked_on=list(status.blocked_on),
         unexpected_clients=list(status.unexpected_clients),
         doing=status.doing,
+        unchecked=status.unchecked,
     )
 
 

@@ -31,7 +31,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.suspicion import SUSPECTS_PREFIX
 from primacy.replication.upgrade import UPGRADE_KEY
-from primacy.verification.records import MIGRATION_KEY, SUMMARY_KEY
+from primacy.verification.records import SUMMARY_KEY
 
 ANSWER_WITHIN_S = 2.0
 """A member that takes longer to respond is shown as unreachable."""
@@ -42,7 +42,7 @@ READ_WITHIN_S = 4.0
 KEYS = (
     PROOF_KEY,
     EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, POLICY_KEY, PAUSE_KEY, SWITCHOVER_KEY, FAILOVER_KEY,
-    UPGRADE_KEY, SUMMARY_KEY, MIGRATION_KEY,
+    UPGRADE_KEY, SUMMARY_KEY,
 )  # fmt: skip
 PREFIXES = (
     ROUTERS_PREFIX, NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSES_PREFIX, SUSPECTS_PREFIX,

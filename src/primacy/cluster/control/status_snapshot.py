@@ -42,7 +42,7 @@ from primacy.replication.records import (
 from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord, current_suspects
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
 from primacy.verification.display import as_of_now
-from primacy.verification.records import MIGRATION_KEY, SUMMARY_KEY, Migration, Summary
+from primacy.verification.records import SUMMARY_KEY, Summary
 
 R = TypeVar("R")
 
@@ -106,7 +106,6 @@ class ClusterStatus:
     history: tuple[HistoryRecord, ...] = ()
     comparison: Summary | None = None
     """The latest comparison, as far as it applies to the nodes' present data."""
-    migration: Migration | None = None
     """The latest schema change, and whether a comparison of the copies is due after it."""
     # Each node's configured place in the cluster, such as its purpose.
     placements: Mapping[NodeId, Placement] = field(default_factory=dict)
@@ -178,7 +177,6 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         unreplicated=tuple(each for each in marks if each.seen_on == each.node and each.is_origin),
         history=tuple(past),
         comparison=_comparison(base, by_key.get(SUMMARY_KEY), nodes),
-        migration=_read_if(Migration, by_key.get(MIGRATION_KEY)),
         last=past[-1] if past else None,
         cause=cause.text,
         cause_code=cause.code,

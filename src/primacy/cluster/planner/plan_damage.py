@@ -83,14 +83,18 @@ def plan_discard(view: View) -> Plan | None:
 def _report_own(view: View, policy: Policy) -> Plan | None:
     """Plan to mark this node's data as wrong, in the cases that need no vote.
 
-    These are a failed check of its own, an operator's `reinit` of a disputed copy, and a log that
-    ends before a position which the node had reached.
+    These are a failed check of its own, another result of a statement than the primary's, an
+    operator's `reinit` of a disputed copy, and a log that ends before a position which the node had
+    reached.
     """
     if view.store.is_wrong(view.node):
         return None
     if finding := view.damage.finding:
         reason = f"its data is damaged: {finding}"
         return act(ReportDamage(cause="damaged", detail=finding, reason=reason))
+    if (checks := view.engine.checks) and checks.is_lasting and not view.is_primary:
+        reason = f"its data differs from the primary's: {checks.unchecked}"
+        return act(ReportDamage(cause="differing", detail=checks.unchecked, reason=reason))
     mark = view.store.suspects.get(view.node)
     if mark is not None and has_pending_reinit(view, view.node) and _decides_dispute(view, mark):
         detail = f"{BY_OPERATOR}: {mark.detail}"

@@ -98,7 +98,7 @@ def _goes_before(view: View, seal: SealNote, former: SealNote) -> bool:
 
     It is if it has more, or if it has as much and the former primary is broken or has wrong data.
     """
-    if seal.is_broken:
+    if seal.is_broken or view.store.is_unchecked(seal.node):
         return False
     is_unfit = former.is_broken or view.store.is_wrong(former.node)
     is_better = is_unfit and not view.store.is_wrong(seal.node)

@@ -176,7 +176,8 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     problem = _problem_with(view, policy, record, target)
     if target is None or problem:
         return _end_switchover(view, request, problem, is_done=target == view.node)
-    if (objection := _hold_for_left_behind(view, policy, request, target)) is not None:
+    objection = _hold_if_unchecked(view, policy, request, target)
+    if objection := objection or _hold_for_left_behind(view, policy, request, target):
         return objection
     # A switchover that a former primary began is older than the primary record. It is begun again,
     # so that the routers drain this node's sessions.
@@ -217,6 +218,19 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
             reason=f"{target} can take over: disabling writes next",
         )
     )
+
+
+def _hold_if_unchecked(
+    view: View, policy: Policy, request: SwitchoverRequest, target: NodeId
+) -> Plan | None:
+    """Wait for a check of the target, and then give up. The target would not accept the offer."""
+    if not (unchecked := view.store.nodes[target].unchecked):
+        return None
+    left_s = policy.handover_catch_up_s - view.store.switchover_for_s
+    if left_s > 0 and not request.is_begun:
+        return wait(f"on {target}, {unchecked}: writes continue meanwhile", look_again_s=left_s)
+    why = f"on {target}, {unchecked}. Try again when `primacy status` no longer says so"
+    return _end_switchover(view, request, why)
 
 
 def _left_behind(view: View, target: NodeId) -> list[LeftBehind]:
@@ -315,7 +329,8 @@ def _intact_successor(view: View, policy: Policy, record: DurabilityRecord) -> N
     if not view.store.is_wrong(view.node) or view.store.pause is not None:
         return None
     target = _best_target(view, policy, record)
-    return None if target is None or view.store.is_wrong(target) else target
+    is_intact = target is not None and not view.store.is_wrong(target)
+    return target if target and is_intact and not view.store.is_unchecked(target) else None
 
 
 def _ask_to_hand_over(view: View, target: NodeId) -> Plan:
@@ -360,9 +375,9 @@ def _return_to_preferred(
 def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId | None:
     """Choose among the replicas that could take over, or return None if there is none.
 
-    The criteria are, in this order: unsuspected data, not having just been excluded, the least left
-    behind, the configured weight, this node's location, the applied position, and the name that
-    sorts last.
+    The criteria are, in this order: checked and unsuspected data, not having just been excluded,
+    the least left behind, the configured weight, this node's location, the applied position, and
+    the name that sorts last.
     """
     candidates = [
         node for node in policy.data_nodes if not _problem_with(view, policy, record, node)
@@ -370,6 +385,7 @@ def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId
     return max(
         sorted(candidates, reverse=True),
         key=lambda node: (
+            not view.store.is_unchecked(node),
             not view.store.is_doubted(node),
             node not in view.engine.sending.excluded,
             -len(_left_behind(view, node)),

@@ -308,7 +308,12 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
         cannot_replicate = Start.__name__ in view.failures or record.epoch not in view.diverged
     else:
         cannot_replicate = engine.replication.error is not None
-    if not (cannot_replicate or is_spare(view, record)) or engine.state is ServerState.HUNG:
+    # Replies are held until a replica has the primary's result, so the last one cannot wait.
+    is_awaited = mark.cause == "differing" and _is_needed(view, policy, record)
+    if (
+        not (cannot_replicate or is_awaited or is_spare(view, record))
+        or engine.state is ServerState.HUNG
+    ):
         return None
     if _is_doubted(view, record.node) and _intact_replica(view, policy, record) is None:
         return None  # There is no intact copy to replace it with.
@@ -316,8 +321,9 @@ def plan_replacement(view: View, policy: Policy, record: PrimaryRecord) -> Plan 
 
 
 def _is_doubted(view: View, node: NodeId) -> bool:
-    """Whether the node's data is suspected, or a copy of it has failed this node's check."""
-    return view.store.is_doubted(node) or node in view.damage.bad_donors
+    """Whether the node's data is suspected or unchecked, or a copy of it has failed its check."""
+    store = view.store
+    return store.is_doubted(node) or store.is_unchecked(node) or node in view.damage.bad_donors
 
 
 def _intact_replica(view: View, policy: Policy, record: PrimaryRecord) -> NodeId | None:

@@ -17,6 +17,7 @@ from primacy.cluster.actions import (
     Clone,
     CutStrangers,
     Demote,
+    Drain,
     DropLease,
     EndTask,
     Follow,
@@ -64,7 +65,7 @@ from primacy.cluster.view import DISK_FULL, View, has_pending_reinit, is_silent
 from primacy.codes import Reason, ReasonCode
 from primacy.engines.api import ServerState
 from primacy.model import Epoch, Position
-from primacy.replication.records import PrimaryRecord
+from primacy.replication.records import Handover, PrimaryRecord
 from primacy.replication.upgrade import series_of
 from primacy.runtime.features import Level
 
@@ -346,22 +347,7 @@ def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None
     offer = view.store.handover
     request = view.store.switchover
     if offer is not None and offer.target == view.node and offer.epoch == record.epoch:
-        if view.lease is None:
-            return act(HoldLease(reason="the primary offered to hand over to this node"))
-        if view.engine.received < Position(offer.epoch, offer.last_sequence):
-            return wait(
-                f"takes over at sequence {offer.last_sequence}; received up to "
-                f"{view.engine.received}",
-                look_again_s=0.02,
-            )
-        return act(
-            Claim(
-                epoch=Epoch(record.epoch + 1),
-                kind="switchover",
-                handover_mod=view.store.handover_mod,
-                reason=f"{record.node} hands over at sequence {offer.last_sequence}",
-            )
-        )
+        return _accept(view, record, offer)
     if request is not None and request.target == view.node:
         if view.lease is None:
             return act(HoldLease(reason="a switchover names this node"))
@@ -375,6 +361,29 @@ def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None
     if view.lease is not None and view.lease.epoch == 0:
         return act(DropLease(reason="the lease is no longer needed"))
     return None
+
+
+def _accept(view: View, record: PrimaryRecord, offer: Handover) -> Plan:
+    """Claim an offered handover, once this node has the whole log and the primary's results."""
+    if view.lease is None:
+        return act(HoldLease(reason="the primary offered to hand over to this node"))
+    if view.engine.received < Position(offer.epoch, offer.last_sequence):
+        return wait(
+            f"takes over at sequence {offer.last_sequence}; received up to {view.engine.received}",
+            look_again_s=0.02,
+        )
+    if not view.engine.is_examined:
+        return act(Drain(reason="the results of its statements are checked before it takes over"))
+    if view.engine.unchecked:
+        return wait(f"it cannot take over: {view.engine.unchecked}")
+    return act(
+        Claim(
+            epoch=Epoch(offer.epoch + 1),
+            kind="switchover",
+            handover_mod=view.store.handover_mod,
+            reason=f"{record.node} hands over at sequence {offer.last_sequence}",
+        )
+    )
 
 
 def _may_soon_claim(view: View, policy: Policy, record: PrimaryRecord) -> bool:

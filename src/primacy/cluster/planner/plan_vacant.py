@@ -21,7 +21,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 
-from primacy.cluster.actions import Claim, Initialise, Plan, Salvage, Seal, Start, act, wait
+from primacy.cluster.actions import Claim, Drain, Initialise, Plan, Salvage, Seal, Start, act, wait
 from primacy.cluster.following import is_recent
 from primacy.cluster.left_behind import has_unlogged_data, left_behind
 from primacy.cluster.older_copies import seal_shortfall
@@ -49,7 +49,7 @@ data or fewer failover slots.
 """
 
 SUSPECT_WEIGHT = -1_000_000
-"""Ranks a node whose data is wrong below every equally advanced node."""
+"""Ranks a node whose data is wrong or unchecked below every equally advanced node."""
 
 
 def plan_vacant(view: View, policy: Policy) -> Plan:
@@ -210,10 +210,10 @@ def _who_may_go_first(
 
 
 def _is_unfit(view: View, node: NodeId) -> bool:
-    """Whether another node has said that it has no data, or that it cannot apply its log."""
+    """Whether another node has said that it has no data, is unchecked or cannot apply its log."""
     status, seal = view.store.nodes.get(node), plan_former.current_seal(view, node)
     is_empty = status is not None and status.state == "absent"
-    return is_empty or (seal is not None and seal.is_broken)
+    return is_empty or view.store.is_unchecked(node) or (seal is not None and seal.is_broken)
 
 
 # ---- rules 5(b), 6 and 7
@@ -251,8 +251,9 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
     if not verdict.is_allowed:
         reason = f"{verdict.reason}{_advice(view, policy, verdict)}"
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
-    if not accepted and (deferring := _defer_to_former(view, policy, own)) is not None:
-        return deferring
+    first = _unless_unchecked(view, epoch, accepted)
+    if first := first or (None if accepted else _defer_to_former(view, policy, own)):
+        return first
     verdict = _prefer_copies(view, policy, own, verdict)
     left_s = _defer_s(view, policy, own, verdict)
     if left_s > 0:
@@ -313,6 +314,30 @@ def _unless_table_is_lost(view: View, verdict: Verdict, accepted: tuple[NodeId, 
     )
 
 
+def _unless_unchecked(view: View, epoch: Epoch, accepted: tuple[NodeId, ...]) -> Plan | None:
+    """Apply rule 8: a copy is promoted only if its statements have had the primary's results.
+
+    Only an applied log shows that. The former primary has those results, and checks this copy when
+    it returns.
+    """
+    record, engine = view.store.durability, view.engine
+    if record is None or record.primary.node in accepted:
+        return None
+    if not engine.is_examined:
+        reason = "the results of its statements are checked before it can be elected"
+        if engine.state is not ServerState.RUNNING:
+            return act(Seal(epoch=epoch, reason=reason))  # That starts the server.
+        return act(Salvage(reason=reason) if engine.needs_salvage else Drain(reason=reason))
+    if not engine.unchecked:
+        return None
+    former = record.primary.node
+    return wait(
+        f"sealed for epoch {epoch}: {engine.unchecked}, so it may differ from what clients saw on"
+        f" {former}. Bring {former} back, or accept that with `primacy failover --accept-loss"
+        f" {former}`"
+    )
+
+
 def _changed_since_seal(view: View, own: SealNote) -> str:
     """Describe what has changed since this node published its seal, or return an empty string."""
     if own.is_broken != view.is_applier_broken:
@@ -337,7 +362,9 @@ def _prefer_copies(view: View, policy: Policy, own: SealNote, verdict: Verdict) 
         if note.node in verdict.counted
         and note.received == own.received
         and _can_lead(view, policy, note)
-        and not (note.is_errant or view.store.is_wrong(note.node))
+        and not (
+            note.is_errant or view.store.is_wrong(note.node) or view.store.is_unchecked(note.node)
+        )
     }
     if own.node not in lacking:
         return verdict
@@ -404,7 +431,7 @@ def _judge_by_seals(
     notes = list(view.store.seals.values())
     candidates = [note for note in notes if _can_lead(view, policy, note)]
     weights = {
-        node: weight + (SUSPECT_WEIGHT if view.store.is_wrong(node) else 0)
+        node: weight + SUSPECT_WEIGHT * (view.store.is_wrong(node) or view.store.is_unchecked(node))
         for node, weight in policy.weights.items()
     }
     if record is None:
@@ -467,6 +494,7 @@ def _can_lead(view: View, policy: Policy, note: SealNote) -> bool:
         status.state == "absent" or status.incarnation not in (None, note.incarnation)
     )
     is_able = note.node not in policy.never_promote and not note.is_broken
+    is_able &= not view.store.is_unchecked(note.node)
     return is_able and not has_exited and not is_silent(view, policy, note.node)
 
 

@@ -8,7 +8,7 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - Assembly: base_engine, engine*, components, dialect, settings, errors, notices.
 - The server's process: lifecycle, shutdown, directory, config_file, option_names, installation,
   tls, server, connection, server_text, node_number, first_user.
-- Observation: observe, planner_view, activity, audit, data_checks, local_objects, schema_watch,
+- Observation: observe, planner_view, activity, audit, data_checks, local_objects,
   damage, failed_changes*, inexact_logging*, keyless_tables, base_tables.
 - The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*, sequences/*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.

@@ -15,6 +15,7 @@ This class holds little logic of its own. It builds the parts, and calls them in
 - `_continuity` notices when the server's position no longer describes its data.
 - `_clones` serves copies of the data to other nodes.
 - `_seals` durably records which epochs the node has refused, followed and led, in its `notes`.
+- `checks`, if the adapter has set it, knows whether statements have had the primary's result.
 - `_upkeep` undoes harmful changes to the running server, and `_notices` reports such events.
 
 To *salvage* is to apply what only the relay log holds. Data is *torn* if only a new copy can repair
@@ -27,7 +28,9 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.codes import FindingCode
@@ -36,6 +39,7 @@ from primacy.engines.activity import Activity
 from primacy.engines.api import (
     Branch,
     Capabilities,
+    Checks,
     Diverged,
     Guardian,
     Observation,
@@ -68,17 +72,35 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.stalled_receiver import StalledReceiver
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.mariadb.upkeep import Upkeep
-from primacy.engines.node_state import NodeStateFile
+from primacy.engines.node_state import NodeState, NodeStateFile
 from primacy.engines.probe import probe_server
 from primacy.engines.process import ServerProcess
 from primacy.engines.released_names import ReleasedNames
 from primacy.engines.seals import Seals, of_a_silent_server
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
-from primacy.model import Epoch, Finding, NodeId, Position
+from primacy.model import ORIGIN, Epoch, Finding, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.runtime.tasks import background
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
+
+
+class ResultChecks(Protocol):
+    """What the engine needs of `verification.statements`."""
+
+    def state(self) -> Checks | None: ...
+
+    async def scan(self) -> None:
+        """Note the statements that have been applied."""
+        ...
+
+    async def examine(self) -> None:
+        """Note them, and look at their checks."""
+        ...
+
+    async def copy_from(self, donor: NodeId, fetch: Callable[[], Awaitable[str]]) -> str:
+        """Call `fetch`, and raise `Unavailable` unless the donor was checked throughout."""
+        ...
 
 
 class BinlogEngine(ReleasedNames, ABC):
@@ -137,6 +159,9 @@ class BinlogEngine(ReleasedNames, ABC):
             settings, self._server, self._directory, self._notices
         )
         self.upgrader = make.upgrader(settings, self._process, self._seals, self.stop, clock)
+        self.writing = self._source.writing
+        self.checks: ResultChecks | None = None
+        self._examined = ORIGIN
         self._needs_salvage = False
         self._lacks_tables = False
         self._salvage_failure: str | None = None
@@ -146,6 +171,10 @@ class BinlogEngine(ReleasedNames, ABC):
     @property
     def guardian(self) -> Guardian | None:
         return self._process.guarded
+
+    @property
+    def notes(self) -> NodeState:
+        return self._seals.notes
 
     async def activity(self) -> Activity:
         return await run_as_maintenance(self._settings, read_activity)
@@ -178,7 +207,7 @@ class BinlogEngine(ReleasedNames, ABC):
             watching=self._liveness,
             is_starting=lambda: self._lifecycle.is_starting,
         )
-        seen = self.upgrader.installed.added_to(seen)
+        seen = await self._with_checks(self.upgrader.installed.added_to(seen))
         error, failure = self._lifecycle.settings_error, self._lifecycle.outside_failure
         findings = [*seen.findings, *self._notices.current()]
         if failure and seen.state is ServerState.STOPPED:
@@ -209,6 +238,24 @@ class BinlogEngine(ReleasedNames, ABC):
             bin_dir=self.upgrader.bin_dir,
             local_objects=self._upkeep.audit.local_objects,
         )
+
+    async def _with_checks(self, seen: Observation) -> Observation:
+        """Add the state of the checks. Unchecked rows explain why the applier has stopped."""
+        if self.checks is not None and seen.replication.mismatch:
+            await self.checks.scan()
+        if self.checks is None or (checks := self.checks.state()) is None:
+            return seen
+        is_lasting = checks.is_lasting or bool(checks.unchecked and seen.replication.mismatch)
+        checks = replace(checks, examined=self._examined, is_lasting=is_lasting)
+        findings = seen.findings
+        if checks.problem:
+            remedy = "End the session that locks the table, or repair or drop the table."
+            message = f"{checks.problem}. No replica can take over meanwhile"
+            code = FindingCode.UNREPLICATED_CHANGE
+            findings += (
+                Finding("database", "critical", message, remedy, is_problem=True, code=code),
+            )
+        return replace(seen, checks=checks, findings=findings)
 
     async def safeguards(self) -> object:
         return await self._upkeep.safeguards()
@@ -419,9 +466,13 @@ class BinlogEngine(ReleasedNames, ABC):
         self._emit("following", primary=primary, epoch=epoch, acknowledges=acknowledge)
 
     async def drain(self) -> None:
-        """Wait until all that was received is applied."""
+        """Wait until all that was received is applied, and look at the checks in it."""
         async with self._upkeep.waiting_for_no_client():
             await self._receiver.drain(within_s=self._settings.timing.drain_s)
+            if self.checks is not None:
+                status = await self._server.status()
+                await self.checks.examine()
+                self._examined = status.position_of(status.applied_sequence)
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
         """Save the stopped server's transactions that are not in the history of `branches`."""
@@ -459,8 +510,9 @@ class BinlogEngine(ReleasedNames, ABC):
         self, donor: NodeId, progress: ProgressSink, save: Callable[[], Awaitable[None]] | None
     ) -> None:
         """Clone, and call `save` once the old server can confirm no more writes."""
+        fetch = partial(self._fetch, donor, progress)
         try:
-            gtid = await self._fetch(donor, progress)
+            gtid = await (self.checks.copy_from(donor, fetch) if self.checks else fetch())
         except Unavailable as error:
             if COMPLAINT.search(error.what):  # The backup program checks each page.
                 raise damaged_copy(donor, error.what) from error

@@ -39,16 +39,17 @@ class FailedChanges:
         """The numbers of attempts and of running statements at the last reading."""
         self._due_s = 0.0
 
-    async def have_grown(self, now_s: float, logged_count: int, *, is_primary: bool) -> bool:
+    def forget(self) -> None:
+        """Call this while the node is a replica, whose applier counts too."""
+        self._unlogged_count, self._due_s = None, 0.0
+
+    async def have_grown(self, now_s: float, logged_count: int) -> bool:
         """Return whether another such statement has failed. `logged_count` have been logged.
 
         The counts are compared only when two samples in a row are equal and show none running,
         because only then is the log known to be complete.
         """
-        if not is_primary or self._settings.dialect.engine != "mariadb":
-            self._unlogged_count, self._due_s = None, now_s
-            return False
-        if now_s < self._due_s:
+        if now_s < self._due_s or self._settings.dialect.engine != "mariadb":
             return False
         self._due_s = now_s + EVERY_S
         try:

@@ -11,7 +11,17 @@ from dataclasses import replace
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import RelayLogSyncer
-from primacy.engines.mariadb.connection import Connection, Query, Session, T, Target, integer, rows
+from primacy.engines.mariadb.connection import (
+    Connection,
+    Query,
+    Session,
+    T,
+    Target,
+    connect,
+    integer,
+    open_socket,
+    rows,
+)
 from primacy.engines.mariadb.epoch_history import EpochHistory
 from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.observe import (
@@ -46,6 +56,20 @@ def maintenance_session(
         read_s=read_s,
     )
     return Session(purpose, target, keeps_waiting=keeps_waiting)
+
+
+def connect_as_maintenance(settings: MariaDbSettings) -> Connection:
+    """Connect in the calling thread. A statement may take as long as reading a whole table."""
+    account = login(settings.cluster_secret, MAINTENANCE)
+    target = Target(
+        login=account, where=settings.layout.socket, connect_s=10.0, read_s=BLOCKED_COMMIT_S
+    )
+    opened = open_socket(target)
+    try:
+        return connect(target, opened)
+    except BaseException:
+        opened.close()
+        raise
 
 
 async def run_as_maintenance(settings: MariaDbSettings, query: Query[T]) -> T:

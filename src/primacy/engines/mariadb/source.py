@@ -22,7 +22,9 @@ new sync set must reach. `wait_switch` is the variable that makes commits wait, 
 `status.sends_semi_sync`, and `ack_switch` the one that makes a replica acknowledge.
 """
 
-from collections.abc import Collection
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from primacy.engines.mariadb.account_repair import nodes_with_accounts
@@ -82,6 +84,7 @@ class Source:
         self._closed_at: int | None = None
         """The end of the log at the last `disable_writes`. None while writes may be enabled."""
         self._is_disabling_writes = False
+        self._writing = threading.Lock()
         self._heartbeat = Heartbeat(settings, server, notices)
         self._notices = notices
         self._unacknowledged = UnacknowledgedCommits(settings, notices)
@@ -253,8 +256,16 @@ class Source:
                     ) from error
                 await self._server.run_on_second_session(_kill_blockers)
 
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """In any thread, let the agent commit, unless `disable_writes` has begun."""
+        with self._writing:
+            if self._is_disabling_writes:
+                raise Conflict("writes are disabled", hint="Try again.")
+            yield
+
     async def _own_writes_end(self) -> None:
-        """Wait for a heartbeat or marker in flight.
+        """Wait for a heartbeat, a marker or a check in flight.
 
         If it is not waiting for an acknowledgement, it is waiting for a lock such as FLUSH TABLES
         WITH READ LOCK, so client sessions are killed.
@@ -262,7 +273,8 @@ class Source:
         clock = self._server.clock
         begun_s = clock.now_s()
         timeout_s = LOCK_TIMEOUT_S
-        while self._server.heartbeat_session.is_busy or self._server.marker_session.is_busy:
+        sessions = self._server.heartbeat_session, self._server.marker_session
+        while self._writing.locked() or any(each.is_busy for each in sessions):
             waited_s = clock.now_s() - begun_s
             if waited_s >= self._settings.timing.disable_writes_s:
                 raise Unavailable(

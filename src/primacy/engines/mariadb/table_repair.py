@@ -10,9 +10,8 @@ history means that the agent knows none, so any rows are accepted.
 The other `TABLES` are counters. Each needs its row `id = 1`, because the agent only updates that
 row.
 
-`events` and `sequences` are not in `TABLES`, because they are created only with the first scheduled
-event or sequence. They may be missing or empty. A damaged one is only dropped, and the primary's
-heartbeat creates it again.
+`events`, `sequences` and `checks` are not in `TABLES`, because they are created only when they are
+first needed. They may be missing or empty. A damaged one is only dropped, and then created again.
 """
 
 import re
@@ -31,6 +30,7 @@ from primacy.engines.mariadb.errors import (
 )
 from primacy.engines.mariadb.observe import EpochRow, read_epochs, unless_missing
 from primacy.engines.mariadb.tables import (
+    CHECKS_TABLE,
     CREATE_DATABASE,
     EVENTS_TABLE,
     SEQUENCES_TABLE,
@@ -63,6 +63,7 @@ def find_damage(connection: Connection, history: Collection[EpochRow]) -> Damage
         **TABLES,
         "events": EVENTS_TABLE,
         "sequences": SEQUENCES_TABLE,
+        "checks": CHECKS_TABLE,
     }.items():
         fault = "altered" if name in triggered else _fault(connection, name, definition, history)
         if fault is not None and (name in TABLES or fault != "missing"):

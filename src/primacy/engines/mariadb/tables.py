@@ -46,6 +46,19 @@ SEQUENCES_TABLE = """CREATE TABLE IF NOT EXISTS primacy.sequences (
   PRIMARY KEY (db, name)
 ) ENGINE=InnoDB COMMENT='what each sequence has reserved: replicated'"""
 """It is created with the first sequence, on MariaDB."""
+CHECKS_TABLE = """CREATE TABLE IF NOT EXISTS primacy.checks (
+  id VARCHAR(32) NOT NULL,
+  ident VARCHAR(32) NOT NULL,
+  as_of VARCHAR(32) NOT NULL,
+  hash VARCHAR(100) NOT NULL,
+  made_by VARCHAR(300) NOT NULL,
+  differs TINYINT NOT NULL,
+  may_repair TINYINT NOT NULL,
+  expires_s BIGINT,
+  PRIMARY KEY (id),
+  KEY `expiry` (expires_s)
+) ENGINE=InnoDB CHARSET=ascii COMMENT='the checks of schema changes: partly local'"""
+"""It is created with the first check (`verification/statements/`)."""
 
 DEFINITIONS = (CREATE_DATABASE, *TABLES.values())
 FIRST_ROWS = tuple(map(first_row, _COUNTERS))

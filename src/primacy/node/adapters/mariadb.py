@@ -106,33 +106,25 @@ class MariaDbAdapter:
     async def engine(
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
-        """Create the engine, and serve clones and watch schema changes until the block ends."""
+        """Create the engine, and serve clones and check statements until the block ends."""
         from primacy.cluster.suspects import record_unreplicated
-        from primacy.engines.mariadb.schema_watch import watch_schema_changes
-        from primacy.node.policy import compares_migrations
-        from primacy.verification.migrations import record_changes
+        from primacy.verification.statements.service import CheckService
 
         settings = replace(self.settings(config, node), launcher=context.launcher)
-        engine = resolve_name(self.engine_class)(
-            settings, context.clock, context.events, context.store
-        )
-        # Watch the server's schema changes. One that is known to make the copies differ is
-        # reported. All are recorded, so that the copies can be compared afterwards.
+        store, clock, events = context.store, context.clock, context.events
+        engine = resolve_name(self.engine_class)(settings, clock, events, store)
         watches = []
-        if context.store is not None:
-            report = partial(record_unreplicated, context.store, context.clock, node)
-            compares = compares_migrations(config)
-            record = partial(
-                record_changes,
-                context.store,
-                context.clock,
-                context.events,
-                node,
-                compares=compares,
+        if store is not None:
+            engine.checks = CheckService(
+                settings,
+                engine,
+                store,
+                clock=clock,
+                events=events,
+                has_backups=bool(config.backup.url),
+                dispute=partial(record_unreplicated, store, clock),
             )
-            watches.append(
-                watch_schema_changes(settings, context.clock, context.events, report, record)
-            )
+            watches.append(engine.checks.run())
         async with engine.serve(), background(context.events, *watches):
             yield engine
 

@@ -22,7 +22,6 @@ from primacy.model import NodeId
 from primacy.net.threads import wait_for_first
 from primacy.net.tls import Tls
 from primacy.net.tunnels import routed
-from primacy.node.policy import compares_migrations
 from primacy.node.store.external import AgentView, external_store, external_url
 from primacy.replication.records import DurabilityPolicy
 
@@ -43,7 +42,6 @@ def roster(config: Config) -> Roster:
         durability=configured_durability(config),
         placements={name: _placement(config, name) for name in config.members},
         ack_sites=config.ack_sites,
-        compares_migrations=compares_migrations(config),
         refuses_stranding=config.cluster.on_left_behind == "refuse",
         has_surveys=config.cluster.engine == "postgresql",
         objectives=Objectives(

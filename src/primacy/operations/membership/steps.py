@@ -50,6 +50,7 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.security.records import REPORTS_PREFIX, REQUESTS_PREFIX
+from primacy.verification.records import CHECKS_PREFIX
 
 SWITCHOVER_WITHIN_S = 60.0
 STOP_WITHIN_S = 20.0
@@ -68,6 +69,7 @@ NODE_PREFIXES = (
     REPORTS_PREFIX,
     REQUESTS_PREFIX,
     MACHINES_PREFIX,
+    CHECKS_PREFIX,
 )
 
 Role = Literal["none", "learner", "configured"]

@@ -14,7 +14,7 @@ from primacy.coordination.jobs import Job, JobRun, Step
 from primacy.errors import LeaseLost, Rejected
 from primacy.node.components import Components
 from primacy.operations.verify.roster import compared_nodes
-from primacy.operations.verify.runner import TURN, Runner, saved_progress
+from primacy.operations.verify.runner import Runner, saved_progress
 from primacy.operations.verify.store_digests import with_members
 from primacy.operations.verify.verdicts import record_equal
 from primacy.replication.records import PrimaryRecord, encoded
@@ -60,9 +60,7 @@ def primary_steps(
             Delete(ORDER_KEY),
             Delete(ANSWERS_PREFIX, is_prefix=True),
         )
-        # A comparison after a schema change uses the same keys, so wait until it has its answers.
-        async with TURN:
-            result = await store.txn(Txn((run.fence,), changes))
+        result = await store.txn(Txn((run.fence,), changes))
         if not result.is_success:
             raise LeaseLost(f"the lock of job {run.job.id} was lost", hint="See `primacy jobs`.")
         await run.save(summary=msgspec.to_builtins(summary))

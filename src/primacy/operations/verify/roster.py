@@ -7,7 +7,6 @@ from primacy.coordination.api import Store
 from primacy.coordination.records import read, read_prefix
 from primacy.model import Member, NodeId
 from primacy.node.policy import compared_nodes as compared_nodes
-from primacy.node.policy import compares_migrations as compares_migrations
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
 from primacy.replication.suspicion import COPIES_PREFIX, CopyRecord, has_vote
 

@@ -14,7 +14,6 @@ pseudo-table is `DEFINITIONS`, or `OBJECTS` or `EXACT_OBJECTS` for the more comp
 releases.
 """
 
-import asyncio
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -63,8 +62,6 @@ EARLIER_RELEASE = "a node runs an earlier release, which hashes views differentl
 
 COMPARING = Worker("compare")
 """One thread for all attempts, so that a read which cannot be cancelled is not run twice."""
-TURN = asyncio.Lock()
-"""The job and the comparison after a migration take turns, since one order replaces another."""
 
 
 def saved_progress(run: JobRun, now_s: float) -> Progress:
@@ -126,9 +123,7 @@ class Runner:
             )
             self._versions[self._primary.node] = own_version.text
             while not self._progress.is_scanned:
-                async with TURN:
-                    pause_s = await self._step(tables)
-                await self._clock.sleep(pause_s)
+                await self._clock.sleep(await self._step(tables))
             await self._save(is_final=True)
         finally:
             _ = self._thread.run(self._own_copy.release)  # A cancelled read may still be running.

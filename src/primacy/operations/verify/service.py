@@ -1,13 +1,8 @@
 """The side process that compares copies. It runs only while there is a comparison.
 
-On a replica it carries out orders, and on the primary it also leads the job and the rounds that
-follow schema changes.
-
-An *order* asks a replica for hashes of its data. `ACTIVE_KEY` holds the ID of the running job, and
-`ROUND_KEY` exists while a round is wanted.
-
-A *side process* is one that the agent starts for slow work. The *job* compares all data, and a
-*round* compares what a schema change has affected.
+On a replica it carries out *orders*, which ask for hashes of its data, and on the primary it also
+leads the job. `ACTIVE_KEY` holds the ID of the running job. A *side process* is one that the agent
+starts for slow work.
 """
 
 import asyncio
@@ -27,7 +22,7 @@ from primacy.operations.verify.job import primary_steps
 from primacy.replication.records import PRIMARY_KEY, PrimaryRecord, decoded
 from primacy.telemetry import Event
 from primacy.verification.orders import Copy
-from primacy.verification.records import ACTIVE_KEY, ROUND_KEY
+from primacy.verification.records import ACTIVE_KEY
 
 POLL_S = 0.5
 RETRY_S = 2.0
@@ -48,7 +43,6 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             duties = [
                 tasks.create_task(service.repeat(answering)),
                 tasks.create_task(service.repeat(service.lead)),
-                tasks.create_task(service.repeat(service.lead_round)),
             ]
             await service.until_idle()
             for duty in duties:
@@ -75,24 +69,13 @@ class _Service:
                 await self._clock.sleep(RETRY_S)
 
     async def until_idle(self) -> None:
-        """Return once there has been neither a job nor a round for `LINGER_S`."""
+        """Return once there has been no job for `LINGER_S`."""
         last_active_s = self._clock.now_s()
         while self._clock.now_s() - last_active_s < LINGER_S:
             await self._clock.sleep(2 * POLL_S)
             with suppress(PrimacyError):
-                for key in (ACTIVE_KEY, ROUND_KEY):
-                    if (await self._store.range(key)).items:
-                        last_active_s = self._clock.now_s()
-
-    async def lead_round(self) -> None:
-        """Run a wanted round if this node is the primary. Its orders fail once it no longer is."""
-        if (await self._store.range(ROUND_KEY)).items and (election := await self._election()):
-            primary = decoded(PrimaryRecord, election.value)
-            if primary.node == self._parts.node:
-                from primacy.operations.verify.migration import MigrationRound
-
-                fence = unchanged(PRIMARY_KEY, election.mod)
-                await MigrationRound(self._parts, self._store, primary, fence).run()
+                if (await self._store.range(ACTIVE_KEY)).items:
+                    last_active_s = self._clock.now_s()
 
     async def lead(self) -> None:
         """Run the job if this node is the primary, and stop when it no longer is."""

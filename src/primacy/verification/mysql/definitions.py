@@ -18,7 +18,7 @@ names. To *hold* or *freeze* a table is to keep schema changes away from it whil
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import groupby
@@ -169,10 +169,6 @@ _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUN
 
 def names_in(session: Session, within: Range) -> list[Name]:
     """List the objects of a range in order."""
-    # Equal ends stand for that one object, whether or not it exists.
-    if within.until is not None and within.after == within.until:
-        kind, outer, inner = map(str, values_of(within.until))
-        return [(kind, outer, inner)]
     listed = [row for query in _OBJECTS for row in session.rows(query, LOCAL_SCHEMAS)]
     names = {(kind, _text(a), _text(b)) for kind, a, b in (*listed, *session.rows(_ACCOUNTS))}
     after, until = (key and values_of(key) for key in (within.after, within.until))
@@ -196,21 +192,33 @@ def shown(name: Sequence[object]) -> str:
 
 def hashes(session: Session, within: Range) -> list[tuple[str, str]]:
     """Return the displayed name and the hash of each object in the range."""
-    hashed = []
-    for (kind, outer), group in groupby(names_in(session, within), key=lambda name: name[:2]):
+    names = names_in(session, within)
+    hashed = map(_hash, _all_described(session, names, within.table))
+    return list(zip(map(shown, names), hashed, strict=True))
+
+
+def fingerprints(session: Session, names: Sequence[Name]) -> list[str]:
+    """Return the exact hash of each object, or an empty string for one that does not exist."""
+    described = _all_described(session, names, EXACT_OBJECTS)
+    return [_hash(parts) if any(parts) else "" for parts in described]
+
+
+def _hash(parts: Parts) -> str:
+    text = ascii([sorted(map(ascii, rows)) for rows in parts])
+    return sha256(text.encode()).hexdigest()[:16]
+
+
+def _all_described(session: Session, objects: Sequence[Name], table: TableName) -> Iterator[Parts]:
+    for (kind, outer), group in groupby(objects, key=lambda name: name[:2]):
         names = [name for _, _, name in group]
         step = DESCRIBED_AT_ONCE if kind == "table" else 1
         for start in range(0, len(names), step):
             some = names[start : start + step]
-            described = _described(
-                session, kind, outer, some, is_legacy=within.table == DEFINITIONS
-            )
+            described = _described(session, kind, outer, some, is_legacy=table == DEFINITIONS)
             for name, parts in zip(some, described, strict=True):
-                if kind == "table" and within.table == EXACT_OBJECTS:
+                if kind == "table" and table == EXACT_OBJECTS:
                     _complete(session, TableName("", outer, name), parts)
-                text = ascii([sorted(map(ascii, rows)) for rows in parts])
-                hashed.append((shown((kind, outer, name)), sha256(text.encode()).hexdigest()[:16]))
-    return hashed
+                yield parts
 
 
 def _described(

@@ -15,7 +15,7 @@ from itertools import groupby
 from pymysql.converters import escape_item
 
 from primacy.errors import Unavailable
-from primacy.verification.model import Key, Range, TableGone, TableName, values_of
+from primacy.verification.model import Key, Range, TableGone, TableName, key_of, values_of
 from primacy.verification.mysql.session import Session, qualified, quoted
 
 _COLUMNS = """
@@ -94,6 +94,33 @@ class Layout:
         fixed = _WITHOUT_COMMAS | {"float", "double"}
         varying = [f"IFNULL(LENGTH({name}), 0)" for name, kind in self.columns if kind not in fixed]
         return " + ".join([str(16 + 6 * (len(self.columns) - len(varying))), *varying])
+
+    def digest(self, within: Range, *, is_mariadb: bool) -> tuple[str, str]:
+        """Return the SQL for a range's count, size and sum of hashes, and the FROM clause."""
+        size, hashed, source = self.row_bytes, self.row_hash, self.source(within)
+        if self.has_geometry and not is_mariadb:
+            # An aggregate copies the first row's columns, which fails for the empty geometry
+            # that LOAD DATA can store. The limit keeps the two queries from being merged.
+            source = f"FROM (SELECT {size} AS n, {hashed} AS h {source} LIMIT {1 << 63}) hashed"
+            size, hashed = "n", "h"
+        return f"COUNT(*), SUM({size}), SUM(CAST(CONV({hashed}, 16, 10) AS UNSIGNED))", source
+
+    def boundary(self, session: Session, within: Range, units: int) -> Key | None:
+        """Return the key that ends the range's first `units` rows, or None if none follow."""
+        if not self.key:
+            return None
+        rows = session.rows(
+            f"SELECT {self.key_values} {self.source(within)}"
+            f" ORDER BY {self.order} LIMIT 2 OFFSET {units - 1:d}"
+        )
+        # Without a second row, nothing is left after this key.
+        return key_of(rows[0]) if len(rows) == 2 else None
+
+    def locking(self, within: Range, *, is_mariadb: bool) -> str:
+        """Return a query that keeps writers out of the range. NOWAIT can be added to it."""
+        # With NOWAIT, MySQL's COUNT(*) of a whole table stops at a locked row without an error.
+        mode = "LOCK IN SHARE MODE" if is_mariadb else "FOR SHARE"
+        return f"SELECT SUM(1) {self.source(within)} {mode}"
 
     def _key_condition(self, key: Key, before_last: str, last: str) -> str:
         """Compare the key's columns with `key`, as in `a > 1 OR a = 1 AND b > 2`.

@@ -116,17 +116,7 @@ class MySqlReader:
         if within.table in ALL_DEFINITIONS:
             return definitions.boundary(self._session, within, units)
         with held_layout(self._session, within.table) as layout:
-            return self._boundary(layout, within, units)
-
-    def _boundary(self, layout: Layout, within: Range, units: int) -> Key | None:
-        if not layout.key:
-            return None
-        rows = self._session.rows(
-            f"SELECT {layout.key_values} {layout.source(within)}"
-            f" ORDER BY {layout.order} LIMIT 2 OFFSET {units - 1:d}"
-        )
-        # Without a second row, nothing is left after this key.
-        return key_of(rows[0]) if len(rows) == 2 else None
+            return layout.boundary(self._session, within, units)
 
     def leaf_units(self, table: TableName) -> int:
         """Return the size of a range that is small enough to list row by row."""
@@ -154,16 +144,8 @@ class MySqlReader:
             hashed = sha256(ascii(hashes).encode()).hexdigest()[:32]
             return Digest(len(hashes), len(hashes) * DEFINITION_BYTES[within.table], hashed)
         with held_layout(self._session, within.table) as layout:
-            size, hashed, source = layout.row_bytes, layout.row_hash, layout.source(within)
-            if layout.has_geometry and not self._session.is_mariadb:
-                # An aggregate copies the first row's columns, which fails for the empty geometry
-                # that LOAD DATA can store. The limit keeps the two queries from being merged.
-                source = f"FROM (SELECT {size} AS n, {hashed} AS h {source} LIMIT {1 << 63}) hashed"
-                size, hashed = "n", "h"
-            count, size_bytes, total = self._session.rows(
-                f"SELECT COUNT(*), SUM({size}),"
-                f" SUM(CAST(CONV({hashed}, 16, 10) AS UNSIGNED)) {source}"
-            )[0]
+            sums, source = layout.digest(within, is_mariadb=self._session.is_mariadb)
+            count, size_bytes, total = self._session.rows(f"SELECT {sums} {source}")[0]
         return Digest(count, int(size_bytes or 0), f"{int(total or 0) % (1 << 64):016x}")
 
     def rows(self, within: Range) -> RowHashes | None:
@@ -287,12 +269,10 @@ class MySqlReader:
     def _lock_rows(self, holder: Session, layout: Layout, within: Range) -> None:
         """Lock the range's rows, or the whole table if it has no primary key or they are many."""
         has_key = layout.index == "PRIMARY" and layout.key
-        if not has_key or self._boundary(layout, within, LOCKED_ROWS_MAX):
+        if not has_key or layout.boundary(self._session, within, LOCKED_ROWS_MAX):
             holder.rows(f"LOCK TABLES {layout.table} READ")
             return
-        mode = "LOCK IN SHARE MODE" if holder.is_mariadb else "FOR SHARE"
-        # With NOWAIT, MySQL's COUNT(*) of a whole table stops at a locked row without an error.
-        locking = f"SELECT SUM(1) {layout.source(within)} {mode}"
+        locking = layout.locking(within, is_mariadb=holder.is_mariadb)
         for _ in attempts(NO_WAIT_FOR_S):  # A session that does not wait causes no deadlock.
             with suppress(Unavailable):
                 holder.rows(f"{locking} NOWAIT")

@@ -2,8 +2,8 @@
 
 The log has a statement's bytes as the client sent them. Splitting those into tokens depends on the
 session's SQL mode, which decides what quotes and backslashes mean, and on its character set. Both
-are in the event's prefix. The schema watch, crash recovery and restores use the result to learn
-which objects a statement changes.
+are in the event's prefix. The checks of results, crash recovery and restores use the result to
+learn which objects a statement changes.
 """
 
 import re
@@ -17,7 +17,13 @@ from pymysql.charset import charset_by_id
 
 from primacy.engines.mariadb.binlog import events
 from primacy.sqlwire.lexer import Syntax, Token, first_word, syntax, tokens
-from primacy.sqlwire.schema_changes import Named, is_schema_change, named_objects, shown_statement
+from primacy.sqlwire.schema_changes import (
+    Named,
+    is_schema_change,
+    named_objects,
+    names_utf8,
+    shown_statement,
+)
 from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
 
 QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
@@ -50,15 +56,11 @@ _CODECS = {"ujis": "euc_jp", "eucjpms": "euc_jp", "latin7": "iso8859_13", "macce
 
 
 class SchemaChange(NamedTuple):
-    """An object whose definition has changed, so that the nodes' copies should be compared."""
+    """An object whose definition has changed, so that the result should be checked."""
 
     named: Named | None
     """None stands for all definitions and accounts."""
     cause: str
-    is_own: bool = True
-    """Whether it happened on this node."""
-    took_s: int = 0
-    """The statement ran for less than this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,11 +81,12 @@ class LoggedStatement:
         sql = self.text[:HEAD_BYTES].decode(errors="replace")
         return [each for each in tokens(sql, self.syntax) if not each.is_blank]
 
-    def schema_changes(self) -> list[SchemaChange]:
+    def schema_changes(self, *, folds_case: bool = False) -> list[SchemaChange]:
         """Return the objects that the statement names, or all if its names cannot be read.
 
         The text is decoded both in the client's character set and as UTF-8, because the server
         writes some statements itself, in UTF-8 whatever the client's character set is.
+        `folds_case` says that the server stores the names of tables in lower case.
         """
         text = self.text[:CHANGE_BYTES_MAX]
         decodings = [text.decode(errors="replace")]
@@ -94,18 +97,27 @@ class LoggedStatement:
             has_known_encoding = True
         is_valid_utf8 = "\ufffd" not in decodings[-1]
         is_readable = (has_known_encoding or is_valid_utf8) and text == self.text  # Not cut off.
-        # The event's second field is the statement's duration in whole seconds.
-        (whole_s,) = struct.unpack_from("<4xI", self.prefix)
-        changes = []
+        changes: list[SchemaChange] = []
         # The client's character set comes last, because of two changes with the same name the
         # later one counts.
         for sql in reversed(dict.fromkeys(decodings)):
+            seen = {each.named for each in changes}
             code = [each for each in tokens(sql, self.syntax) if not each.is_blank]
-            names: list[Named | None] = [*named_objects(code, self.schema)]
+            is_vague = self.syntax.engine == "mariadb" and names_utf8(code)
+            names: list[Named | None] = [
+                _spelled(each, folds_case=folds_case)._replace(
+                    is_doubtful=each.is_doubtful or (is_vague and each.kind in ("table", "schema")),
+                    may_change_rows=each.may_change_rows
+                    or (text != self.text and each.kind == "table" and not each.is_whole_table),
+                )
+                for each in named_objects(code, self.schema)
+            ]
             if not is_readable and is_schema_change(code):
                 names.append(None)
             cause = f'"{shown_statement(code)}"' if names else ""
-            changes += [SchemaChange(each, cause, took_s=whole_s + 1) for each in names]
+            found = [SchemaChange(each, cause) for each in names]
+            # Two readings of one rename would pass the rows on twice.
+            changes += [it for it in found if it.named not in seen]
         return changes
 
     def volatile_tables(self) -> list[TableName]:
@@ -116,6 +128,15 @@ class LoggedStatement:
         return [
             each.within(self.schema) for each in tables_with_volatile_defaults(sql, self.syntax)
         ]
+
+
+def _spelled(named: Named, *, folds_case: bool) -> Named:
+    """Give an object one name, in whatever case the server accepts it."""
+    if folds_case:
+        former = named.rows_from and TableName(*map(str.lower, named.rows_from))
+        named = named._replace(schema=named.schema.lower(), rows_from=former)
+    is_caseless = named.kind in ("routine", "event") or (folds_case and named.kind == "table")
+    return named._replace(name=named.name.lower()) if is_caseless else named
 
 
 def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:

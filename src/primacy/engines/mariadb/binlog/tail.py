@@ -104,7 +104,6 @@ class LogTail:
                 return
             self.close()
             if is_replaced:  # The log was reset or purged, and an open file stays readable.
-                self.cursor = Cursor()
                 continue
             self.crash_count += self.cursor.is_primary and not self.cursor.is_closed
             is_primary = self.cursor.is_primary and self.cursor.is_closed
