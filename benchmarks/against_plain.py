@@ -5,7 +5,8 @@
 The work is sysbench's, or pgbench's on PostgreSQL. Rounds alternate between the two clusters, and
 each begins when the replicas have applied the previous one. `--sync-ms` delays every sync of every
 process, and needs root. `--backlog` instead writes at full rate for two minutes, and then crashes
-the primary. MySQL's programs must be on PATH.
+the primary. `--release 0.8.0` compares with a cluster of that release instead of plain servers.
+MySQL's programs must be on PATH.
 """
 
 import argparse
@@ -33,11 +34,20 @@ from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.runtime.ports import PortBlocks
 
 sys.path.append(str(Path(__file__).parents[1]))
-from tests import servers
+from tests import releases, servers
 from tests.integration.partial.syncs import SyncFault, Syncs
 
 ROWS = 50_000
 """Updating them all logs about 20 MB."""
+RELEASE_CLUSTER = """
+import json, sys, primacy
+engine, settings = sys.argv[1], json.loads(sys.argv[2])
+with primacy.local_cluster(engine=engine, partitions=False, settings=settings) as cluster:
+    nodes = cluster.config.nodes
+    ports = [nodes[each].database_port for each in cluster.replicas]
+    print(json.dumps([cluster.url, nodes[cluster.primary].rw_port, *ports]), flush=True)
+    sys.stdin.read()
+"""
 
 
 class Side:
@@ -178,6 +188,16 @@ def crash_after_backlog(cluster, ours: Side, options) -> None:
     )
 
 
+def start_release(stack: ExitStack, options, root: Path, settings: dict) -> Side:
+    source = releases.unpack(options.release, root / "release") / "src"
+    argv = [sys.executable, "-c", RELEASE_CLUSTER, options.engine, json.dumps(settings)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    environment = os.environ | {"PYTHONPATH": str(source)}
+    process = stack.enter_context(subprocess.Popen(argv, env=environment, **pipes))
+    url, port, *replica_ports = json.loads(process.stdout.readline())
+    return Side(url, port, replica_ports)
+
+
 def parse_options():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("engine", choices=("mariadb", "mysql", "postgresql"))
@@ -186,6 +206,7 @@ def parse_options():
     parser.add_argument("--sync-ms", type=float, default=0)
     parser.add_argument("--only", default="", help="a pattern for the names of the workloads")
     parser.add_argument("--direct", action="store_true", help="bypass the router")
+    parser.add_argument("--release", choices=releases.COMMITS)
     parser.add_argument("--backlog", type=int, nargs="?", const=120, metavar="SECONDS")
     return parser.parse_args()
 
@@ -208,8 +229,11 @@ def main():
         primary = nodes[cluster.primary]
         port = primary.database_port if options.direct else primary.rw_port
         sides = [Side(cluster.url, port, replica_ports)]
-        if not options.backlog:
-            root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="plain-")))
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="plain-")))
+        if options.release:
+            root.chmod(0o755)
+            sides.append(start_release(stack, options, root, settings))
+        elif not options.backlog:
             ports = list(stack.enter_context(closing(PortBlocks(random.Random()))).take(3))
             sides.append(Side(start_plain(stack, options.engine, root, ports), ports[0], ports[1:]))
         for side in sides:

@@ -554,8 +554,16 @@ SECTIONS = (
                 "When a MariaDB or MySQL replica attaches to an upstream, it can log in directly"
                 " but not through its acknowledgement relay.",
                 "engines.mariadb.relay_watch:report_bypass",
-                effect="It connects directly and syncs every event, which is safe but slow. It"
-                " returns to the relay once a login through it works and its applier keeps up.",
+                effect="It connects directly. MySQL then syncs every event, and MariaDB does not"
+                " acknowledge. It returns to the relay once a login through it works and its"
+                " applier keeps up.",
+            ),
+            Row(
+                "direct-client-ended",
+                "A client on another host is connected to a MariaDB or MySQL primary's own port,"
+                " and `router.direct_clients` does not list it.",
+                "engines.mariadb.upkeep:_end_direct_clients",
+                effect="The client is disconnected.",
             ),
             Row(
                 "blocking-clients-ended",

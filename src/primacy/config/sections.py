@@ -151,17 +151,17 @@ class Router(Section):
     """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
     destroy the old table if the primary fails meanwhile."""
     interrupted_commits: Literal["allow", "wait"] = "wait"
-    """On PostgreSQL, what to do after a commit was cancelled or terminated while it waited for
-    replicas. `wait` holds all replies on the read-write port until the replicas have it. With
-    `allow`, a retry can be confirmed and then lost in a failover."""
+    """On PostgreSQL and MariaDB, what to do after a commit was cancelled or terminated while it
+    waited for replicas. `wait` holds all replies on the read-write port until the replicas have it.
+    With `allow`, a write can be confirmed and then lost in a failover."""
     allow: Annotated[list[ClientNetwork], Field(max_length=1000)] | None = None
     """The addresses and networks, such as `10.0.1.0/24`, from which clients may connect. The
     cluster's own hosts always may. Unless it is set, every address may. A change needs no
     restart."""
     direct_clients: Annotated[list[ClientNetwork], Field(max_length=100)] = []
-    """On PostgreSQL, the addresses and networks from which clients may bypass the routers, and
-    connect to the primary's `database_port`. The reply gate does not protect them, so a failover
-    can lose a retry that was confirmed to them."""
+    """On PostgreSQL, MariaDB and MySQL, the addresses and networks from which clients may bypass
+    the routers, and connect to the primary's `database_port`. The reply gate does not protect them,
+    so a failover can lose a write that was confirmed to them."""
     hold_s: Annotated[float, Field(ge=0, le=3600)] = 10.0
     """Seconds that a new connection waits while there is no primary; 0 refuses it at once."""
     max_connections: Annotated[int, Field(ge=1, le=100_000)] | None = None
@@ -283,7 +283,8 @@ class Config(Section):
 
     @property
     def has_reply_gate(self) -> bool:
-        return self.cluster.engine == "postgresql" and self.router.interrupted_commits == "wait"
+        can_interrupt = self.cluster.engine in ("postgresql", "mariadb")
+        return can_interrupt and self.router.interrupted_commits == "wait"
 
     @property
     def updates_servers(self) -> bool:

@@ -8,8 +8,8 @@ cores, the first process forks *siblings* that serve the same ports. It alone wr
 and watches the others, and all of them end when one does.
 
 The agent learns from the pid file which router is running. Its *note* is a digest of the router's
-settings, by which the agent sees that they are outdated. A *gate* holds PostgreSQL's replies after
-an interrupted commit, and `mode` is the state of session mode, or None for plain TCP.
+settings, by which the agent sees that they are outdated. A *gate* holds replies that a failover
+could make untrue, and `mode` is the state of session mode, or None for plain TCP.
 """
 
 import asyncio
@@ -52,6 +52,7 @@ from primacy.operations.config_sync import adopted_node_changes
 from primacy.routing.lazy_page import LazyPage
 from primacy.routing.listeners import CONNECTIONS_MAX, ListenerLimits
 from primacy.routing.moving.mode import SessionMode
+from primacy.routing.pipe import Gate
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.reply_gate.gate import ReplyGate
 from primacy.routing.reply_gate.witness import Witness
@@ -98,7 +99,7 @@ class _Shared:
     """What a router creates before it forks, because its processes share parts of it."""
 
     mode: SessionMode | None
-    gate: ReplyGate | None
+    gate: Gate | None
     siblings: Siblings
 
 
@@ -311,14 +312,22 @@ def _session_mode(config: Config, node: NodeId) -> SessionMode | None:
     return mode
 
 
-def _reply_gate(config: Config, node: NodeId) -> ReplyGate | None:
-    """Return what holds PostgreSQL's replies after an interrupted commit, if it is turned on."""
-    if not config.has_reply_gate or node not in config.data_nodes:
+def _reply_gate(config: Config, node: NodeId) -> Gate | None:
+    """Return what holds the replies of this node's database, if it needs that."""
+    if node not in config.data_nodes:
+        return None
+    state_dir, clock = config.state_dir(node), SystemClock()
+    if config.cluster.engine in ("mariadb", "mysql"):
+        from primacy.engines.mariadb.settings import Layout
+        from primacy.routing.reply_gate.statements import gate_of_node
+
+        layout = Layout(state_dir.absolute())
+        return gate_of_node(layout, config.secret(), clock, holds_commits=config.has_reply_gate)
+    if not config.has_reply_gate:
         return None
     from primacy.engines.postgresql.settings import PostgresLayout
     from primacy.routing.reply_gate.barrier import Barrier
 
-    state_dir, clock = config.state_dir(node), SystemClock()
     database = config.node(node).database_address
     barrier = Barrier(database, config.secret(), config.network(node), state_dir, clock)
     return ReplyGate(Witness(PostgresLayout(state_dir).log), barrier.commit, clock)

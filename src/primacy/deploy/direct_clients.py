@@ -1,16 +1,18 @@
-"""Finds the clients of a running PostgreSQL server that this release's access rules would refuse.
+"""Finds the clients of a running database server that this release would refuse or block.
 
 The server is asked repeatedly, because many clients connect for a single request.
 """
 
 import json
+from collections.abc import Collection
+from contextlib import suppress
 
 from primacy.clock import Clock
 from primacy.config import Config
-from primacy.engines.postgresql.hba import covers, own_addresses, parse_rules
-from primacy.engines.postgresql.settings import AGENT_ROLE
-from primacy.errors import Unavailable
-from primacy.local.engines.postgresql import superuser
+from primacy.errors import PrimacyError, Unavailable
+
+Problems = list[tuple[str, str]]
+"""Each problem with its remedy."""
 
 SAMPLES = 100
 SAMPLE_EVERY_S = 0.03
@@ -22,10 +24,64 @@ SELECT DISTINCT usename::text, host(client_addr), NOT pg_is_in_recovery() FROM p
 WHERE datid IS NOT NULL AND client_addr IS NOT NULL
   AND usename <> %s AND usename !~ '^primacy_node_'
 """
+_ACKNOWLEDGES_DIRECTLY = "SELECT @@rpl_semi_sync_slave_enabled AND @@sync_relay_log = 1"
+ANSWER_S = 10.0
 
 
-async def cut_off_clients(config: Config, node: str, clock: Clock) -> list[tuple[str, str]]:
-    """Return the problems of the node's present clients, each with its remedy."""
+async def cut_off_clients(config: Config, node: str, clock: Clock) -> Problems:
+    """Return the problems of the node's present clients."""
+    find = _of_postgresql if config.cluster.engine == "postgresql" else _of_mariadb_or_mysql
+    return await find(config, node, clock)
+
+
+def _bypassing(config: Config, node: str, clients: Collection[str]) -> Problems:
+    own = config.node(node)
+    more = ", and more" if len(clients) > CLIENTS_SHOWN_MAX else ""
+    problem = (
+        f"the upgrade would cut off these clients, which bypass the routers on port"
+        f" {own.database_port}: {', '.join(sorted(clients)[:CLIENTS_SHOWN_MAX])}{more}"
+    )
+    remedy = (
+        f"Connect them to port {own.rw_port}. Or list their networks in router.direct_clients in"
+        " the file here, although a failover can then lose a write that was confirmed to them."
+    )
+    return [(problem, remedy)] if clients else []
+
+
+async def _of_mariadb_or_mysql(config: Config, node: str, clock: Clock) -> Problems:
+    from primacy.engines.guard.ack_relay import HOST, TARGET_NAME
+    from primacy.engines.mariadb.accounts import ADMIN, login
+    from primacy.engines.mariadb.connection import Session, Target, integer, value
+    from primacy.engines.mariadb.direct_clients import DirectClients
+    from primacy.engines.mariadb.observe import is_read_only
+    from primacy.engines.mariadb.settings import Layout
+
+    layout, account = Layout(config.state_dir(node)), login(config.secret(), ADMIN)
+    target = Target(login=account, where=layout.socket, connect_s=ANSWER_S, read_s=ANSWER_S)
+    session = Session("deploy", target)
+    direct = DirectClients(config.node(node).database_port, config.router.direct_clients)
+    has_relay = config.cluster.engine == "mariadb" and (layout.guard / TARGET_NAME).exists()
+    problems: Problems = []
+    clients: set[str] = set()
+    with suppress(PrimacyError, OSError):  # A server that is down has no clients.
+        mode = await session.run(lambda c: value(c, "SELECT @@read_only"), within_s=ANSWER_S)
+        for _ in range(0 if is_read_only(mode) else SAMPLES):
+            clients.update(it.label for it in await session.run(direct.find, within_s=ANSWER_S))
+            await clock.sleep(SAMPLE_EVERY_S)
+        if has_relay and await session.run(
+            lambda c: integer(c, _ACKNOWLEDGES_DIRECTLY) > 0, within_s=ANSWER_S
+        ):
+            problem = "the upgrade would block commits, because this replica bypasses its relay"
+            problems.append((problem, f"Install certificates that also name {HOST}."))
+    session.reset()
+    return problems + _bypassing(config, node, clients)
+
+
+async def _of_postgresql(config: Config, node: str, clock: Clock) -> Problems:
+    from primacy.engines.postgresql.hba import covers, own_addresses, parse_rules
+    from primacy.engines.postgresql.settings import AGENT_ROLE
+    from primacy.local.engines.postgresql import superuser
+
     clients: set[tuple[str, str, bool]] = set()
     try:
         with superuser(config, node) as admin:
@@ -34,25 +90,14 @@ async def cut_off_clients(config: Config, node: str, clock: Clock) -> list[tuple
                 await clock.sleep(SAMPLE_EVERY_S)
     except Unavailable:
         return []  # A server that is down has no clients.
-    problems = []
     own = config.node(node)
     admitted = [*own_addresses([own.listen or own.host]), *config.router.direct_clients]
-    bypassing = sorted(
+    bypassing = {
         f"{user} at {address}"
         for user, address, is_primary in clients
         if is_primary and not covers(admitted, address)
-    )
-    if bypassing:
-        more = ", and more" if len(bypassing) > CLIENTS_SHOWN_MAX else ""
-        problems.append(
-            (
-                f"the upgrade would cut off these clients, which bypass the routers on port"
-                f" {own.database_port}: {', '.join(bypassing[:CLIENTS_SHOWN_MAX])}{more}",
-                f"Connect them to port {own.rw_port}. Or list their networks in"
-                " router.direct_clients in the file here, although a failover can then lose a retry"
-                " that was confirmed to them.",
-            )
-        )
+    }
+    problems = _bypassing(config, node, bypassing)
     name = config.postgresql.superuser
     is_named = any(each.names(name) for each in parse_rules(config.postgresql.hba))
     if not is_named and any(user == name for user, _, _ in clients):

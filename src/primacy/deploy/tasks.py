@@ -105,7 +105,7 @@ async def check(*, config: str, text: str, node: str, is_new: bool) -> list[str]
 async def cut_off(*, config: str, text: str, node: str) -> list[tuple[str, str]]:
     """Return which clients of the running node this installation would refuse, with remedies."""
     parsed = parse(tomllib.loads(text), Path(config).parent)[0]
-    if parsed is None or parsed.cluster.engine != "postgresql" or not parsed.node(node).database:
+    if parsed is None or parsed.engine.is_builtin or not parsed.node(node).database:
         return []
     from primacy.deploy.direct_clients import cut_off_clients
 

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol, cast
 
+from primacy.model import Epoch
 from primacy.net.backlog import PIECE_BYTES, Backlog
 from primacy.net.proxy import Ends
 from primacy.net.resets import reset_on_close
@@ -51,7 +52,17 @@ class PauseReason(Enum):
 
 
 class Gate(Protocol):
-    """What sockets and sessions need of `reply_gate.gate.ReplyGate`."""
+    """What a router needs of the gates in `reply_gate/`."""
+
+    # Whether the clients of read-only ports pass freely even if they reach the primary.
+    exempts_readers: bool
+
+    @property
+    def held_count(self) -> int: ...
+
+    def set_epoch(self, epoch: Epoch | None) -> None: ...
+
+    async def run(self) -> None: ...
 
     # If it returns False, the gate keeps the chunk and delivers it later through `resume_with`.
     def admits(self, server: "Side", data: bytes) -> bool: ...

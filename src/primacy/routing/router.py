@@ -45,11 +45,11 @@ from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
 from primacy.routing.load import SAMPLE_S, Load
 from primacy.routing.moving.mode import SessionMode
 from primacy.routing.pacing import Pacer
+from primacy.routing.pipe import Gate
 from primacy.routing.reachability import Reachability, report_problem
 from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.remote.server import RemoteService
-from primacy.routing.reply_gate.gate import ReplyGate
 from primacy.routing.reports import HELD_REPLIES_KEY
 from primacy.routing.route import (
     RoutePolicy,
@@ -121,7 +121,7 @@ class RouterSettings:
     app_name: str = ""
     """Its own name, if it is one of those."""
     siblings: Siblings = field(default_factory=Siblings)
-    gate: ReplyGate | None = None
+    gate: Gate | None = None
 
 
 class Router:

@@ -111,7 +111,7 @@ class SessionContext:
     outage: Callable[[], str] = str
     """Returns the reason if the primary has been out of reach for longer than `hold_s`."""
     gate: Gate | None = None
-    """Holds a PostgreSQL primary's replies after an interrupted commit."""
+    """Holds the local primary's replies while a failover could make them untrue."""
 
     @property
     def silent_s(self) -> float:
@@ -262,11 +262,11 @@ class BaseSession(ABC, Generic[ClientT]):
         return self.intent is Intent.RO or (forwarded is not None and forwarded.is_reader)
 
     def _gate_for(self, found: Destination) -> Gate | None:
-        """The gate applies to the clients of read-write ports, at the router beside the primary."""
-        is_exempt = self._is_reader or self._purpose is Purpose.AUXILIARY
-        if is_exempt or not isinstance(found, ToDatabase):
+        """The gate applies to clients that can write, at the router beside the primary."""
+        gate = self._context.gate
+        if gate is None or self._purpose is Purpose.AUXILIARY or not isinstance(found, ToDatabase):
             return None
-        return self._context.gate
+        return None if self._is_reader and (gate.exempts_readers or not found.epoch) else gate
 
     def _note_hold(self, reason: str) -> None:
         self._last_problem = reason

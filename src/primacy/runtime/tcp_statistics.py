@@ -33,6 +33,8 @@ _REQUEST = struct.Struct("=3xBH46xI4x")
 """Of `inet_diag_req`: the extensions, local port and states."""
 _SOCKET = struct.Struct("=B23x16s4xQ20x")
 """Of `inet_diag_msg`: the family, remote address and cookie."""
+_ENDS = struct.Struct("!B5xH16s16s")
+"""Of the same: the family, remote port, local address and remote address."""
 _ATTRIBUTE = struct.Struct("=HH")
 _TCP_INFO = struct.Struct("=2xB97xI16xQ28xI56xI")
 """Of `tcp_info`: retransmits, total_retrans, bytes_acked, data_segs_out and dsack_dups."""
@@ -75,6 +77,16 @@ def sent_and_lost_packets(sock: socket.socket) -> tuple[int, int] | None:
 def accepted_connections(port: int) -> list[TcpStatistics]:
     """List the connections to a local port. Blocks, and raises `OSError` if it is not supported."""
     return [each for each in map(_parse, _dump(port)) if each is not None]
+
+
+def remote_ends(port: int) -> list[tuple[str, int]]:
+    """Like `accepted_connections`, but list the addresses and ports of those from other hosts."""
+    ends = (
+        (host_key(remote[:4] if family == socket.AF_INET else remote), remote_port)
+        for family, remote_port, local, remote in map(_ENDS.unpack_from, _dump(port))
+        if remote != local
+    )
+    return [each for each in ends if each[0] != "localhost"]
 
 
 def _dump(port: int) -> Iterator[bytes]:

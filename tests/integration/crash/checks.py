@@ -62,9 +62,6 @@ def _check_other_tables(bed: Testbed, connection, where: str) -> list:
 def check_explained(bed: Testbed, causes: Causes) -> None:
     """The faults explain every election, kill and clone since the last check."""
     bed.watch()
-    # MariaDB skips the wait of a schema change that fills a log file, which small files provoke.
-    if not (bed.setup.log_file_bytes and bed.config.cluster.engine == "mariadb"):
-        assert not bed.logs.unacknowledged, bed.logs.unacknowledged[0]
     decisions = bed.logs.decisions
     causes.recovered_ddl = bed.logs.recovered_ddl
     causes.truncated_too_far = bed.logs.truncated_too_far

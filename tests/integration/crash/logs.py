@@ -43,7 +43,6 @@ class Logs:
         """The MariaDB nodes whose truncation has crossed its limit since the last check."""
         self.has_incomplete_log = False
         """Whether a single node has reported a crash at an unsafe moment since the last check."""
-        self.unacknowledged: list[str] = []
         """The agents' reports of commits that were confirmed without a replica."""
         self.primary = ""
         """The node that has last enabled writes."""
@@ -70,8 +69,6 @@ class Logs:
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
             if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
-            if " commits-unacknowledged " in line:
-                self.unacknowledged.append(line)
             if "DDL_LOG: Crash recovery executed" in line:
                 self.recovered_ddl.add(node)
             if " truncated-too-far " in line:

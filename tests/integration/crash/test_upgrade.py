@@ -144,7 +144,7 @@ def is_upgraded(bed):
 
 
 def follow_upgrade_notes(bed):
-    if bed.config.cluster.engine == "postgresql":
+    if bed.config.cluster.engine != "sqlite":
         document = tomlkit.parse(bed.config_path.read_text())
         document["router"]["direct_clients"] = [bed.processes.network.clients_host]
         bed.config_path.write_text(tomlkit.dumps(document))

@@ -17,11 +17,16 @@ from tests.ports import free_addresses
 
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb.relay_control import RelayControl
+from primacy.errors import Unavailable
 from primacy.model import Epoch
 
 
 async def syncs_every(node):
     return await node.number("SELECT @@sync_relay_log")
+
+
+def is_mysql(node):
+    return node.settings.dialect.engine == "mysql"
 
 
 async def replicas_use_their_relays(trio):
@@ -65,9 +70,16 @@ async def a_relay_that_does_not_answer_is_bypassed(trio):
     assert await node.engine.attach()
     await node.engine.follow(A, Epoch(2), acknowledge=True)
     await node.until(warns("cannot reach a through its acknowledgement relay"))
-    assert await syncs_every(node) == 1
-    await node.until(lambda seen: seen.replication.is_receiving)
-    await trio[A].app("INSERT INTO shop.t VALUES (2, 1)")
+    seen = await node.until(lambda seen: seen.replication.is_receiving)
+    assert seen.replication.acknowledges == is_mysql(node)
+    if is_mysql(node):
+        assert await syncs_every(node) == 1
+        await trio[A].app("INSERT INTO shop.t VALUES (2, 1)")
+        await without_its_relay_a_replica_must_sync_every_event(trio)
+    else:  # It would ignore a failed sync.
+        with pytest.raises(Unavailable, match="bypasses"):
+            await node.engine.follow(A, Epoch(2), acknowledge=True)
+        assert not (await trio[A].engine.observe()).sending.acknowledging_count
 
 
 async def without_its_relay_a_replica_must_sync_every_event(trio):
@@ -85,7 +97,6 @@ async def test_acknowledged_events_are_synced_by_the_relay_or_the_server(trio: T
         await a_dead_relay_takes_its_server_along(trio)
         await a_frozen_relay_acknowledges_nothing(trio)
         await a_relay_that_does_not_answer_is_bypassed(trio)
-        await without_its_relay_a_replica_must_sync_every_event(trio)
 
 
 async def impatient_pair(trio):
@@ -133,9 +144,12 @@ async def test_a_replica_returns_to_its_relay_while_clients_commit(trio):
         await trio[A].until(lambda seen: not seen.sending.acknowledging_count)
         await freeze(relay)
         await node.engine.follow(A, Epoch(1), acknowledge=True)
-        assert await syncs_every(node) == 1
         writing = asyncio.create_task(write())
-        await node.until(lambda seen: seen.state is ServerState.HUNG)
+        while (seen := await node.engine.observe()).state is not ServerState.HUNG:
+            if seen.replication.is_receiving and not seen.replication.acknowledges:
+                with pytest.raises(Unavailable):  # The planner keeps asking.
+                    await node.engine.follow(A, Epoch(1), acknowledge=True)
+            await asyncio.sleep(0.1)
 
         os.kill(relay, signal.SIGCONT)
         await node.until(

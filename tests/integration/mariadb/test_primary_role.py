@@ -330,21 +330,3 @@ async def test_excluded_node_is_disconnected_and_cannot_reconnect(trio: Trio) ->
         seen = await trio[A].until(lambda seen: seen.sending.receivers == {B, C})
         assert seen.sending.acknowledging_count == 1, "c is back, and silent"
         assert seen.sending.excluded == frozenset()
-
-
-@pytest.mark.soak
-@pytest.mark.release
-async def test_schema_change_near_the_end_of_a_log_file_waits_for_a_replica(trio: Trio) -> None:
-    a = trio[A]
-    async with trio:
-        await trio.up()
-        await a.sql("SET GLOBAL max_binlog_size = 65536")
-        await a.sql("CREATE TABLE shop.filler SELECT REPEAT('x', 50000) AS body")
-        await a.engine.beat()
-        for node in (B, C):
-            await a.engine.exclude(node)
-        change = asyncio.create_task(a.sql(f"CREATE TABLE shop.u (x TEXT DEFAULT '{'x' * 20000}')"))
-        await a.until(lambda seen: change.done() or seen.sending.waiting_commits > 0)
-        assert not change.done()
-        await a.engine.admit(B)
-        await change

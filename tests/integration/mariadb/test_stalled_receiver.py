@@ -10,6 +10,7 @@ import pytest
 from tests.freezing import freeze
 from tests.integration.mariadb.conftest import A, B, Node, Trio
 
+from primacy.engines.mariadb.follower import Follower
 from primacy.engines.mariadb.relay_control import RelayControl
 from primacy.runtime.pidfd import pidfd_open
 
@@ -57,6 +58,7 @@ def hold_little(replica: Node, port: int) -> None:
 async def test_stalled_receiver_is_not_reported_as_receiving(trio: Trio, monkeypatch) -> None:
     """Without a relay, the receiver would block on the full socket for a minute."""
     monkeypatch.setattr(RelayControl, "address", None)
+    monkeypatch.setattr(Follower, "_may_acknowledge", lambda *_: True)  # As MySQL's does.
     async with trio:
         await trio.up()
         take_little(trio[A])

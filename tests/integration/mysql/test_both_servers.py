@@ -20,6 +20,7 @@ from tests.integration.mariadb.conftest import (
     patient_with_guards,
     run,
 )
+from tests.integration.mariadb.gates import gated, statements_wait_for_the_agent
 from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.partial.syncs import SyncFault, Syncs
 
@@ -144,29 +145,12 @@ async def test_kill_by_the_agent_confirms_no_waiting_commit(nodes, only_query):
         commit.cancel()
 
 
-async def test_only_commits_that_a_hard_kill_confirms_are_reported(nodes):
-    a = nodes[A]
-
-    async def has_warning():
-        await asyncio.sleep(0.2)
-        await a.engine.observe()
-        return warns("confirmed before any replica had them")(await a.engine.observe())
-
-    async with nodes:
-        await nodes.up()
-        commit, _ = await blocked_commit(nodes, 1)
-        await a.engine.set_acks(0, may_release=True)
-        await commit
-        assert not await has_warning()
-        await a.engine.set_acks(1)
-        commit, thread = await blocked_commit(nodes, 2)
-        assert not await has_warning()
-        await a.sql(f"KILL QUERY {thread}")
-        await asyncio.wait([commit], timeout=30 if is_mariadb(a) else 1)
-        a.restart_agent()
-        await a.engine.attach()
-        assert await has_warning() == commit.done() == is_mariadb(a)
-        commit.cancel()
+async def test_reply_to_a_statement_waits_for_the_agent_on_mysql(trio):
+    async with trio:
+        del trio.nodes[C]
+        await trio.up()
+        async with gated(trio[A]) as router:
+            await statements_wait_for_the_agent(trio[A], router)
 
 
 async def up_with_b_bypassing_its_relay(nodes):
@@ -177,27 +161,6 @@ async def up_with_b_bypassing_its_relay(nodes):
     assert await nodes[B].number("SELECT @@sync_relay_log") == 1
     await nodes[A].app("INSERT INTO shop.t VALUES (1, 0)")
     await nodes.caught_up(A, B)
-
-
-@pytest.mark.only_on("mariadb", reason="MySQL's receiver stops, as the next test shows")
-def test_mariadb_replica_without_its_relay_acknowledges_despite_a_failed_sync(nodes):
-    """The server neither reports nor logs the error, so only a sync by the agent could meet it."""
-    syncs, b = Syncs(), nodes[B]
-
-    async def scenario():
-        async with nodes:
-            await up_with_b_bypassing_its_relay(nodes)
-            await nodes[C].sql("STOP REPLICA IO_THREAD")
-            relay_log = relay_logs(b.settings.layout.data)[-1]
-            syncs.fault = SyncFault(relay_log, errno=errno.EIO)
-            count_before = syncs.counts[relay_log]
-            await asyncio.wait_for(nodes[A].app("INSERT INTO shop.t VALUES (2, 0)"), 60)
-            assert syncs.counts[relay_log] > count_before
-            assert (await b.sql("SHOW REPLICA STATUS"))[0]["Last_IO_Errno"] == 0
-            syncs.fault = None
-
-    with ThreadPoolExecutor(1, initializer=syncs.intercept) as thread:
-        thread.submit(run, scenario()).result()
 
 
 def test_sync_that_fails_in_a_mysql_server_itself_stops_it(trio):

@@ -329,7 +329,7 @@ class Guard:
     def _start_relay(self) -> RunningRelay | None:
         """Start the acknowledgement relay (`ack_relay.py`) if the database needs one.
 
-        A failure is only noted, because the database is slower without a relay, but as safe.
+        A failure is only noted, because a primary needs no relay. See `mariadb/relay_watch`.
         """
         try:
             return fork_relay(self._spec, self._page.release) if self._spec.relay_log else None

@@ -19,7 +19,7 @@ The guard forks this process beside the server. Failures are handled as follows:
   acknowledgement.
 - If a sync by the relay or the agent fails, or the receiver cannot write, the server is killed too.
   The kernel reports a write error only once, so a second sync could succeed without the data.
-  MariaDB's receiver ignores a failure of its own sync, which matters if it bypasses the relay.
+  MariaDB's receiver ignores a failure of its own sync, so it acknowledges only through the relay.
 - If the relay hangs, the replica counts as hung, and its agent restarts both
   (`mariadb/relay_watch`).
 - If an administrator points the receiver elsewhere, the agent sets `sync_relay_log = 1` at its next

@@ -13,11 +13,11 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - The primary: source, heartbeat, tables, epoch_history, log_retention, schema_lock*, sequences/*.
 - Replicas: follower, replica, blockers, stalled_receiver, overruling, continuity, gtid, binlog/.
 - Acknowledgements: relay_control, relay_watch (both for the acknowledgement relay),
-  late_acknowledgement, unacknowledged.
+  late_acknowledgement.
 - After a crash: recovery/* (its introduction lists the steps).
 - Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,
-  account_repair, password_hashes.
+  account_repair, password_hashes, direct_clients.
 - Scheduled events: event_scheduler, event_statements, event_states.
 - Copies: clone, imported_tablespaces*, seed, outbound, in_place, variables, backup/.
 - Upgrades: upgrader, upgrade_step*.

@@ -14,9 +14,9 @@ passes an acknowledgement on.
 2. Stop the receiver and apply the relay log, which step 5 discards.
 3. Compare the epoch rows with the primary's. A diverged node is not attached: the call raises
    `Conflict`, and `observe` reports the divergence.
-4. Try a login through the acknowledgement relay. If only that fails, the replica connects directly
-   and syncs each event itself, until `relay_watch` finds that the relay works. A server that an
-   earlier release has started has no relay until it restarts.
+4. Try a login through the acknowledgement relay. If only that fails, the replica connects directly,
+   until `relay_watch` finds that the relay works. Meanwhile MySQL syncs each event itself. MariaDB
+   would ignore a failure of that sync, so it does not acknowledge.
 5. Point the server to its upstream, and start both threads.
 
 The replication password has two *versions* (`accounts.py`). Each server changes to the newer one
@@ -196,16 +196,22 @@ class Follower:
         is due to return to it. That takes all the steps of the introduction.
 
         Raises `Conflict` if the server is still a primary or has diverged, and `Unavailable` if the
-        upstream does not answer or is not ready for this node yet.
+        upstream does not answer or is not ready for this node yet. It also raises `Unavailable` if
+        the node follows already, but cannot begin to acknowledge without its relay.
         """
         self.refusal = None
         self.unserved_by = None
         self.primary = primary
         source = via or primary
-        must_return_to_relay = self.relay_watch.begin_attaching()
         await self._server.wait_for_receiver_start()
         status = await self._server.status()
         upstream = status.upstream
+        is_to_begin = (
+            acknowledge and not status.acknowledges and self._is_following(upstream, source)
+        )
+        if is_to_begin and upstream is not None and not self._may_acknowledge(upstream.address):
+            raise self.relay_watch.demand_relay(source)
+        must_return_to_relay = self.relay_watch.begin_attaching()
         was_following = self._is_following(upstream, source)
         if was_following and not must_return_to_relay:
             # Both the running receiver and the setting for its next connection must be as wanted.
@@ -481,10 +487,13 @@ class Follower:
             statements.append(f"SET GLOBAL gtid_slave_pos = '{status.logged_text}'")
         if status.sends_semi_sync:
             statements.append("SET GLOBAL rpl_semi_sync_master_enabled = 0")
+        log_level = self._settings.further.get("log_warnings", "")
         statements += unlocking(status.excluded.intersection(self._settings.peers))
         statements += [
             *(f"SET GLOBAL replicate_{each} = ''" for each in _FILTERS),
             "SET GLOBAL read_only = 1",
+            # A primary's router has raised it, which would log every retry of the applier.
+            f"SET GLOBAL log_warnings = {log_level if log_level.isdigit() else 'DEFAULT'}",
             *self._acknowledging(address, is_on=acknowledge),
             f"CHANGE MASTER TO {self._connection_clauses(upstream, address)},"
             " MASTER_USE_GTID = slave_pos,"
@@ -500,11 +509,17 @@ class Follower:
             f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE"
         )
 
+    def _may_acknowledge(self, address: Address | None) -> bool:
+        """Whether a receiver that connects to `address` would notice a failed sync."""
+        is_relayed = address is not None and address == self._relay.address
+        return is_relayed or self._settings.dialect.engine == "mysql"
+
     def _acknowledging(self, address: Address | None, *, is_on: bool) -> list[str]:
         """Return the statements for a stopped receiver that connects to `address`.
 
         Either the relay or the server itself syncs before each acknowledgement.
         """
+        is_on = is_on and self._may_acknowledge(address)
         switch = f"SET GLOBAL {self._settings.dialect.ack_switch} = {int(is_on)}"
         if address is not None and address == self._relay.address:
             return ["SET GLOBAL sync_relay_log = 0", switch]

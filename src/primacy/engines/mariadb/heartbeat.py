@@ -29,7 +29,6 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
 from primacy.engines.mariadb.table_repair import Damage, describe, find_damage, restore_tables
 from primacy.engines.mariadb.tables import BEAT
-from primacy.engines.mariadb.unacknowledged import rotate_log_early
 from primacy.errors import Conflict, Rejected
 
 RESTORED_AFTER_S = 2.0
@@ -121,8 +120,6 @@ class Heartbeat:
         self._has_event_record = record_events(connection, may_create=not self._has_event_record)
         if is_mariadb(connection) and not is_site:
             self.sequences.record(connection)
-            # MariaDB does not wait for replicas after a schema change that fills its log file.
-            rotate_log_early(connection)
         return True
 
     def _inspect(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:

@@ -196,8 +196,6 @@ class Status:
     wait_count: int = 1
     """The acknowledgements that a commit waits for, if `sends_semi_sync`."""
     acknowledged_commits: int = 0
-    unacknowledged_commits: int = 0
-    """How many commits the server has confirmed after giving up their wait."""
     has_read_accounts: bool = True
     """If not, their table is locked or missing, and `excluded` is empty."""
 
@@ -316,7 +314,6 @@ def read_status(connection: Connection, node: NodeId, *, waits: bool = True) -> 
         acknowledging_count=int(counters.get("source_clients", "0")),
         waiting_commits=int(counters.get("source_wait_sessions", "0")),
         acknowledged_commits=int(counters.get("source_yes_tx", "0")),
-        unacknowledged_commits=int(counters.get("source_no_tx", "0")),
         acknowledges=counters.get("replica_status") == "ON",
         version=str(positions["version"]),
         acknowledges_next=bool(positions["acknowledges_next"]),

@@ -4,19 +4,20 @@ A receiver that gets its upstream's log through the relay proves that the relay 
 agent logs in to the upstream in the background, first directly and then through the relay.
 
 The relay (`engines/guard/ack_relay.py`) is a local proxy that speeds up acknowledgements. A
-receiver *bypasses* it by connecting directly, which is as safe but slower. The logins have these
-outcomes:
+receiver *bypasses* it by connecting directly. MySQL then acknowledges slowly, and MariaDB not at
+all. The logins have these outcomes:
 
 - The direct one fails: the upstream is at fault, and nothing is known about the relay.
 - Both succeed: a receiver that bypasses the relay is due to *return* to it.
 - The second times out `SILENT_LOGINS_MAX` times in a row: the relay is hung.
 - The second is refused: it is tried again after a longer pause.
 
-The logins are a few seconds apart, and after refusals the pause doubles, up to five minutes. A
-receiver returns as soon as its applier keeps up. With a hung relay the replica counts as hung, and
-after 10 s more its server and relay are restarted.
+The logins are a few seconds apart. After refusals the pause doubles, up to five minutes, unless the
+replica needs its relay to acknowledge. A receiver returns as soon as its applier keeps up. With a
+hung relay the replica counts as hung, and after 10 s more its server and relay are restarted.
 
-A relay that a signal has stopped counts as hung at once while the replica depends on it.
+A relay that a signal has stopped, or that could not be started, counts as hung at once while the
+replica depends on it.
 
 The *receiver* is the replica's thread that fetches the log from its *upstream* server, and the
 *applier* is the one that applies it. To *attach* the receiver is to point it at an address and
@@ -32,7 +33,7 @@ from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.relay_control import RelayControl
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.errors import PrimacyError
+from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address, NodeId
 from primacy.runtime.tasks import start_task
 
@@ -42,7 +43,7 @@ PAUSE_MAX_S = 300.0
 SILENT_LOGINS_MAX = 3
 SILENT_SHARE = 0.9
 """A login that fails only after this share of its timeout was not answered."""
-_BYPASSED = "it acknowledges slowly, because it cannot reach"
+_BYPASSED = "it cannot reach"
 
 LogIn = Callable[[NodeId, Address | None], Awaitable[None]]
 """Logs in to a node, through the given address if there is one, or raises `PrimacyError`."""
@@ -72,18 +73,23 @@ class RelayWatch:
         """Whether the last pair of logins gave no reason to avoid the relay."""
         self._backlog_end = 0
         """What had been received one pause before the last login."""
+        self._bypass_reason = "the login has failed"
+        self._is_missed = False
+        """Whether the replica was to acknowledge, but its server has no relay."""
         self.is_return_due = False
         """Whether the receiver is connected directly, and should be attached again."""
 
     def check(self, status: Status) -> str:
         """Return why the relay counts as hung, or an empty string."""
         upstream, relay = status.upstream, self._relay.address
-        is_changing = self._server.changing.locked() or not status.is_read_only
         if status.is_read_only and self._relay.serves(upstream) and self._relay.is_stopped:
             return "its acknowledgement relay is stopped"
-        if relay is None or upstream is None or upstream.is_io_stopped or is_changing:
+        self._is_missed &= relay is None and status.is_read_only
+        if relay is None or upstream is None or upstream.is_io_stopped or not status.is_read_only:
             self._forget()
-            return ""
+            return "its acknowledgement relay is not running" if self._is_missed else ""
+        if self._server.changing.locked():
+            return self._silence()
         is_direct, is_receiving = not self._relay.serves(upstream), upstream.io_running == "Yes"
         if is_receiving and not is_direct:
             self._forget()
@@ -97,6 +103,9 @@ class RelayWatch:
         if not self.is_return_due and (self._probing is None or self._probing.done()):
             probe = self._probe(self._relay.destination(upstream), relay, status.received_sequence)
             self._probing = start_task(self._notices.events, probe)
+        return self._silence()
+
+    def _silence(self) -> str:
         is_hung = self._silent_count >= SILENT_LOGINS_MAX
         return "its acknowledgement relay does not answer" if is_hung else ""
 
@@ -108,10 +117,22 @@ class RelayWatch:
             self._slow_down()
         return is_due
 
+    def demand_relay(self, upstream: NodeId) -> Unavailable:
+        """Keep trying a relay without which the replica cannot acknowledge, and return why."""
+        self._pause_s, self._is_missed = PAUSE_S, self._relay.address is None
+        self.report_bypass(upstream, self._bypass_reason)
+        return Unavailable(
+            "it cannot acknowledge while it bypasses its acknowledgement relay",
+            hint="It returns to the relay once that works.",
+        )
+
     def report_bypass(self, upstream: NodeId, reason: str) -> None:
+        self._bypass_reason = reason
+        effect = "slowly" if self._settings.dialect.engine == "mysql" else "nothing"
         self._notices.add_event(
             "relay-bypassed",
-            f"{_BYPASSED} {upstream} through its acknowledgement relay: {reason}",
+            f"{_BYPASSED} {upstream} through its acknowledgement relay, and so acknowledges"
+            f" {effect}: {reason}",
             remedy=f"It returns to the relay once that works. Certificates must name {HOST}.",
         )
 

@@ -196,6 +196,8 @@ class MariaDbSettings:
     """Binary logs older than that are removed."""
     proxy_networks: tuple[str, ...] = PROXY_NETWORKS
     """The networks from which the server accepts a PROXY header, for the local router."""
+    direct_clients: tuple[str, ...] = ()
+    """The networks whose clients may bypass the routers."""
     further: Mapping[str, str] = field(default_factory=dict)
     """Additional server variables, named with underscores. They come last in the option file."""
     timing: Timing = field(default_factory=Timing)

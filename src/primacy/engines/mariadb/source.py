@@ -42,7 +42,6 @@ from primacy.engines.mariadb.sequences.catalog import catalog_of
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import STRICT_MODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import begin_own_writes
-from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.runtime.wait import wait_until
@@ -87,7 +86,6 @@ class Source:
         self._writing = threading.Lock()
         self._heartbeat = Heartbeat(settings, server, notices)
         self._notices = notices
-        self._unacknowledged = UnacknowledgedCommits(settings, notices)
 
     async def write_epoch_row(self, epoch: Epoch, status: Status) -> int:
         """Write the epoch row and return its sequence.
@@ -179,11 +177,9 @@ class Source:
         """
         switch = self._settings.dialect.wait_switch
         if not acks or not (await self._server.status()).sends_semi_sync:
-            self._unacknowledged.expect_any()
             await self._server.execute(f"SET GLOBAL {switch} = 0")
         if acks:
             await self._server.execute(f"SET GLOBAL {switch} = 1")
-            self._unacknowledged.expect_none(await self._server.status())
 
     async def enable_writes(self) -> None:
         """Enable writes. Raises `Unavailable` if commits would wait and no replica acknowledges.

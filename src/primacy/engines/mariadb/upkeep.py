@@ -4,8 +4,9 @@ The repairs run after a health check, at most five times a second. One that fail
 the next round and never makes the server count as hung.
 
 A round restores primacy's accounts (`account_repair.py`) and the server's variables (`drift.py`),
-and ends waits for locks that hold up replication (`blockers.py`). It also collects the findings of
-`audit.py`, which are the faults that the agent cannot repair.
+ends waits for locks that hold up replication (`blockers.py`), and disconnects the clients that
+bypass a primary's router (`direct_clients.py`). It also collects the findings of `audit.py`, which
+are the faults that the agent cannot repair.
 
 A replica's *receiver* (the I/O thread) writes the relay log, and its *applier* (the SQL thread)
 runs it. `status.upstream` is its replication channel, or None. `server.changing` is the lock under
@@ -25,21 +26,23 @@ from primacy.engines.mariadb.blockers import (
     end_blocking_clients,
     end_position_deadlock,
     end_wait_for_prepared,
+    kill,
 )
 from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.direct_clients import DirectClients
 from primacy.engines.mariadb.drift import repair_drift, required_variables
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status, Upstream, is_read_only, semi_sync_counters
 from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.unacknowledged import UnacknowledgedCommits
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, Finding
 from primacy.runtime.tasks import background, start_task
 
 EVERY_S = 0.18
 REPLICA_EVERY_S = 2.0
+CLIENTS_EVERY_S = 0.9
 XA_WAIT_S = 10.0
 """A replica that has applied nothing for this long may be waiting for a prepared transaction."""
 _LEAVE_IT = "Do not change this variable. Writes made while it was changed were not protected."
@@ -56,11 +59,11 @@ class Upkeep:
         self.accounts = AccountRepair(settings, server, server.clock, notices)
         self.audit = Audit(settings, server.clock, server.headroom, notices.events)
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
-        self._unacknowledged = UnacknowledgedCommits(settings, notices)
+        self._direct_clients = DirectClients(settings.port, settings.direct_clients)
         self._required: Mapping[str, str] = {}
         self._safeguards: object = ""
         """The last result of `safeguards`, which stands while repairs use the connection."""
-        self._ran_s = self._replica_ran_s = float("-inf")
+        self._ran_s = self._replica_ran_s = self._clients_ran_s = float("-inf")
         self.is_overruling: Callable[[], bool] = lambda: False
         """Whether the agent has told the applier to pass over rows that do not match, because their
         primary's data was wrong (`overruling.py`). The engine sets this."""
@@ -146,11 +149,14 @@ class Upkeep:
             return
         self._ran_s = now_s
         self.accounts.watch(status)
-        self._unacknowledged.check(status)
         within_s = self._settings.timing.health_s / 2
         with suppress(PrimacyError, OSError):
             for report in await self._session.run(self._repair_drift, within_s=within_s):
                 self._notices.add_event("setting-repaired", report, remedy=_LEAVE_IT)
+        with suppress(PrimacyError, OSError):
+            if not status.is_read_only and now_s - self._clients_ran_s >= CLIENTS_EVERY_S:
+                self._clients_ran_s = now_s
+                await self._end_direct_clients(within_s)
         with suppress(PrimacyError):
             if self._is_stalled(status, sealed_epoch):
                 self._report(await self._session.run(end_blocking_clients, within_s=within_s))
@@ -195,6 +201,22 @@ class Upkeep:
                 self._ran_s = float("-inf")  # The health check that follows must not skip repairs.
             self._safeguards = current
         return self._safeguards
+
+    async def _end_direct_clients(self, within_s: float) -> None:
+        def query(connection: Connection) -> list[str]:
+            found = self._direct_clients.find(connection)
+            for client in found:
+                kill(connection, client.session)
+            return sorted({client.label for client in found})
+
+        for label in await self._session.run(query, within_s=within_s):
+            self._notices.add_event(
+                "direct-client-ended",
+                f"{label} was disconnected, because it bypassed the routers",
+                remedy="Connect it to a router's port, or list its network in"
+                " router.direct_clients.",
+                check="writers",
+            )
 
     async def _end_wait_for_prepared(self, status: Status) -> None:
         """Stop an applier that has waited `XA_WAIT_S` for a prepared XA transaction.

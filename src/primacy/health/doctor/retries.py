@@ -1,8 +1,8 @@
-"""The check `retries`: whether PostgreSQL's reply gate is on, and whether it is holding replies.
+"""The check `retries`: whether the reply gate is on, and whether it is holding replies.
 
-PostgreSQL makes a commit visible if its wait for replicas is cancelled. A client's retry could then
-be confirmed by a row that a failover removes. The *reply gate* in the primary's router prevents
-that, by holding replies until the replicas have such a commit.
+PostgreSQL and MariaDB make a commit visible if its wait for replicas is cancelled. A client's retry
+could then be confirmed by a row that a failover removes. The *reply gate* in the primary's router
+prevents that, by holding replies until the replicas have such a commit.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from primacy.operations.evidence import Evidence
 
 
 def check_retries(evidence: Evidence) -> Iterator[Finding]:
-    if evidence.config.cluster.engine != "postgresql":
+    if evidence.config.cluster.engine not in ("postgresql", "mariadb"):
         return
     if evidence.held_replies:
         yield critical(

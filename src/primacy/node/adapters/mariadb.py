@@ -309,6 +309,7 @@ def _settings(
         clone_from_primary_mb_s=mariadb.clone_mb_s,
         buffer_pool_bytes=buffer_pool_mb(config, node, mariadb) << 20,
         proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router)))),
+        direct_clients=tuple(config.router.direct_clients),
         further=mariadb.variables,
         timing=Timing(
             health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s),

@@ -2,7 +2,8 @@
 
 A PostgreSQL commit stays invisible while it waits for replicas. If the wait is cancelled, or its
 session is terminated, the commit becomes visible at once. A retry then finds its row, has nothing
-to write, and is confirmed, although a failover could still remove the row.
+to write, and is confirmed, although a failover could still remove the row. MariaDB does the same
+after a hard `KILL`, and even confirms the commit. `mariadb_barrier.py` says what differs there.
 
 A *doubt* is a sign in the server's log that such a wait may have been interrupted (`witness.py`).
 A *barrier* is a small commit that the router makes itself (`barrier.py`).
@@ -55,6 +56,8 @@ class _Chunk(NamedTuple):
 
 class ReplyGate:
     """The gate of one router process. It works while `run` is running."""
+
+    exempts_readers = True
 
     def __init__(
         self, witness: Witness, barrier: Callable[[], Awaitable[bool]], clock: Clock
@@ -122,6 +125,10 @@ class ReplyGate:
             self._request_barrier_if_needed()
         server.hold(PauseReason.REPLY_GATE)
         return False
+
+    def add_doubt(self) -> None:
+        """Count a sign that the server's log does not show."""
+        self._blind_doubts += 1
 
     async def after_barrier(self) -> None:
         """Wait for the end of a barrier that has not begun yet.

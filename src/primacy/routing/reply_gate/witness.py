@@ -1,4 +1,4 @@
-"""Follows a PostgreSQL server's log, and counts the signs that a commit has stopped waiting.
+"""Follows a server's error log, and counts the signs that a commit has stopped waiting.
 
 The witness remembers where the log ended and the last bytes before that point. Every read begins
 with those bytes. This finds a warning that straddles two reads, and it notices a rotation, which
@@ -11,10 +11,10 @@ because a log grows fastest in an outage, when a needless doubt would stop all r
 On a full disk, the server would drop its warning silently. The witness therefore reserves disk
 space beyond the end of the log. While it cannot, every look is a doubt.
 
-Users' text appears in the log too, so the warning is recognised by the shape of its entry: a line
-that ends with the message, and a line that ends with its detail. Within a user's text, the server
-puts a tab after each line break. The prefix of a line can hold a user's text as well, so it is not
-examined, and cannot hide a real warning.
+Users' text appears in PostgreSQL's log too, so its warning is recognised by the shape of its entry:
+a line that ends with the message, and a line that ends with its detail. Within a user's text, the
+server puts a tab after each line break. The prefix of a line can hold a user's text as well, so it
+is not examined, and cannot hide a real warning.
 
 Only one thread may use a witness at a time.
 
@@ -27,6 +27,7 @@ import errno
 import mmap
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from primacy.engines.postgresql.parameters import BARRIER_REQUEST
@@ -57,7 +58,11 @@ READS_PER_LOOK = 4
 
 
 class Witness:
-    def __init__(self, path: Path) -> None:
+    def __init__(
+        self, path: Path, signs: Sequence[re.Pattern[bytes]] = (_WARNING, _REQUEST)
+    ) -> None:
+        """Each of the `signs` is a doubt. The default ones are PostgreSQL's."""
+        self._signs = signs
         self.doubts = 0
         self.has_lost_replica = False
         """Set when a replica's connection has broken. Looks fail until the caller resets it."""
@@ -130,7 +135,7 @@ class Witness:
         """Take the `count` bytes in the buffer. Return False unless they continue the known log."""
         if not self._buffer.startswith(self._tail, 0, count):
             return False
-        self.doubts += self._has_new(_WARNING, count) or self._has_new(_REQUEST, count)
+        self.doubts += any(self._has_new(each, count) for each in self._signs)
         self.has_lost_replica |= self._has_new(_LOST_REPLICA, count)
         tail_start = max(0, count - KEPT_BYTES)
         self._tail = bytes(self._buffer[tail_start:count])
