@@ -4,7 +4,7 @@ import warnings
 from contextlib import closing
 from functools import partial
 
-from tests.integration.crash import contention
+from tests.integration.crash import computed, contention
 from tests.integration.crash.dialects import query
 from tests.integration.crash.explanations import Causes, Explanations
 from tests.integration.crash.ledger import COMMITS, read_tables
@@ -32,9 +32,13 @@ def check_copies(bed: Testbed) -> None:
 
     last = bed.wait(commit_last, "the unfinished transactions end")
     bed.wait_until_healed()
+    for node in bed.config.data_nodes:
+        bed.wait(partial(has_last, node), f"{node} has the last commit")
+    if bed.ledger.computed:
+        bed.wait(partial(_are_repaired, bed), "all copies have the same computed values")
+        bed.wait_until_healed()
     differences, others = [], []
     for node in sorted(bed.config.data_nodes, key=lambda node: node != bed.logs.primary):
-        bed.wait(partial(has_last, node), f"{node} has the last commit")
         try:
             with bed.direct(node) as connection:
                 copy = read_tables(connection, bed.dialect)
@@ -50,9 +54,20 @@ def check_copies(bed: Testbed) -> None:
     assert all(each == others[0] for each in others), "generated or contended values differ"
 
 
+def _are_repaired(bed: Testbed) -> bool:
+    """A statement without an answer is repaired after the clients have gone."""
+    copies = []
+    for node in bed.config.data_nodes:
+        with bed.direct(node) as connection:
+            copies.append(computed.read(connection))
+    return all(each == copies[0] for each in copies)
+
+
 def _check_other_tables(bed: Testbed, connection, where: str) -> list:
     """Return the values that the clients cannot predict, and that must be the same everywhere."""
     work = bed.setup.work
+    if bed.ledger.computed:
+        computed.check(computed.read(connection), bed.ledger.computed, where)
     return [
         "sequences" in work and bed.numbers.check(connection, where),
         "contention" in work and contention.check(connection, bed.dialect, bed.ledger, where),
@@ -65,6 +80,7 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
     decisions = bed.logs.decisions
     causes.recovered_ddl = bed.logs.recovered_ddl
     causes.truncated_too_far = bed.logs.truncated_too_far
+    causes.may_differ = bed.logs.may_differ
     explanations = Explanations(decisions, causes, bed.dialect, lease_s=bed.config.lease_ttl_s)
     explanations.check_elections()
     explanations.check_kills()
@@ -75,7 +91,10 @@ def check_explained(bed: Testbed, causes: Causes) -> None:
         bed.report.count("Clones", explanation)
     for _, action in {each[:2] for each in decisions if each.action in REPAIRS}:
         bed.report.count("Agents' actions", action)
+    for _ in range(bed.logs.repair_count):
+        bed.report.count("Agents' actions", "repair of a table")
     decisions.clear()
+    bed.logs.may_differ, bed.logs.repair_count = False, 0
     bed.logs.recovered_ddl.clear()
     bed.logs.truncated_too_far.clear()
 

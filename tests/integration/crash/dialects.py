@@ -31,7 +31,7 @@ def column(connection, statement: str) -> list:
 class Sqlite:
     """The other dialects inherit what they have in common with this one."""
 
-    lacks: tuple[str, ...] = ("partition", "prepared")
+    lacks: tuple[str, ...] = ("partition", "prepared", "computed")
     text = "TEXT"
     drops_max = 1
     version = "SELECT sqlite_version()"
@@ -114,7 +114,7 @@ class Sqlite:
 
 
 class Postgresql(Sqlite):
-    lacks = ()
+    lacks = ("computed",)
     drops_max = 10
     version = "SHOW server_version"
     truncate = "TRUNCATE {table}"

@@ -1,17 +1,18 @@
 """Decides whether a round's faults explain what the agents have done. No I/O."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from tests.integration.crash.dialects import Sqlite
-from tests.integration.crash.logs import UNSAFE_MOMENT, Decision
+from tests.integration.crash.logs import DIFFERING, UNSAFE_MOMENT, Decision
 
 from primacy.codes import ReasonCode
 
 LEASE_MARGIN = 0.3
 """For this share of a lease, a primary's agent or its links may be gone without a failover."""
 HUNG = (ReasonCode.REPLICA_HUNG, ReasonCode.PRIMARY_HUNG)
+UNCHECKED = re.compile(r"(?:rows|definition) of \w+\.(\w+) after .* what clients saw on (\w+)")
 
 
 @dataclass
@@ -36,6 +37,8 @@ class Causes:
     """The MariaDB nodes that have finished or undone a schema change."""
     truncated_too_far: set[str] = field(default_factory=set)
     """The MariaDB nodes whose recovery has cut a statement from the log that it cannot undo."""
+    may_differ: bool = False
+    """Whether a client has updated a row to which the replicas had given another number."""
 
 
 @dataclass
@@ -111,8 +114,13 @@ class Explanations:
                 return "the primary's log begins at its own clone"
         if clone.code == ReasonCode.DATA_TORN:
             return self._of_torn_data(node, has_copied_tables=has_copied_tables)
+        return self._of_wrong_data(clone) if clone.code == ReasonCode.DATA_WRONG else ""
+
+    def _of_wrong_data(self, clone: Decision) -> str:
+        if self._causes.may_differ and DIFFERING.search(clone.reason):
+            return "update before the repair"
         change = UNSAFE_MOMENT.search(clone.reason)
-        if change and node in self._crashed and clone.code == ReasonCode.DATA_WRONG:
+        if change and clone.node in self._crashed:
             return f"crash at an unsafe moment ({change[0]})"
         return ""
 
@@ -136,6 +144,17 @@ class Explanations:
             return False
         is_too_old = clone.at_s - min(stopped.values()) > dialect.short_log_s
         return is_too_old or self._causes.log_bytes > dialect.short_log_bytes
+
+
+def awaits_former(decision: Decision, former: str, unanswered: Collection[str]) -> bool:
+    """Whether a node declines its election because of a statement that has had no answer.
+
+    A statement that was answered has been checked, so it explains no such wait.
+    """
+    found = UNCHECKED.search(decision.reason)
+    if decision.action != "Wait" or found is None or found[2] != former:
+        return False
+    return found[1].partition("_copy")[0] in unanswered
 
 
 def _elected(decisions: Sequence[Decision]) -> list[str]:

@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from tests.integration.crash.explanations import Causes, Interruption
-from tests.integration.crash.schedule import CRASHES, PHASES, Fault
+from tests.integration.crash.explanations import Causes, Interruption, awaits_former
+from tests.integration.crash.schedule import CRASHES, PHASES, STATEMENT_MOMENTS, Fault
 from tests.integration.crash.testbed import Testbed
 from tests.integration.crash.work import Work
 from tests.integration.mariadb.relays import relay_of
@@ -26,6 +26,7 @@ FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
 NEXT_MARK_WITHIN_S = 5.0
 """How long a node takes to report what it has found in a crash since it was marked."""
 FILE_END_WITHIN_S = 4.0
+STATEMENT_WITHIN_S = 20.0
 POLL_S = 0.005
 REMEDY = re.compile(r"`primacy (durability set [^`]*)`")
 RECOVERY_S = 75.0
@@ -54,6 +55,7 @@ class Faults:
         self._work = work
         self._rng = random.Random(f"{bed.setup.seed}/{number}/faults")
         self._lease_s = bed.config.lease_ttl_s
+        self._first_primary = bed.logs.primary
         self._commands = ExitStack()
         self._reinits: list[subprocess.Popen] = []
         self._has_override = False
@@ -142,6 +144,24 @@ class Faults:
                 time.sleep(POLL_S)
         return True
 
+    def _wait_for_statement(self, moment: str) -> bool:
+        """Wait for a result that is not checked yet, or for the staging table of a repair."""
+        work, logs = self._work, self._bed.logs
+        stage = logs.state_dirs[logs.primary] / "data/primacy/repair.ibd"
+        is_reached = stage.exists if moment == "repair" else work.is_read_early.is_set
+        work.is_read_early.clear()
+        work.aim, deadline_s = moment, time.monotonic() + STATEMENT_WITHIN_S
+        while not (has_come := is_reached()) and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+        work.aim = ""
+        time.sleep(POLL_S * 2 ** self._rng.uniform(-1, 4))
+        return has_come
+
+    def _wait_for_moment(self, moment: str, node: str) -> bool:
+        if moment in STATEMENT_MOMENTS:
+            return self._wait_for_statement(moment)
+        return moment != "file-end" or self._wait_for_file_end(node)
+
     def _wait_for_phase(self, phase: str, nodes: Sequence[str]) -> str:
         """Return the first of the nodes that enters the phase, or "" if none does."""
         decisions, actions = self._bed.logs.decisions, PHASES[phase]
@@ -163,7 +183,7 @@ class Faults:
         bed = self._bed
         # Finding the processes takes longer than a moment lasts.
         doomed = self._processes(victims) if fault.kind in ("power-cut", "kill-host") else []
-        is_reached = fault.moment != "file-end" or self._wait_for_file_end(victims[0])
+        is_reached = self._wait_for_moment(fault.moment, victims[0])
         self._work.expects_errors = True
         send(doomed, signal.SIGSTOP)
         bed.report.count("Moments reached" if is_reached else "Moments missed", fault.moment)
@@ -330,10 +350,12 @@ class Faults:
             away = victims[0]
             self._heal([away], is_cut_off=fault.kind in ("power-cut", "cut-links"))
             is_serving = fault.kind in ("kill-agent", "kill-router", "kill-guard", "kill-database")
+            # Replicas that are copied anew cannot take over.
+            must_resume &= not (self._bed.logs.may_differ and self._has_led(away))
             if must_resume and not self._needs(away):
                 self._go_on_without(away)
             elif must_resume and not is_serving and self._rng.random() < 0.5:
-                self._follow_remedy()
+                self._follow_remedy(away)
                 self._go_on_without(away)
             else:
                 time.sleep(2 * self._lease_s)
@@ -346,11 +368,37 @@ class Faults:
         may_degrade = self._has_override or config.durability.on_timeout == "degrade"
         return len(config.data_nodes) == 2 and node in config.data_nodes and not may_degrade
 
-    def _follow_remedy(self) -> None:
+    def _has_led(self, node: str) -> bool:
+        """Whether the node has been primary in this round."""
+        return node == self._first_primary or any(
+            each[:2] == (node, "Open") for each in self._bed.logs.decisions
+        )
+
+    def _is_awaited(self, away: str) -> bool:
+        """Whether no node that has the most log can take over, for lack of a check by `away`."""
+        bed = self._bed
+        latest = {each.node: each for each in bed.logs.decisions}
+        unanswered = self._work.unanswered
+        waiting = {node for node, it in latest.items() if awaits_former(it, away, unanswered)}
+        if not waiting or (view := bed.view()).primary is not None:
+            return False
+        seals = [
+            each
+            for each in view.seals.values()
+            if each.node != away and not bed.config.node(each.node).never_promote
+        ]
+        newest = max((each.received for each in seals), default=None)
+        return bool(seals) and all(it.node in waiting for it in seals if it.received == newest)
+
+    def _follow_remedy(self, away: str = "") -> None:
         def remedy():
             return REMEDY.search(str(self._bed.answer("status")["findings"]))
 
-        self._bed.run(*self._bed.wait(remedy, "status says how writes can go on")[1].split())
+        what = "status says how writes can go on"
+        found = self._bed.wait(lambda: remedy() or self._is_awaited(away), what)
+        if found is True:
+            return
+        self._bed.run(*found[1].split())
         self._bed.report.count("Checks passed", "the remedy for blocked writes")
         self._has_override = True
 
@@ -376,19 +424,32 @@ class Faults:
             bed.run("reinit", node, "--yes")
 
     def _go_on_without(self, away: str) -> None:
-        """A primary that has degraded to no replica must not be replaced."""
+        """A primary that has degraded to no replica must not be replaced.
+
+        Nor must one that alone has the result of a statement.
+        """
         bed = self._bed
         record = bed.wait(lambda: bed.view().durability, "the store answers")
         if record.is_degraded and record.primary.node == away:
             time.sleep(2 * self._lease_s)
             return
-        self._wait_for_writes(f"writes resume without {away}")
+        if not self._wait_for_writes(f"writes resume without {away}", away):
+            bed.say(f"  no replica is checked, so they wait for {away}")
+            bed.report.count("Checks passed", "no failover to an unchecked replica")
+            return
         bed.report.count("Checks passed", "writes resumed before a victim's return")
         with self._work.busy():
             time.sleep(self._rng.uniform(0, 3))
 
-    def _wait_for_writes(self, what: str) -> None:
+    def _wait_for_writes(self, what: str, away: str = "") -> bool:
+        """Return False if the cluster rightly waits for the node that is away."""
         since_s = time.monotonic()
         within_s = 5 * self._lease_s + RECOVERY_S
-        self._bed.wait(lambda: self._work.newest_sent_s > since_s, what, within_s)
-        self._bed.say(f"  {what} after {time.monotonic() - since_s:.1f} s")
+
+        def has_resumed() -> bool:
+            return self._work.newest_sent_s > since_s
+
+        self._bed.wait(lambda: has_resumed() or self._is_awaited(away), what, within_s)
+        if has_resumed():
+            self._bed.say(f"  {what} after {time.monotonic() - since_s:.1f} s")
+        return has_resumed()

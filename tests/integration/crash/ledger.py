@@ -9,6 +9,7 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 
+from tests.integration.crash import computed
 from tests.integration.crash.dialects import Sqlite, column
 
 from primacy.driver import Unavailable
@@ -16,7 +17,8 @@ from primacy.driver import Unavailable
 COMMITS = "commits"
 """The table of small commits. It has several writers, and each row is a transaction."""
 CONTENDED = ("accounts", "transfers")
-OWN = ("_primacy", "sqlite_")
+ELSEWHERE = ("_primacy", "sqlite_", computed.PREFIX)
+"""The beginnings of the names of tables that are not the bulk jobs'."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ def checksum(body: str) -> int:
 
 def read_tables(connection, dialect: Sqlite) -> dict[str, Table]:
     tables = {}
-    names = {each for each in column(connection, dialect.tables) if not each.startswith(OWN)}
+    names = {each for each in column(connection, dialect.tables) if not each.startswith(ELSEWHERE)}
     for name in names - {*dialect.numbered, *CONTENDED}:
         indexes = column(connection, dialect.indexes.format(table=name))
         partitions = dialect.partitions and column(
@@ -79,6 +81,7 @@ class Ledger:
         """The possible states of each table, where None means that it does not exist."""
         self.commits = Rows()
         self.transfers = Rows()
+        self.computed: dict[str, computed.Known] = {}
         self.seen: set[int] = set()
         """The commits that a client has read on a primary, and that must therefore remain."""
 

@@ -20,6 +20,7 @@ ALARM = re.compile(
 )
 UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
 """The crashes of MariaDB after which the guarantees have the node copied anew."""
+DIFFERING = re.compile(r"its data differs from the primary's: .* the rows of \w+\.computed_")
 
 
 class Decision(NamedTuple):
@@ -44,6 +45,10 @@ class Logs:
         self.has_incomplete_log = False
         """Whether a single node has reported a crash at an unsafe moment since the last check."""
         """The agents' reports of commits that were confirmed without a replica."""
+        self.may_differ = False
+        """Whether a client has done what no repair can follow, since the last check."""
+        self.repair_count = 0
+        """How many tables were repaired through the log since the last check."""
         self.primary = ""
         """The node that has last enabled writes."""
         self.state_dirs = dict(state_dirs)
@@ -67,7 +72,9 @@ class Logs:
         if commands.exists() and b"Traceback (most" in commands.read_bytes():
             self.alarms.append("a command has printed a traceback; see commands.log")
         for line, node in sorted(lines, key=lambda each: each[0].partition(" ")[0]):
-            if ALARM.search(line) and not (UNSAFE_MOMENT.search(line) and "ReportDamage" in line):
+            is_foreseen = UNSAFE_MOMENT.search(line) or (self.may_differ and DIFFERING.search(line))
+            self.repair_count += " table-repaired " in line
+            if ALARM.search(line) and not (is_foreseen and "ReportDamage" in line):
                 self.alarms.append(f"{node} logged: {line}")
             if "DDL_LOG: Crash recovery executed" in line:
                 self.recovered_ddl.add(node)

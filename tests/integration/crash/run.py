@@ -28,6 +28,7 @@ from tests.integration.crash.schedule import (
     PHASES,
     Fault,
     Setup,
+    aimed,
     draw_round,
     draw_round_with_names,
     draw_setup,
@@ -148,6 +149,9 @@ def _options() -> argparse.Namespace:
         "--second-faults", type=int, default=0, help="go on until so many have reached their moment"
     )
     parser.add_argument(
+        "--aim", action="store_true", help="strike only during a statement's check or repair"
+    )
+    parser.add_argument(
         "--names",
         action="store_true",
         help="give the nodes host names, disturb the name servers and exchange addresses",
@@ -159,6 +163,8 @@ def _options() -> argparse.Namespace:
         parser.error(f"{options.server} cannot run {options.shape}")
     if options.rounds < 1 or not options.minutes >= 0 or not 1 <= options.lease <= 60:
         parser.error("give at least 1 round, 0 or more minutes, and a lease of 1 to 60 seconds")
+    if options.aim and not _has_checks(options.server):
+        parser.error(f"{options.server} checks no statements")
     if options.second_faults and options.shape not in (*SHAPES, "all"):
         parser.error(f"{options.shape} has no second faults")
     if reason := why_no_loop() or why_no_namespaces():
@@ -166,6 +172,16 @@ def _options() -> argparse.Namespace:
     if options.names:
         enter_namespaces()
     return options
+
+
+def _has_checks(server: str) -> bool:
+    return "computed" not in DIALECTS[server.partition("-")[0]].lacks
+
+
+def _round(options: argparse.Namespace, seed: int, number: int) -> list[Fault]:
+    faults = (draw_round_with_names if options.names else draw_round)(seed, number)
+    has_checks = _has_checks(options.server)
+    return aimed(faults, seed, number, always=options.aim) if has_checks else faults
 
 
 def _shape_of(seed: int, wanted: str, server: str) -> str:
@@ -201,7 +217,7 @@ def main() -> int:
 
     def rounds(seed: int) -> Iterator[list[Fault]]:
         for number in range(1, options.rounds + 1):
-            yield (draw_round_with_names if options.names else draw_round)(seed, number)
+            yield _round(options, seed, number)
             if options.minutes and is_time_up():
                 return
 
@@ -219,7 +235,7 @@ def main() -> int:
                     f"seed {seed} FAILED\n{traceback.format_exc(limit=-2)}Repeat it with: "
                     f"make crash-test ENGINE={options.server} SHAPE={shape} SEED={seed} MINUTES=0 "
                     f'ARGS="--rounds {options.rounds} --lease {options.lease:g}'
-                    f'{" --names" if options.names else ""}"\nFAILED {seed}'
+                    f'{" --names" * options.names}{" --aim" * options.aim}"\nFAILED {seed}'
                 )
             if is_time_up():
                 break

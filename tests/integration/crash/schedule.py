@@ -1,7 +1,7 @@
 """What a seed decides: the settings, the kinds of work, and the faults of each round."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 WORK = (
     *("update", "delete", "large-value", "rewrite", "copy", "partition", "drop", "index"),
@@ -27,6 +27,8 @@ PHASES = {
     "catch-up": ("Follow",),
 }
 """The phases in which a second fault strikes, and the agent's actions that begin them."""
+STATEMENT_MOMENTS = ("check", "repair")
+"""The steps between a statement that gives the replicas other values and its answer."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class Fault:
     target: str
     """One of `TARGETS`, "busy" for the node in the phase, or "pair" for the primary and another."""
     moment: str = "random"
-    """Also "file-end", for the end of a log file, or one of `PHASES`."""
+    """Also "file-end", for the end of a log file, or one of `PHASES` or `STATEMENT_MOMENTS`."""
     stays_away: bool = False
     """Whether one victim, preferably the primary, returns only after writes have resumed."""
     exchanges_addresses: bool = False
@@ -68,6 +70,8 @@ def draw_setup(seed: int, shape: str = "three") -> Setup:
     rng = random.Random(seed)
     log_file_bytes = rng.choice([4096, 1 << 16, 1 << 20, None])
     frequent = [each for each in FREQUENT_WORK if random.Random(f"{seed}/{each}").random() < 0.75]
+    needs_clones = shape == "three" and random.Random(f"{seed}/differing").random() < 0.25
+    frequent += ["computed", *["differing"] * needs_clones]
     return Setup(
         seed=seed,
         work=(*(each for each in WORK if rng.random() < 0.6), *frequent),
@@ -85,6 +89,15 @@ def draw_trouble(seed: int, number: int, *, has_exchange: bool) -> str:
     if has_exchange:
         return ("first-silent", "none")[(seed + number // 2) % 2]
     return ("both-silent", "first-silent", "both-fail")[(seed + number // 2) % 3]
+
+
+def aimed(faults: list[Fault], seed: int, number: int, *, always: bool) -> list[Fault]:
+    """Move most first faults that have no moment of their own into a check or a repair."""
+    rng, first = random.Random(f"{seed}/{number}/aim"), faults[0]
+    is_drawn = rng.random() < 0.75 and first.moment == "random"
+    if first.kind not in CRASHES | OTHER_FAULTS or not (is_drawn or always):
+        return faults
+    return [replace(first, moment=rng.choice(STATEMENT_MOMENTS)), *faults[1:]]
 
 
 def draw_round_with_names(seed: int, number: int) -> list[Fault]:

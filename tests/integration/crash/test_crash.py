@@ -11,7 +11,7 @@ import pytest
 from tests.integration.crash.groups.shards import Shards
 from tests.integration.crash.report import Report
 from tests.integration.crash.run import play
-from tests.integration.crash.schedule import FREQUENT_WORK, Fault
+from tests.integration.crash.schedule import FREQUENT_WORK, STATEMENT_MOMENTS, Fault
 from tests.integration.crash.short_rounds import SETUP
 from tests.integration.partial.syncs import Syncs
 
@@ -48,6 +48,19 @@ def test_primary_that_is_cut_off_confirms_nothing(engine: str) -> None:
     play(engine, setup, [cut_off], report, LEASE_S, restores=False)
 
     assert report.counts["Agents' actions"]["Claim"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"])
+def test_computed_values_survive_a_crash_during_their_check_and_their_repair(engine: str) -> None:
+    report, setup = Report(), replace(SETUP, work=("update", "computed"))
+    rounds = [[Fault("power-cut", "primary", each, stays_away=True)] for each in STATEMENT_MOMENTS]
+
+    play(engine, setup, rounds, report, LEASE_S)
+
+    assert report.counts["Moments reached"].keys() == set(STATEMENT_MOMENTS)
+    assert report.counts["Agents' actions"]["repair of a table"] > 0
 
 
 @pytest.mark.soak

@@ -4,7 +4,7 @@ import psycopg
 import pymysql
 import pytest
 from tests.integration.crash.dialects import DIALECTS
-from tests.integration.crash.explanations import Causes, Explanations, Interruption
+from tests.integration.crash.explanations import Causes, Explanations, Interruption, awaits_former
 from tests.integration.crash.logs import Decision
 from tests.integration.crash.work import is_from_no_fault
 
@@ -60,6 +60,25 @@ def test_second_clone_of_a_node_needs_its_own_explanation():
     assert explain([requested, requested], Causes(reinitialised={"n3"})) == ["requested"]
     with pytest.raises(AssertionError, match="no longer matches"):
         explain([requested, torn], Causes(reinitialised={"n3"}))
+
+
+def test_differing_replica_is_cloned_only_after_an_early_update():
+    found = "no check has confirmed the rows of app.computed_t1_0 after ALTER TABLE"
+    clone = Decision("n3", "Clone", f"its data differs from the primary's: {found}", "data-wrong")
+    assert explain([clone], Causes(may_differ=True)) == ["update before the repair"]
+    with pytest.raises(AssertionError, match="no fault explains the clone of n3"):
+        explain([clone], Causes(stopped={"n3": 100.0}))
+
+
+def test_only_an_unanswered_statement_explains_a_wait_for_the_former_primary():
+    reason = (
+        "sealed for epoch 2: no check has confirmed the rows of app.computed_t1_0 after ALTER"
+        " TABLE, so it may differ from what clients saw on n1. Bring n1 back"
+    )
+    waiting = Decision("n2", "Wait", reason, None)
+    assert awaits_former(waiting, "n1", {"computed_t1_0"})
+    assert not awaits_former(waiting, "n1", {"computed_t1_1"})
+    assert not awaits_former(waiting, "n3", {"computed_t1_0"})
 
 
 def test_divergence_needs_an_election_that_took_place():

@@ -164,6 +164,7 @@ class Testbed(Bed):
             view = self.view()
             problems[:] = cluster_problems(self.config, view, self.nodes, since_s)
             problems.extend(f"{node} is suspected" for node in view.suspects if not but_for_marks)
+            problems.extend(f"{k}: {it.unchecked}" for k, it in view.nodes.items() if it.unchecked)
             if view.durability and view.durability.acks != self.config.acks:
                 problems.append(f"writes wait for {view.durability.acks} replica(s)")
             return not problems

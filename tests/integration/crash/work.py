@@ -8,8 +8,9 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 
-from tests.integration.crash import contention, retries
+from tests.integration.crash import computed, contention, retries
 from tests.integration.crash.dialects import column, query
 from tests.integration.crash.jobs import Job
 from tests.integration.crash.ledger import COMMITS, checksum
@@ -22,7 +23,8 @@ TABLES_KEPT = 4
 """So many checked tables stay for the next round. The others are dropped, to bound the checks."""
 RETRY_S = 0.2
 CANCEL_EVERY_S = 0.3
-OWN_CLIENTS = ["readers", "cancels", "sequences", "contention"]
+COMPUTE_EVERY_S = 4.0
+OWN_CLIENTS = ["readers", "cancels", "sequences", "contention", "computed", "differing"]
 """The kinds of work that are not steps of a bulk job."""
 NOT_FROM_FAULTS = {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
 CORRUPTION = re.compile(r"Corrupt|malformed|\((126|1034|1194|1712|1877),")
@@ -57,6 +59,12 @@ class Work:
         """At most this much log has been written for the bulk jobs."""
         self.under_way: list[str] = []
         """The kinds of work that are running at this moment."""
+        self.unanswered: set[str] = set()
+        """The tables that a replica may not have checked: their last step has had no answer."""
+        self.aim = ""
+        """While a fault waits for this moment, statements that lead to it run without a pause."""
+        self.is_read_early = threading.Event()
+        """Set when a client has read the result of a statement that has had no answer yet."""
         self._bed = bed
         self._done: set[str] = set()
         self._results: list[Future] = []
@@ -92,6 +100,8 @@ class Work:
             clients += [(self._number, node) for node in self._rng.sample(nodes, 2)]
             if self._bed.dialect.reserve_numbers:
                 clients.append((self._reserve_numbers, self._rng.choice(nodes)))
+        if "computed" in self._kinds:
+            clients.append((self._compute, self._rng.choice(nodes)))
         threads = ThreadPoolExecutor(len(clients))
         self._results = results = [threads.submit(self._repeat, *client) for client in clients]
         try:
@@ -138,11 +148,13 @@ class Work:
     def _doing(self, kind: str, subject: str) -> Iterator[None]:
         self._bed.logs.note(f"{kind} of {subject} begins")
         self.under_way.append(kind)
+        self.unanswered.add(subject)
         try:
             yield
         finally:
             self.under_way.remove(kind)
         self._bed.logs.note(f"{kind} of {subject} is done")
+        self.unanswered.discard(subject)
         self._done.add(kind)
         self._bed.report.count("Work done", kind)
 
@@ -218,6 +230,28 @@ class Work:
         with self._bed.routed(router) as connection:
             while not self._is_over.is_set():
                 query(connection, self._bed.dialect.reserve_numbers)
+
+    def _compute(self, router: str) -> None:
+        """The pauses leave most failovers a checked replica."""
+        bed, table = self._bed, computed.PREFIX + next(self._names)
+        if not self._may_begin():
+            return
+        change = computed.draw_change(
+            table,
+            random.Random(f"{bed.setup.seed}/{table}"),
+            has_uuids=bed.config.cluster.engine == "mariadb",
+            is_held=self.aim == "check",
+            may_need_clone="differing" in self._kinds and not (self.aim or bed.logs.may_differ),
+        )
+        bed.logs.may_differ |= change.needs_clone
+        known = bed.ledger.computed[table] = computed.Known()
+        with self._doing(str(change), table):
+            computed.run(change, known, partial(bed.routed, router), self.is_read_early.set)
+        if change.hold_s:  # The answer does not wait for a repair that a lock delays.
+            self.unanswered.add(table)
+        until_s = time.monotonic() + self._rng.uniform(0, 2 * COMPUTE_EVERY_S)
+        while not self.aim and time.monotonic() < until_s and not self._is_over.wait(RETRY_S):
+            pass
 
     def _run_job(self, router: str) -> None:
         bed = self._bed

@@ -1,6 +1,6 @@
 """Plays files on one cluster, several at a time, and gives the verdict on those with a fault.
 
-After a fault no further file begins, so that primacy can compare the copies by itself. The batch
+After a fault no further file begins, so that primacy can repair the copies by itself. The batch
 goes on if the cluster is intact once the faulty files' databases are dropped, and ends otherwise.
 """
 
@@ -18,10 +18,11 @@ from tests.integration.suite.copies import Stopped, differences
 from tests.integration.suite.lane import Lane
 from tests.integration.suite.play import Play, Result, shown
 from tests.integration.suite.scripts import Script
-from tests.integration.suite.testbed import TIMEOUT_S, RestoreFailed, Testbed
-from tests.polling import until
+from tests.integration.suite.testbed import RestoreFailed, Testbed
 
-REPORT_WITHIN_S = 40.0
+NOTICED_WITHIN_S = 40.0
+REPAIRED_WITHIN_S = 300.0
+"""Both replicas may have to be cloned, one after the other."""
 ASK_EVERY_S = 1.0
 SET_ASIDE_MAX = 40
 """How far the other lanes may get ahead of the first, so that a sample has files of both kinds."""
@@ -61,6 +62,7 @@ class Batch:
         self._lanes = [Lane(bed, number) for number in range(lane_count)]
         self._results: dict[str, Result] = {}
         self._faulty: list[Play] = []
+        self._copies = bed.copies()
         self._is_paused = threading.Event()
 
     def run(self, end_s: float) -> list[Result]:
@@ -85,6 +87,7 @@ class Batch:
     def _play_until_fault(self, end_s: float) -> None:
         self._faulty.clear()
         self._is_paused.clear()
+        self._copies = self._bed.copies()
         with ThreadPoolExecutor(len(self._lanes)) as pool:
             try:
                 for each in [pool.submit(self._play_in, lane, end_s) for lane in self._lanes]:
@@ -117,7 +120,10 @@ class Batch:
         blamed = [it for it in self._faulty if it.differences or _names(troubles, it.databases)]
         fatal = self._bed.fatal_statement()
         crashing = [it for it in self._faulty if fatal and any(fatal in sql for sql in it.sent)]
-        blamed, stop = crashing or blamed, ""
+        blamed = crashing or blamed
+        for play in self._faulty:  # Their locks would delay a repair.
+            with suppress(pymysql.Error):
+                play.lane.end_sessions()
         for play in self._faulty:
             if blamed and play not in blamed:
                 self._waiting.names.appendleft(play.result.file)
@@ -127,35 +133,50 @@ class Batch:
             if crashing and not play.differences:
                 play.result.verdict = "not run"
                 play.result.detail = f"it crashes the server: {shown(fatal)}"
-            elif report := (not play.differences and stop) or self._await_report(play):
-                stop = stop if play.differences else report  # A copy soon ends the report of it.
-                play.result.verdict, play.result.detail = "reported", f"{fault}\nprimacy: {report}"
             else:
-                play.result.verdict = "silent" if play.differences else "failed"
-                play.result.detail = fault
+                play.result.verdict, remark = self._judge_repair(play)
+                play.result.detail = f"{fault}\n{remark}".strip()
             self._record(play.result)
 
-    def _await_report(self, play: Play) -> str:
-        """Wait for `primacy status` to name the object, or the stop. Nothing asks it to look."""
-        deadline_s = time.monotonic() + REPORT_WITHIN_S
-        names = [each.name.replace("mysql.user", "account") for each in play.differences]
+    def _judge_repair(self, play: Play) -> tuple[str, str]:
+        """Return the verdict, and what remains wrong. Nothing asks primacy to look."""
+        is_explained = bool(play.differences) or play.trouble.startswith(Stopped.__name__)
+        deadline_s = time.monotonic() + NOTICED_WITHIN_S
         while True:
-            status = self._bed.status()
-            notes = [each for each in status["notes"] if "sequences have a cache" not in each]
-            said = (each for each in (*status["problems"], *notes) if _names(each, names))
-            report = next(said, "") if names else _stop_in(status)
-            if report or time.monotonic() > deadline_s:
-                return report
+            if unfinished := self._await_repairs():
+                return "disputed" if self._bed.dispute() else "failed", unfinished
+            try:
+                left = [each.text for each in play.compare_again()]
+            except (Stopped, pymysql.Error) as error:
+                left = [f"{error!r:.500}"]
+            if not left and self._bed.copies() != self._copies:
+                return "cloned", ""
+            if not left:
+                return "repaired" if is_explained else "failed", ""
+            if time.monotonic() > deadline_s and not self._bed.unfinished():
+                return "differing" if play.differences else "failed", left[0]
             time.sleep(ASK_EVERY_S)
 
+    def _await_repairs(self) -> str:
+        """Wait until primacy has nothing left to repair, or return why that does not come."""
+        deadline_s = time.monotonic() + REPAIRED_WITHIN_S
+        while unfinished := self._bed.unfinished():
+            if (dispute := self._bed.dispute()) or time.monotonic() > deadline_s:
+                return dispute or unfinished
+            time.sleep(ASK_EVERY_S)
+        return ""
+
     def _recovers(self) -> bool:
-        if any(each.trouble for each in self._faulty) or self._bed.disturbance():
+        if self._bed.dispute() or self._bed.disturbance():
             return False
         with suppress(Stopped, pymysql.Error):
+            for lane in self._lanes:
+                for each in (lane.primary, *lane.replicas.values()):
+                    each.connect()
             for each in self._faulty:
                 each.lane.end_sessions()
                 each.lane.clean_up()
-            return not self._bed.disturbance()
+            return not self._await_repairs()
         return False
 
     # ---- the end
@@ -167,13 +188,8 @@ class Batch:
 
     def _false_alarm(self) -> str:
         """The copies are equal, so primacy's own comparisons of the kept tables must say so too."""
-
-        def has_compared() -> bool:
-            return not any(each["unchecked"] for each in self._bed.status()["nodes"])
-
-        until(has_compared, "the automatic comparison ends", within_s=TIMEOUT_S)
-        if disturbance := self._bed.disturbance():
-            return disturbance
+        if unfinished := self._await_repairs():
+            return unfinished
         done = self._bed.command("verify")
         return " ".join((done.stdout + done.stderr).split()) if done.returncode else ""
 
@@ -188,18 +204,9 @@ class Batch:
                 result.restored_tables += 1
                 found = restored.table("kept", each.name)
                 if different := differences(each.description, found, "the restore"):
-                    result.verdict, result.detail = "silent", different[0].text
+                    result.verdict, result.detail = "differing", different[0].text
 
 
 def _names(text: str, names: Iterable[str]) -> bool:
     plain = text.replace("`", "")
     return any(re.search(rf"(?<!\w){re.escape(each)}(?!\w)", plain) for each in names)
-
-
-def _stop_in(status: dict) -> str:
-    """Replicas that were copied anew at once have left their trace in the change of primary."""
-    said = [each["error"] for each in status["nodes"] if each["error"]]
-    said += [each["message"] for each in status["findings"] if each["code"] == "lagging"]
-    change = status["last_change"] or {}
-    said += [change["cause"]] if change.get("cause_code") == "clone-deadlock" else []
-    return said[0] if said else ""

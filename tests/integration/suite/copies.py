@@ -96,9 +96,13 @@ class Server:
     """A session as root. It waits for no lock, because the file that holds one waits for it."""
 
     def __init__(self, engine: str, socket: Path) -> None:
-        self.engine = engine
+        self.engine, self._socket = engine, socket
+        self.connect()
+
+    def connect(self) -> None:
+        """Begin a new session. The garbage collector closes any earlier one."""
         self.connection = pymysql.connect(
-            unix_socket=str(socket),
+            unix_socket=str(self._socket),
             user="root",
             autocommit=True,
             use_unicode=False,
@@ -108,7 +112,7 @@ class Server:
             ssl_disabled=True,
         )
         self.rows(
-            f"SET lock_wait_timeout = {int(engine == 'mysql')}, innodb_lock_wait_timeout = 1,"
+            f"SET lock_wait_timeout = {int(self.engine == 'mysql')}, innodb_lock_wait_timeout = 1,"
             " time_zone = '+00:00', sql_mode = '', foreign_key_checks = 0"
         )
 

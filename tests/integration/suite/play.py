@@ -1,7 +1,7 @@
 """Plays one file of the suite through the router, and compares the copies.
 
 The files drop what they create, so the copies are compared before each statement that removes
-something. At the first difference the file ends.
+something. At the first difference the file ends, and primacy has to repair it.
 """
 
 import os
@@ -48,8 +48,8 @@ REFUSED = 1674
 _ENDING = re.compile(rb"At line \d+: (.*)")
 """The client goes on after a statement's error, but not after one in its own commands."""
 
-PASSING = ("equal", "refused", "reported", "not run")
-FAILING = ("silent", "failed")
+PASSING = ("equal", "refused", "repaired", "cloned", "not run")
+FAILING = ("differing", "disputed", "failed")
 
 
 @dataclass
@@ -273,6 +273,14 @@ class Play:
         self._kept_count += 1
         primary.rows(f"CREATE TABLE {quoted(database, table)} (id INT PRIMARY KEY)")
         bed.kept.append(Kept(name, self.result.file, time.time(), primary.table("kept", name)))
+
+    def compare_again(self) -> list[Difference]:
+        """Return what differs now. A clone has ended the sessions on its node."""
+        for each in (self.lane.primary, *self.lane.replicas.values()):
+            each.connect()
+        self.differences = []
+        self._compare_at_end()
+        return self.differences
 
     def _compare_at_end(self) -> None:
         self.lane.end_sessions()

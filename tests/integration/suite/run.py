@@ -46,7 +46,7 @@ def run(engine: str, names: Sequence[str], path: Path, minutes: float, lane_coun
         folder.chmod(0o755)
         with testbed.started(engine, folder) as bed:
             batch = Batch(bed, waiting, lane_count).run(min(end_s, time.monotonic() + BATCH_S))
-            if any(each.verdict in ("reported", *FAILING) for each in batch):
+            if any(each.verdict in ("cloned", *FAILING) for each in batch):
                 bed.save_logs(path.with_suffix(".logs"))
         with path.open("a") as file:
             file.write("\n" + "\n".join(json.dumps(asdict(each)) for each in batch))

@@ -1,4 +1,4 @@
-"""The runner fails when a replica or a restore differs and primacy says nothing."""
+"""The runner fails when a replica or a restore differs and primacy does not repair it."""
 
 import sys
 from functools import partial
@@ -29,11 +29,11 @@ def test_silent_differences_fail_the_run(tmp_path, monkeypatch):
     without_comparisons = partial(testbed.started, more_settings={"verify": {"every_s": 0}})
     monkeypatch.setattr(testbed, "started", without_comparisons)
     monkeypatch.setattr(batch, "Play", Tampering)
-    monkeypatch.setattr(batch, "REPORT_WITHIN_S", 5.0)
+    monkeypatch.setattr(batch, "NOTICED_WITHIN_S", 5.0)
     files = ["innodb.innodb_bug47777", "main.limit"]
     monkeypatch.setattr(sys, "argv", ["run", "mariadb", *files, "--lanes=1", f"--results={path}"])
     assert run.main() == 1
     in_restore, on_replica = run.read_results(path).values()
-    assert (in_restore.verdict, on_replica.verdict) == ("silent", "silent")
+    assert (in_restore.verdict, on_replica.verdict) == ("differing", "differing")
     assert "only the restore has []" in in_restore.detail
     assert on_replica.detail.startswith("rows of test.t1")

@@ -24,7 +24,7 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.cluster.view import StoreView
 from primacy.local.cluster import Cluster, run_blocking
-from primacy.local.readiness import read_view
+from primacy.local.readiness import cluster_problems, read_view
 from primacy.node.store.access import store_of
 
 TIMEOUT_S = 600.0
@@ -74,6 +74,7 @@ class Testbed:
         self.suite = next(self.installed.glob("usr/share/*/*-test/main")).parent
         self.primary, self.replicas = cluster.primary, cluster.replicas
         self._epoch = self._view().epoch
+        self._first_copies = self.copies()
         self._sessions: list[Server] = []
         self.kept_names = map("t{}".format, itertools.count())
         self.kept: list[Kept] = []
@@ -105,6 +106,27 @@ class Testbed:
         is_changed = view.primary is None or view.epoch != self._epoch
         return "; ".join(found + ["the primary has stepped down"] * is_changed)
 
+    def dispute(self) -> str:
+        """Describe a difference that primacy does not put down to a statement, or an election."""
+        view = self._view()
+        found = [
+            f"{node} is {mark.cause}: {mark.detail}"
+            for node, mark in view.suspects.items()
+            if mark.cause in ("disputed", "outvoted")
+        ]
+        return "; ".join(found + ["the primary has stepped down"] * (view.epoch != self._epoch))
+
+    def unfinished(self) -> str:
+        """Describe a disturbance, or a check, repair or clone that is under way."""
+        view, nodes = self._view(), self.cluster.nodes
+        found = [f"{node}: {each.unchecked}" for node, each in view.nodes.items() if each.unchecked]
+        found += cluster_problems(self._config, view, nodes, 0.0)
+        return self.disturbance() or "; ".join(found)
+
+    def copies(self) -> set[str | None]:
+        """Return the identities of the nodes' data. A clone has a new one."""
+        return {each.incarnation for each in self._view().nodes.values()}
+
     def fatal_statement(self) -> bytes:
         """Return the statement in the primary's crash report, if its server has written one."""
         log = (self._config.state_dir(self.primary) / "server.log").read_bytes()
@@ -116,20 +138,20 @@ class Testbed:
         argv += ["--config", str(self.cluster.config_path)]
         return subprocess.run(argv, text=True, capture_output=True, timeout=TIMEOUT_S, check=False)
 
-    def status(self) -> dict:
-        return json.loads(self.command("status", "--json").stdout)
-
     # ---- the restore
 
     @contextmanager
     def restored(self, until_s: float | None) -> Iterator[Server]:
-        """Restore the archive up to a wall time or to its end, and start a server on the result."""
+        """Restore the archive up to a wall time or to its end, and start a server on the result.
+
+        It replays the whole log, unless that has a statement which only a clone could repair.
+        """
         if until_s is None:
             self.cluster.wait_until_archived()
         data = self.folder / "restored"
         listed = json.loads(self.command("backup", "list", "--json").stdout)
         first = min(each["id"] for each in listed["backups"])
-        options = ["--output", data, "--backup", first]
+        options = ["--output", data] + ["--backup", first] * (self.copies() == self._first_copies)
         if until_s is not None:
             options += [
                 "--to-time",
