@@ -9,8 +9,10 @@ background, in turns. The target is a loss of throughput below 5%.
 
 `tables` times a comparison of a thousand empty tables on MariaDB or MySQL.
 
-`migration` runs 600 schema changes on MariaDB or MySQL, in turns in a database that is compared
-afterwards and in `sys`, which is not. The target is a migration that takes at most 10% longer.
+`migration` runs 600 schema changes through the router of MariaDB or MySQL, of which 150 need a
+check. With `--scripts`, it runs those files instead, and goes on after errors. With `--against`, it
+also runs on the source tree of another release. The target is at most 1.5 times as long as with
+0.8.0.
 """
 
 import argparse
@@ -21,10 +23,14 @@ import multiprocessing
 import os
 import random
 import signal
+import statistics
+import subprocess
+import sys
 from contextlib import closing
 from multiprocessing.sharedctypes import Synchronized
 from pathlib import Path
 from pkgutil import resolve_name
+from urllib.parse import urlsplit
 
 import pymysql
 
@@ -32,13 +38,11 @@ import primacy
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.jobs import Jobs
-from primacy.coordination.records import read
 from primacy.daemon.services import PROGRAM
 from primacy.local.cluster import Cluster
 from primacy.node.store.access import store_of
 from primacy.operations.verify.request import compare_now, request_comparison
 from primacy.runtime.processes import find_processes
-from primacy.verification.records import MIGRATION_KEY, Migration
 
 ROW_BYTES = 1000
 ROWS_PER_STEP = 10_000
@@ -170,17 +174,7 @@ def measure_tables(cluster: Cluster) -> None:
     print(json.dumps({"is_equal": summary.is_equal, "seconds": seconds}))
 
 
-async def until_compared(config: Config) -> float:
-    async with store_of(config) as store:
-        clock = SystemClock()
-        began_s = clock.now_s()
-        await clock.sleep(1)
-        while (found := (await read(store, MIGRATION_KEY, Migration))[0]) and found.is_due:
-            await clock.sleep(0.1)
-        return clock.now_s() - began_s
-
-
-def measure_migration(cluster: Cluster, rounds: int) -> None:
+def measure_migration(cluster: Cluster, scripts: list[Path], rounds: int) -> None:
     names = [f"t{number}" for number in range(150)]
     changes = (
         "INSERT INTO {} (id) VALUES (1)",
@@ -189,16 +183,28 @@ def measure_migration(cluster: Cluster, rounds: int) -> None:
         "ALTER TABLE {} MODIFY a varchar(30)",
     )
     migration = [*created(len(names)), *(each.format(name) for each in changes for name in names)]
-    seconds: dict[str, list[float]] = {"sys": [], "app": [], "until_compared": []}
-    for database in ["sys", "app", "app", "sys"] * (rounds // 2):
-        seconds[database].append(round(run_as_root(cluster, database, migration), 1))
-        if database == "app":
-            seconds["until_compared"].append(round(asyncio.run(until_compared(cluster.config)), 1))
-        run_as_root(cluster, database, [f"DROP TABLE {', '.join(names)}"])
-        run_as_root(cluster, "app", ["CREATE TABLE last (id int)", "DROP TABLE last"])
-        asyncio.run(until_compared(cluster.config))  # The replicas have then caught up.
-    slowdown = sum(seconds["app"]) / sum(seconds["sys"]) - 1
-    print(json.dumps(seconds | {"slowdown": round(slowdown, 3)}))
+    text = b"\n".join(each.read_bytes() for each in scripts) or ";\n".join(migration).encode()
+    url, clock, seconds = urlsplit(cluster.url), SystemClock(), []
+    client = [cluster.config.cluster.engine, "--no-defaults", "--force", "app"]
+    client += [f"--host={url.hostname}", f"--port={url.port}", f"--user={url.username}"]
+    for _ in range(rounds):
+        run_as_root(cluster, "app", ["DROP DATABASE app", "CREATE DATABASE app"])
+        asyncio.run(clock.sleep(5))  # The replicas catch up, and earlier checks end.
+        began_s = clock.now_s()
+        environment = os.environ | {"MYSQL_PWD": url.password or ""}
+        done = subprocess.run(client, input=text, env=environment, capture_output=True, check=False)
+        seconds.append(round(clock.now_s() - began_s, 2))
+    print(json.dumps({"seconds": seconds, "errors": done.stderr.count(b"ERROR ")}))
+
+
+def compare_migration(source: Path) -> None:
+    """Run this command with the present source, and with the one in `source`."""
+    command = [sys.executable, *sys.argv, "--against", ""]
+    results = {}
+    for name, path in (("other", {"PYTHONPATH": str(source / "src")}), ("present", {})):
+        results[name] = json.loads(subprocess.check_output(command, env=os.environ | path))
+    other, present = (statistics.median(each["seconds"]) for each in results.values())
+    print(json.dumps(results | {"ratio": round(present / other, 2)}))
 
 
 def main() -> None:
@@ -208,7 +214,11 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, nargs="+", default=[200, 2000])
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--round-seconds", type=float, default=10.0)
+    parser.add_argument("--scripts", type=Path, nargs="+", default=[])
+    parser.add_argument("--against", default="")
     options = parser.parse_args()
+    if options.against:
+        return compare_migration(Path(options.against))
     every_s = 86_400 if options.what == "migration" else 0
     settings = {"cluster": {"lease_ttl_s": 15.0}, "verify": {"every_s": every_s}}
     with primacy.local_cluster(
@@ -219,9 +229,10 @@ def main() -> None:
         elif options.what == "tables":
             measure_tables(cluster)
         elif options.what == "migration":
-            measure_migration(cluster, options.rounds)
+            measure_migration(cluster, options.scripts, options.rounds)
         else:
             measure_cost(cluster, options.megabytes[0], options.rounds, options.round_seconds)
+    return None
 
 
 if __name__ == "__main__":
