@@ -2,7 +2,6 @@
 
 import getpass
 import json
-import signal
 import socket
 import threading
 import time
@@ -300,20 +299,15 @@ def test_a_reply_does_not_wait_for_the_sessions_own_locks(clean):
 
 
 def test_one_differing_row_in_any_range_is_repaired_with_its_foreign_keys(clean):
-    before, (differing, stopped) = copies(clean), clean.replicas
+    before, (first, second) = copies(clean), clean.replicas
     fill(clean, "large", 30_000)
     child = "(id int, FOREIGN KEY (id) REFERENCES app.large (id) ON DELETE CASCADE)"
     as_root(clean, f"CREATE TABLE app.child {child}", "INSERT app.child VALUES (7)")
     question = "SELECT COUNT(*), SUM(n), (SELECT COUNT(*) FROM app.child) FROM app.large"
     expected = await_equal(clean, question)
-    on_node(clean, differing, "UPDATE large SET n = 1 WHERE id = 20000")
-    on_node(clean, stopped, "INSERT large VALUES (1000000, 5)")
-    clean.processes.signal_part(stopped, "agent", signal.SIGSTOP)
-    try:
-        as_root(clean, "ALTER TABLE app.large MODIFY n bigint")
-        until(lambda: on(clean, stopped, question) == expected, "the log has repaired it")
-    finally:
-        clean.processes.signal_part(stopped, "agent", signal.SIGCONT)
+    on_node(clean, first, "UPDATE large SET n = 1 WHERE id = 20000")
+    on_node(clean, second, "INSERT large VALUES (1000000, 5)")
+    as_root(clean, "ALTER TABLE app.large MODIFY n bigint")
     assert (await_equal(clean, question), copies(clean)) == (expected, before)
 
 

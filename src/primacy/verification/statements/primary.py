@@ -66,11 +66,12 @@ class PrimaryChecks:
 
     def take_requests(self, checker: Checker, reports: Iterable[Report]) -> None:
         watch = checker.watch
+        if (count := watch.pending.alteration_count) != self._altered[0]:
+            self._altered = count, committed_sequence(checker.session, is_primary=True)
         with watch.lock:
-            watch.scan()
-            if (count := watch.pending.alteration_count) != self._altered[0]:
-                self._altered = count, committed_sequence(checker.session, is_primary=True)
             self.checked_at = self.checked_at or self._altered[1]
+            if count != watch.pending.alteration_count:
+                return
             for report in (each for each in reports if each.epoch == self.epoch):
                 for entry in report.entries:
                     logged_at = max(self._altered[1], self._logged_at.get(entry.ident, 0))
@@ -135,9 +136,8 @@ class PrimaryChecks:
         elif checker.check_range(entry, scan := self._scans.setdefault(entry.ident, Scan())):
             del self._scans[entry.ident]
             self._note_logged(checker, [entry])
-            with checker.watch.lock:
-                goes_on = scan.may_repair and self.repairs_unasked()
-                checker.watch.pending.conclude(entry, "differs" if goes_on else None, 0.0)
+            goes_on = scan.may_repair and self.repairs_unasked()
+            checker.watch.conclude(entry, "differs" if goes_on else None)
 
     def _repair(self, checker: Checker, entry: Entry) -> None:
         """Repair the rows once, and have them checked again. A difference is then lasting."""
@@ -151,15 +151,13 @@ class PrimaryChecks:
         finally:
             checker.session.close()
         self._scans[entry.ident] = Scan(may_repair=False)
-        with checker.watch.lock:
-            checker.watch.pending.conclude(entry, "waiting", 0.0)
+        checker.watch.conclude(entry, "waiting")
 
     def _check_definitions(self, checker: Checker, entries: list[Entry]) -> None:
         checker.check_definitions(entries)
         self._note_logged(checker, entries)
-        with checker.watch.lock:
-            for entry in entries:
-                checker.watch.pending.conclude(entry, None, 0.0)
+        for entry in entries:
+            checker.watch.conclude(entry, None)
 
     def _note_logged(self, checker: Checker, entries: Collection[Entry]) -> None:
         sequence = committed_sequence(checker.session, is_primary=True)

@@ -17,6 +17,7 @@ from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read
 from primacy.errors import Unavailable
 from primacy.model import Epoch, Incarnation, NodeId, Revision
+from primacy.replication.records import PRIMARY_KEY, PrimaryRecord
 from primacy.runtime.wait import wait_until
 from primacy.verification.records import CHECKS_PREFIX
 from primacy.verification.statements.pending import Entry
@@ -53,13 +54,18 @@ async def checked_source(store: Store, clock: Clock, node: NodeId) -> AsyncItera
     """
     before = await _checked_report(store, clock, node)
     yield
-    if (await _checked_report(store, clock, node)).doubt_count != before.doubt_count:
+    after = await _checked_report(store, clock, node)
+    if before and after and after.doubt_count != before.doubt_count:
         raise Unavailable(
             f"a schema change has computed rows on {node} while it was copied", hint="Try again."
         )
 
 
-async def _checked_report(store: Store, clock: Clock, node: NodeId) -> Report:
+async def _checked_report(store: Store, clock: Clock, node: NodeId) -> Report | None:
+    """Return None for the primary, whose results are the ones that count."""
+    primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+    if primary is not None and primary.node == node:
+        return None
     asked, reason = await ask_for_reports(store), "it does not report its checks"
 
     async def checked() -> Report | None:

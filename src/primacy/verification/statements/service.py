@@ -41,6 +41,8 @@ from primacy.verification.statements.watch import Watch
 EVERY_S = 0.5
 SOON_S = 0.002
 RETRY_S = 0.2
+ASKED_EVERY_S = 5.0
+"""While a reply is held, the replicas are asked this often to report their progress."""
 QUIET_S, OVERDUE_S = 2.0, 10.0
 """Subjects that are not binding are checked after such a pause in changes, or else this often."""
 GIVEN_UP_AFTER_S = 3600.0
@@ -196,30 +198,34 @@ class CheckService:
 
     async def _binding_turn(self, failed: FailedChanges) -> None:
         self._wake.clear()
-        epoch, (asked, wanted, asked_s) = self._engine.notes.led_epoch, self._wanted
-        if epoch != (self._primary.epoch if self._primary else 0):
+        if self._engine.notes.led_epoch != (self._primary.epoch if self._primary else 0):
             await self._change_role()
-        own = self._reports.get(self._settings.node)
-        is_asked = own is None or own.answers < asked or (not epoch and own.examined < wanted)
-        work: Callable[[Checker], int]
-        if self._primary is not None:
-            if await failed.have_grown(self._clock.now_s(), self._watch.logged_count):
-                self._watch.doubt_all(FAILURE)
-            work = partial(self._lead, self._primary, list(self._reports.values()))
-        else:
+        if self._primary is None:
             failed.forget()
-            work = partial(self._follow, is_asked or bool(own and own.entries))
-        result = await self._in_lane(self._binding_lane, work)
-        self._notify()
+            pause_s = await self._replica_turn()
+        else:
+            if await failed.have_grown(self._clock.now_s(), self._watch.logged_count):
+                await asyncio.to_thread(self._watch.doubt_all, FAILURE)
+            work = partial(self._lead, self._primary, list(self._reports.values()))
+            pause_s = 0.0 if await self._in_lane(self._binding_lane, work) else EVERY_S
+            self._notify()
         if any(not each.bars_copy for each in list(self._watch.pending.entries.values())):
             self._others_pending.set()
-        await self._report(result if self._primary is None else 0, asked)
-        pause_s = 0.0 if self._primary is not None and result else EVERY_S
-        if self._primary is None and result < wanted and is_asked:
-            pause_s = min(max((self._clock.now_s() - asked_s) / 8, SOON_S), EVERY_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await self._wake.wait()
+
+    async def _replica_turn(self) -> float:
+        """Look at the checks, report, and return how long to pause."""
+        own, (asked, wanted, asked_s) = self._reports.get(self._settings.node), self._wanted
+        wanted = wanted if self._clock.now_s() - asked_s < 2 * ASKED_EVERY_S else 0
+        is_asked = own is None or own.answers < asked or own.examined < wanted or bool(own.entries)
+        examined = await self._in_lane(self._binding_lane, partial(self._follow, is_asked))
+        if examined:
+            await self._report(examined, asked)
+        if 0 < examined < wanted:
+            return min(max((self._clock.now_s() - asked_s) / 8, SOON_S), EVERY_S)
+        return EVERY_S
 
     async def _change_role(self) -> None:
         self._primary = None
@@ -281,37 +287,29 @@ class CheckService:
                 watch.scan()
                 for entry, state in zip(some, states, strict=True):
                     is_stale = state == "waiting" and now_s - entry.since_s > GIVEN_UP_AFTER_S
-                    watch.pending.conclude(entry, None if is_stale > is_binding else state, now_s)
+                    watch.conclude(entry, None if is_stale and not is_binding else state)
         return 0
 
     async def _report(self, examined: int, answers: Revision) -> None:
-        """Publish this node's report if it has changed, and report a difference after a crash."""
+        """Publish a replica's report if it has changed, or if someone waits for its progress."""
         watch, own = self._watch, self._reports.get(self._settings.node)
-        listed = [it for it in watch.entries() if it.bars_copy or it.state != "waiting"]
-        if watch.incarnation is None or not (examined or self._primary):
-            return
-        for entry in listed if self._primary is None else ():
-            if entry.state == "lasting" and entry.cause == CRASH:
-                record, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
-                await self._dispute(
-                    record.primary.node if record else self._settings.node, str(entry)
-                )
-                with watch.lock:
-                    watch.pending.conclude(entry, None, 0.0)
+        entries = await asyncio.to_thread(watch.entries)
+        listed = [it for it in entries if it.bars_copy or it.state != "waiting"]
+        for entry in (it for it in listed if it.state == "lasting" and it.cause == CRASH):
+            record, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
+            await self._dispute(record.primary.node if record else self._settings.node, str(entry))
+            await asyncio.to_thread(watch.conclude, entry, None)
         report = Report(
-            incarnation=watch.incarnation,
-            epoch=self._engine.notes.led_epoch or self._engine.notes.following_epoch,
+            incarnation=Incarnation(watch.incarnation or ""),
+            epoch=self._engine.notes.following_epoch,
             examined=examined,
             answers=answers,
-            entries=() if self._primary else tuple(listed[: reports.LISTED_MAX]),
+            entries=tuple(listed[: reports.LISTED_MAX]),
             doubt_count=watch.pending.doubt_count,
         )
-        is_awaited = bool(listed) or (
-            own is not None and own.examined < self._wanted[1] <= examined
-        )
-        if own is not None and not is_awaited:  # Nobody needs to know how far it has come.
-            is_same = report == msgspec.structs.replace(own, examined=examined)
-            report = own if is_same else report
+        is_awaited = listed or (own is not None and own.examined < self._wanted[1] <= examined)
+        if own is not None and not is_awaited:
+            own = msgspec.structs.replace(own, examined=examined)
         if report != own:
             put = Put(CHECKS_PREFIX + self._settings.node, encoded(report))
             await self._store.txn(Txn(then=(put,)))
@@ -345,15 +343,14 @@ class CheckService:
                 await self.scan()
                 if subjects := self._watch.unsettled.get(connection_id):
                     await self._settle(connection_id, subjects, reader)
-                    with self._watch.lock:
-                        self._watch.unsettled.pop(connection_id, None)
+                    await asyncio.to_thread(self._watch.forget, connection_id, subjects)
                 writer.write(b"\1")
 
     async def _settle(
         self, connection_id: int, subjects: set[Subject], router: asyncio.StreamReader
     ) -> None:
         """Return once the results of a connection's statements are safe, or it blocks them."""
-        asked_s, checked_at = self._clock.now_s(), None
+        asked_s, checked_at, ask_at_s = self._clock.now_s(), None, 0.0
         self._wake.set()
         while True:
             changed, primary, entries = self._changed, self._primary, self._watch.pending.entries
@@ -363,9 +360,11 @@ class CheckService:
             if primary is not None and checked_at is None:
                 if owed and all(primary.is_blocked(it, connection_id, asked_s) for it in owed):
                     return
-                if not owed and (checked_at := primary.checked_at) is not None:
-                    await reports.ask_for_reports(self._store, checked_at)
+                checked_at = None if owed else primary.checked_at
             if primary is not None and checked_at is not None:
+                if self._clock.now_s() >= ask_at_s:
+                    ask_at_s = self._clock.now_s() + ASKED_EVERY_S
+                    await reports.ask_for_reports(self._store, checked_at)
                 record, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
                 if record is not None and is_safe(subjects, checked_at, record, self._reports):
                     return

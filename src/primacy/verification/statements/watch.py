@@ -23,7 +23,15 @@ from primacy.engines.mariadb.failed_changes import is_counted
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
 from primacy.model import Incarnation
-from primacy.verification.statements.pending import ALL, CRASH, Entry, Pending, Subject, identify
+from primacy.verification.statements.pending import (
+    ALL,
+    CRASH,
+    Entry,
+    Pending,
+    State,
+    Subject,
+    identify,
+)
 
 NOTE_NAME = "checks.json"
 EARLIER_NOTE_NAME = "schema-watch.json"
@@ -65,7 +73,10 @@ def enter_statement(
 
 
 class Watch:
-    """Its methods block. Hold `lock` to use `pending` or `unsettled` from several threads."""
+    """Its methods block, so the event loop must neither call them nor take `lock`.
+
+    Hold that lock to change `pending` or `unsettled`.
+    """
 
     def __init__(
         self, settings: MariaDbSettings, clock: Clock, incarnation: Callable[[], Incarnation | None]
@@ -134,7 +145,7 @@ class Watch:
         subjects = enter_statement(self.pending, statement, shared, folds_case=self._folds_case)
         if subjects and event.is_own:
             connection_id = event.connection_id
-            self.unsettled[connection_id] = self.unsettled.pop(connection_id, set()) | subjects
+            self.unsettled[connection_id] = self.unsettled.get(connection_id, set()) | subjects
             if len(self.unsettled) > CONNECTIONS_MAX:  # A direct client's reply is never held.
                 del self.unsettled[next(iter(self.unsettled))]
 
@@ -142,6 +153,16 @@ class Watch:
         """Return copies of the entries, which later statements do not change."""
         with self.lock:
             return [msgspec.structs.replace(each) for each in self.pending.entries.values()]
+
+    def conclude(self, entry: Entry, state: State | None) -> None:
+        with self.lock:
+            self.pending.conclude(entry, state, self._clock.wall_s())
+
+    def forget(self, connection_id: int, subjects: set[Subject]) -> None:
+        """Note that a connection's reply has passed, unless it has logged more since."""
+        with self.lock:
+            if self.unsettled.get(connection_id) is subjects:
+                del self.unsettled[connection_id]
 
     def is_current(self, entry: Entry) -> bool:
         """Read the log to its end, and return whether the entry still stands."""
