@@ -8,6 +8,7 @@ This is the session of `tcp` mode, and of connections that another router has fo
 """
 
 import asyncio
+import re
 import zlib
 from dataclasses import replace
 
@@ -33,6 +34,8 @@ REFUSAL_S = 10.0
 ABANDONED_S = 1.0
 """Some clients close at once after a cancel request. It is dropped if it has not been delivered by
 this time, because it would then be likely to hit a later statement."""
+_WRITE = re.compile(rb"\bwrite\b", re.IGNORECASE)
+_TAIL_BYTES = len(b"write")
 
 
 class CommitWatcher(ServerSide):
@@ -57,18 +60,21 @@ class CommitWatcher(ServerSide):
 class ReaderSide(CommitWatcher):
     """The primary's socket for a client of a read-only port, whose session begins read-only.
 
-    An encrypted startup packet cannot be changed. That session can write, so it gets the gate.
+    An encrypted startup packet cannot be changed. That session can write, so it gets the gate. So
+    does one that may have asked for a transaction with READ WRITE.
     """
 
     def __init__(self, owner: ServerOwner, gate: Gate | None) -> None:
         super().__init__(owner)
         self._startup = ReadOnlyStartup()
         self._gate_of_writers = gate
+        self._tail = b""
 
     def write(self, data: bytes | bytearray) -> None:
         super().write(self._startup.feed(bytes(data)))
-        if self._startup.has_failed:
+        if self.gate is None and (self._startup.has_failed or _WRITE.search(self._tail + data)):
             self.gate = self._gate_of_writers
+        self._tail = (self._tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
 
 
 class PostgresSession(Session):

@@ -471,18 +471,19 @@ def test_a_read_only_port_confirms_no_write_on_the_primary(cluster, pool, connec
         for node in replicas:
             stack.callback(admin, cluster, node, "SELECT pg_wal_replay_resume()")
             admin(cluster, node, "SELECT pg_wal_replay_pause()")
-        readers = [eventually(lambda n=n: on_primary(n)) for n in (primary, replicas[0])]
+        readers = [eventually(lambda n=n: on_primary(n)) for n in (primary, replicas[0]) * 2]
     # The agents attach a paused standby again, until they have seen that it replays.
     eventually(lambda: command(cluster, "status").returncode == 0)
     wait_for_receivers(cluster)
     with commits_blocked(cluster):
         key = interrupt_commit(cluster, pool, connect(kind="database_port"))
         retry = f"INSERT INTO keys VALUES ({key}) ON CONFLICT DO NOTHING"
-        answers = [pool.submit(outcome, each, retry) for each in readers]
-        if is_opaque:
-            assert_held(cluster, answers)
-        else:
-            assert [each.result(WITHIN_S) for each in answers] == ["25006"] * 2
+        texts = [retry] * 2 + [f"BEGIN READ WRITE; {retry}; COMMIT"] * 2
+        answers = [pool.submit(outcome, *each) for each in zip(readers, texts, strict=True)]
+        refused = 0 if is_opaque else 2 if cluster.config.router.mode == "tcp" else 4
+        assert [each.result(WITHIN_S) for each in answers[:refused]] == ["25006"] * refused
+        if answers[refused:]:
+            assert_held(cluster, answers[refused:])
 
 
 @pytest.mark.parametrize("scope", ["ROLE app", "DATABASE app", "SYSTEM"])

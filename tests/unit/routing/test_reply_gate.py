@@ -12,6 +12,7 @@ from tests.polling import eventually
 
 from primacy.clock import SystemClock
 from primacy.engines.postgresql.parameters import BARRIER_REQUEST, hides_warning
+from primacy.routing.moving.postgresql.tracker import Tracker
 from primacy.routing.pgwire import messages
 from primacy.routing.postgresql_wire import SSL_REQUEST, ReadOnlyStartup
 from primacy.routing.reply_gate import gate as gate_module
@@ -310,3 +311,25 @@ def test_a_startup_packet_becomes_read_only_however_it_is_divided(seed):
             size = rng.randint(1, 30)
             passed, rest = passed + startup.feed(rest[:size]), rest[size:]
         assert (passed, startup.has_failed) == (request + expected + b"more", data == hello)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"BEGIN READ %b",
+        b"select ';'; /* ; */ start transaction isolation level read committed, read -- a\n%b",
+        b"BEGIN; SET TRANSACTION READ %b; SELECT '; begin read write', read write FROM t",
+        b"SET SESSION CHARACTERISTICS AS TRANSACTION READ %b; SET a.b = $$read write$$",
+    ],
+)
+def test_a_reader_that_asks_for_read_write_gets_read_only_however_it_is_divided(text):
+    def requests(mode):
+        bodies = {b"Q": text % mode + b"\0", b"P": b"it's\0" + text % mode + b"\0\0\0"}
+        return b"".join(kind + (len(it) + 4).to_bytes(4) + it for kind, it in bodies.items())
+
+    data = requests(b"Write")
+    for at in range(1, len(data)):
+        tracker = Tracker()
+        tracker.is_read_only = True
+        assert tracker.from_client(data[:at]) + tracker.from_client(data[at:]) == requests(b"ONLY ")
+    assert Tracker().from_client(data) == data

@@ -75,7 +75,8 @@ _RULE_ROUTINES = ("ClientAuthentication", "auth_failed")
 _OPTION = re.compile(rb"(?:-c\s*|--)([^\s=]+)=(\S*)")
 """Matches `-c name=value` and `--name=value` in the startup parameter `options`."""
 _REFUSAL_HINT = (
-    "The server sees the address of primacy's router and no client certificate, and the router"
+    "The superuser is admitted only by a rule that names it; `primacy sql --admin` needs none."
+    " The server sees the address of primacy's router and no client certificate, and the router"
     " encrypts only if [tls] is configured. Change postgresql.hba, or set router.mode to tcp for"
     " the methods cert, gss, ident and oauth."
 )
@@ -177,6 +178,7 @@ class PostgresMovableSession(MovableSession):
             return False
         # The read-only port can lead to the primary, where a write would not pass the reply gate.
         packet = as_read_only(request.packet) if self._is_reader else request.packet
+        self._tracker.is_read_only = self._is_reader
         self._startup = Startup(packet, request.parameters)
         self._can_move = not request.is_replication
         return self._arrival.forwarded is None

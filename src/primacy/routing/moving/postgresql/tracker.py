@@ -20,6 +20,7 @@ from enum import Enum, auto
 from typing import Literal
 
 from primacy.routing.moving.postgresql import probe
+from primacy.routing.moving.postgresql.read_only import without_read_write
 from primacy.routing.moving.postgresql.requests import BARRIER, CLOSED, DESCRIBED, Requests
 from primacy.routing.moving.postgresql.traits import Kind, Trait
 from primacy.routing.moving.reasons import Alarm
@@ -74,6 +75,8 @@ class Tracker:
 
     def __init__(self) -> None:
         self.requests = Requests()
+        self.is_read_only = False
+        """Whether the client has used a read-only port."""
         # The number of completed requests, and so the number of the oldest outstanding one.
         self._answered = 0
         self._pending = 0
@@ -168,6 +171,8 @@ class Tracker:
             kind, length = _UNPACK(data, offset)
             end = offset + length + 1
             if kind in _READ and 4 <= length < KEPT_BYTES_MAX and end <= size:
+                if self.is_read_only and kind in (_QUERY, _PARSE):
+                    data = self._kept_read_only(kind, data, offset + 5, end)
                 is_taken = self._read(kind, data[offset + 5 : end])
                 if kind == _BIND and is_taken and data.startswith(_RUN_PORTAL, end):
                     end += self._run_portal()
@@ -181,6 +186,12 @@ class Tracker:
                 return self._hold(data, offset, kept)
             offset = end
         return data
+
+    def _kept_read_only(self, kind: int, data: bytes, start: int, end: int) -> bytes:
+        has_escapes = self.parameters.get(b"standard_conforming_strings") == b"off"
+        body = data[start:end]
+        changed = without_read_write(body, is_parse=kind == _PARSE, has_escapes=has_escapes)
+        return data if changed is body else data[:start] + changed + data[end:]
 
     def _stream(self, kind: int, data: bytes, offset: int, end: int) -> bool:
         """Account for a message that is sent on as it arrives. False means that it has to wait."""
