@@ -8,12 +8,15 @@ from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
-from primacy.cluster.control.switchover_check import WouldLeaveBehind, check_switchover
+from primacy.cluster.control.switchover_check import FORCE, WouldLeaveBehind, check_switchover
+from primacy.cluster.left_behind import has_unlogged_data
+from primacy.cluster.surveyor import ask_for_survey
 from primacy.config import Config
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.local.processes import node_parts, stop_node
 from primacy.local.programs import run
 from primacy.local.readiness import read_view
+from primacy.local.stop_record import record_stop
 from primacy.node.store.access import roster, singles_of, store_of
 from primacy.runtime.tasks import watched
 
@@ -30,8 +33,12 @@ async def hand_over(
 ) -> str | None:
     """Switch over if `node` is the primary, and return the new primary.
 
-    A failed switchover raises `Conflict`, unless `force` is set.
+    A failed switchover raises `Conflict`, unless `force` is set. So does a loss of unlogged data.
     """
+    if await _stays_primary(config, node, force=force):
+        note(f"{node} stays the primary, so that it keeps its unlogged tables")
+        await record_stop(config)
+        return None
     if all(name == node or config.node(name).never_promote for name in config.data_nodes):
         return None
     switchover = _switch_over(config, node, timeout_s=timeout_s, force=force, note=note)
@@ -52,7 +59,7 @@ async def leave_local_cluster(
     config: Config, node: str, *, force: bool, note: Callable[[str], None]
 ) -> None:
     """Hand over if possible. Without `force`, raise if that would leave something behind."""
-    if not force:
+    if not force and not await _stays_primary(config, node, force=False):
         with suppress(Rejected, Unavailable, OutcomeUnknown, TimeoutError):
             async with asyncio.timeout(PRIMARY_WITHIN_S) as limit, store_of(config) as store:
                 primary = (await read_view(store, SystemClock())).primary
@@ -60,6 +67,32 @@ async def leave_local_cluster(
                 if primary is not None and primary.node == node:
                     await check_switchover(store, roster(config), SystemClock())
     await hand_over(config, node, timeout_s=requests.SWITCHOVER_WITHIN_S, force=True, note=note)
+
+
+async def _stays_primary(config: Config, node: str, *, force: bool) -> bool:
+    """Whether `node` has unlogged data, and the store needs it, so that a successor could not run.
+
+    If the store needs `node` and another node has such data, that would be killed when its lease
+    ends, and lose the data. This raises `Conflict` then, unless `force` is set.
+    """
+    if not roster(config).has_surveys or not await is_needed_for_majority(config, node):
+        return False
+    keeper = None
+    with suppress(PrimacyError, TimeoutError):
+        async with asyncio.timeout(PRIMARY_WITHIN_S) as limit, store_of(config) as store:
+            view = await read_view(store, SystemClock())
+            limit.reschedule(None)
+            if view.primary is not None and (status := view.nodes.get(view.primary.node)):
+                surveyed = await ask_for_survey(store, status.node, SystemClock())
+                if has_unlogged_data(status.local_objects if surveyed is None else surveyed):
+                    keeper = status.node
+    if keeper not in (None, node) and not force:
+        raise Conflict(
+            f"without {node} the store has no majority, so the primary {keeper} would be killed and"
+            " lose the contents of its unlogged tables",
+            hint=f"Stop {keeper} first, or start another node. {FORCE}",
+        )
+    return keeper == node
 
 
 async def _until_no_successor(config: Config, node: str) -> None:

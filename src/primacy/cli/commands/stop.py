@@ -22,7 +22,7 @@ def stop(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Stop the primary even if the switchover loses data or fails."
+            "--force", help="Stop the node even if that loses data or a switchover fails."
         ),
     ] = False,
     timeout_s: Annotated[
