@@ -35,7 +35,7 @@ AcceptDifferencesOption = Annotated[
     bool,
     typer.Option(
         "--accept-differences",
-        help="Import a SQLite file even if views or generated columns would give other results.",
+        help="With --from, accept that the data would give other results or admit more clients.",
     ),
 ]
 BackupOption = Annotated[

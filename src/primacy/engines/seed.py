@@ -21,8 +21,10 @@ Report = Callable[[str], None]
 class ResultsDiffer(Rejected):
     """The copy is complete and usable, but would not give all the results that its source gave."""
 
-    def __init__(self, what: str, *, warnings: list[str]) -> None:
-        super().__init__(what, hint="Change these in the file, or add --accept-differences.")
+    def __init__(self, what: str, *, warnings: list[str], hint: str = "") -> None:
+        super().__init__(
+            what, hint=hint or "Change these in the file, or add --accept-differences."
+        )
         self.warnings = warnings
         """What to tell a user who accepts the differences."""
 

@@ -211,14 +211,16 @@ def test_adoption_stops_if_the_cluster_would_admit_or_refuse_other_roles(source)
     source.admin(
         "CREATE ROLE staff; CREATE USER dba SUPERUSER PASSWORD 'x' IN ROLE staff",
         "CREATE USER cron PASSWORD 'x'; CREATE USER unable",
-        "CREATE USER root SUPERUSER PASSWORD 'x'",
+        "CREATE USER root SUPERUSER PASSWORD 'x'; CREATE USER far PASSWORD 'x'",
+        "CREATE USER web PASSWORD 'x'",
     )
-    rules = ["host all +staff all reject", "host all,replication admin,app,dba,root all md5"]
+    rules = ["host all +staff all reject", "host postgres web all reject"]
+    rules += ["host all,replication admin,app,dba,root,web all md5", "host all far 10.1.2.3/32 md5"]
     (source.data / "pg_hba.conf").write_text("\n".join(rules) + "\n")
     source.admin("SELECT pg_reload_conf()")
     with source.connect(user="admin"):
         refusal = str(begin(source, "--dry-run", code=2)["must_change"])
-    assert "would admit them: cron, dba'" in refusal
+    assert "would admit them: cron, dba, far, web (to postgres)" in refusal
     assert "which log in as admin: 127.0.0.1" in refusal
     with source.connect(user="admin"):
         begin(source, "--dry-run", "--set=postgresql.hba=['host all admin,app all scram-sha-256']")

@@ -67,6 +67,11 @@ def test_postgresql_import_keeps_the_settings_that_decide_results_and_lists_the_
         (root / "old/more.conf").write_text("DateStyle 'ISO, DMY'\napp.motto = 'it''s' # Ours.\n")
         with (root / "old/postgresql.conf").open("a") as file:
             file.write("include 'more.conf'\ntimezone = 'Asia/Tokyo'\nwork_mem=7MB\n")
+        rules = (hba := root / "old/pg_hba.conf").read_text()
+        hba.write_text(f"host secret web all reject\n{rules}")
+        with pytest.raises(Rejected, match="would admit"), start("postgresql", source=root / "old"):
+            pass
+        hba.write_text(rules)
         with ExitStack() as stack:
             with pytest.warns(UserWarning, match=r"not taken over: .*work_mem = '7MB'"):
                 cluster = stack.enter_context(start("postgresql", nodes=2, source=root / "old"))

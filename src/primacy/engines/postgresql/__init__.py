@@ -16,6 +16,6 @@ Start at `engine`. By subject, the modules are:
 - Repairs of a running server: maintenance, repairs, old_grant.
 - Unlogged tables: unlogged, unlogged_queries, unlogged_survey.
 - Reading users' tables with their owners' rights: readers.
-- Copies: provisioning, first_user, seed, outbound, in_place, backup/.
+- Copies: provisioning, first_user, seed, source_access, outbound, in_place, backup/.
 - Upgrades: upgrade/.
 """

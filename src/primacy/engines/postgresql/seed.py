@@ -1,13 +1,14 @@
 """Checks and copies the PostgreSQL data directory from which a new cluster starts."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.postgresql import initial_settings
 from primacy.engines.postgresql.programs import bin_dir_of
 from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.source_access import is_stricter
 from primacy.engines.postgresql.timelines import EPOCH_COMMENT
 from primacy.engines.programs import server_owner
 from primacy.engines.seed import Report, copy_tree
@@ -63,6 +64,17 @@ def take_over_settings(
         f"of {path}, these settings stay in effect: {', '.join(kept) or 'none'}. pg_hba.conf and"
         f" these are not taken over: {dropped or 'none'}. {advice}"
     )
+
+
+def has_stricter_rules(source: Path, clients: Sequence[str]) -> bool:
+    """Whether the data's server may have refused a password from the networks `clients`."""
+    path = initial_settings.configuration_file(source)
+    # A cluster's data never ran with the files that it contains.
+    if not clients or path is None or (source / initial_settings.FILE_NAME).exists():
+        return False
+    named = initial_settings.read_configuration(path).get("hba_file", "pg_hba.conf")
+    rules = path.parent / named
+    return rules.is_file() and is_stricter(rules.read_text(errors="replace"), clients)
 
 
 def remove_epoch_comments(pgdata: Path, owner: tuple[int, int] | None) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from primacy.backup.keys import companion
-from primacy.config import Config, Problem
+from primacy.config import Config, Problem, is_loopback
 from primacy.config.live import NodeMap
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
@@ -35,7 +35,7 @@ from primacy.engines.postgresql.programs import (
     version_problem,
     version_warnings,
 )
-from primacy.engines.postgresql.seed import copy_seed, take_over_settings
+from primacy.engines.postgresql.seed import copy_seed, has_stricter_rules, take_over_settings
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
     PASSWORD_VERSIONS,
@@ -43,7 +43,7 @@ from primacy.engines.postgresql.settings import (
     node_role,
 )
 from primacy.engines.programs import run_briefly, server_owner
-from primacy.engines.seed import Outbound, Report
+from primacy.engines.seed import Outbound, Report, ResultsDiffer
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.node.adapter import HEALTH_SHARE, EngineContext, upgraded_node
@@ -104,7 +104,8 @@ class PostgresAdapter:
         ]
         settings = _without_credentials(config, config.data_nodes[0])
         # Restored data has a companion file, and a node's data has a mark beside it.
-        if not (companion(source).exists() or source.with_name(MARK_NAME).exists()):
+        is_foreign = not (companion(source).exists() or source.with_name(MARK_NAME).exists())
+        if is_foreign:
             # A cluster's own data never ran with the postgresql.conf that it contains.
             warnings = [take_over_settings(settings, source, target, shown_setting)]
         found = overrides(target)
@@ -112,7 +113,17 @@ class PostgresAdapter:
         others = [name for name in found if not ARCHIVING.fullmatch(name) and name not in undone]
         if kept := [name for name in others if not is_managed(settings, name)]:
             warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
-        return warnings + file_warnings(target) + version_warnings(settings, target)
+        warnings += file_warnings(target) + version_warnings(settings, target)
+        if is_foreign and has_stricter_rules(source, clients := admitted_by_default(config)):
+            raise ResultsDiffer(
+                "the cluster would admit every role with a password to every database from"
+                f" {', '.join(clients)}, which the source's pg_hba.conf does not",
+                warnings=warnings,
+                hint="Give `up` your rules with --set postgresql.hba=RULES. Or add"
+                " --accept-differences, and write postgresql.hba and router.allow before the"
+                " first node starts.",
+            )
+        return warnings
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
         """List the ways in which the seed's data could act outside its cluster."""
@@ -235,6 +246,15 @@ class PostgresAdapter:
         in_rules = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
         own = (settings.password(role, version) for role in roles for version in PASSWORD_VERSIONS)
         return {*own, *(each.strip('"') for each in in_rules)}
+
+
+def admitted_by_default(config: Config) -> list[str]:
+    """Return the networks from which any password admits, or none if the file has its own rules."""
+    if "hba" in config.postgresql.model_fields_set:
+        return []
+    if all(is_loopback(each.listen or each.host) for each in config.nodes.values()):
+        return ["127.0.0.1"]
+    return ["0.0.0.0/0"] if config.router.allow is None else config.router.allow or ["127.0.0.1"]
 
 
 def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:

@@ -28,7 +28,7 @@ import psycopg
 from psycopg import pq
 
 from primacy.clock import Clock
-from primacy.config import Config, is_loopback
+from primacy.config import Config
 from primacy.engines.directory import Mark, new_incarnation
 from primacy.engines.postgresql import catalog, driver, initial_settings, risks
 from primacy.engines.postgresql.config_file import (
@@ -52,6 +52,7 @@ from primacy.engines.postgresql.programs import VERSION_MIN, Programs, data_vers
 from primacy.engines.postgresql.seed import remove_epoch_comments
 from primacy.engines.postgresql.server import START_S, Server
 from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.source_access import LOGINS, newly_admitted
 from primacy.engines.postgresql.timelines import History
 from primacy.engines.postgresql.wal import Wal
 from primacy.engines.postgresql.wal_tail import WalTail
@@ -62,7 +63,7 @@ from primacy.model import Incarnation, NodeId
 from primacy.net.keepalive import (
     libpq_keepalive,
 )
-from primacy.node.adapters.postgresql import postgres_settings
+from primacy.node.adapters.postgresql import admitted_by_default, postgres_settings
 from primacy.node.programs import output_of
 from primacy.operations.adoption.api import Finding, Replica, Source, SourceUrl, about
 from primacy.runtime.threads import to_its_end
@@ -101,26 +102,6 @@ _CLIENTS_OF_ROLE = """
 SELECT DISTINCT host(client_addr) FROM pg_stat_activity
 WHERE usename = %s AND backend_type = 'client backend' AND client_addr IS NOT NULL
   AND application_name <> 'primacy adopt'"""
-_KEPT_OFF_THE_NETWORK = """
-WITH RECURSIVE groups (member, roleid) AS (
-  SELECT oid, oid FROM pg_authid
-  UNION SELECT g.member, m.roleid FROM groups g JOIN pg_auth_members m ON m.member = g.roleid)
-SELECT rolname FROM pg_authid AS role
-WHERE rolcanlogin AND rolpassword IS NOT NULL AND rolname <> %s AND NOT coalesce((
-  SELECT auth_method <> 'reject' FROM pg_hba_file_rules() WITH ORDINALITY
-  WHERE type <> 'local' AND database <> '{replication}'
-    AND CASE WHEN auth_method = 'reject'
-      THEN type = 'host' AND 'all' = ANY (database) AND address IN ('all', '0.0.0.0')
-      ELSE %s OR address !~ '^(127\\.|::1$|localhost$|samehost$)' END
-    AND EXISTS (
-      SELECT FROM unnest(user_name) AS name WHERE CASE left(name, 1)
-        WHEN '+' THEN (role.oid, to_regrole(quote_ident(substr(name, 2)))::oid) IN (TABLE groups)
-        WHEN '/' THEN rolname ~ substr(name, 2)
-        ELSE name IN ('all', rolname) END)
-  ORDER BY ordinality LIMIT 1), false)
-ORDER BY 1"""
-"""Lists the roles with a password that no rule admits from another host, or from any host if the
-second parameter is true. It leaves out the role that the first names."""
 # Whether the last record replayed is a shutdown checkpoint at or after the given position. Only a
 # shutdown checkpoint has no active transaction id. The 200 bytes allow for its own record.
 _AT_SHUTDOWN = (
@@ -275,12 +256,15 @@ class PostgresSource(Source):
                 f"the cluster would refuse these clients, which log in as {section.superuser}",
                 f"Give them another role, or add {rule} to postgresql.hba.",
             )
-        if "hba" not in section.model_fields_set:
-            is_local = all(is_loopback(each.host) for each in self.config.nodes.values())
+        if clients := admitted_by_default(self.config):
+            with self._connected() as connection:
+                logins = connection.execute(LOGINS, [section.superuser]).fetchall()
             yield from about(
-                self._column(_KEPT_OFF_THE_NETWORK, section.superuser, is_local),
-                "pg_hba.conf keeps these roles off the network, but the cluster would admit them",
-                "Remove their passwords, or write the rules that you want in postgresql.hba.",
+                newly_admitted(logins, clients),
+                f"pg_hba.conf refuses the passwords of these roles from addresses in"
+                f" {', '.join(clients)}, but the cluster would admit them",
+                "Write the rules for roles and databases in postgresql.hba, and list the clients'"
+                " networks in router.allow. Or remove the passwords.",
             )
 
     def _data_findings(self) -> Iterator[Finding]:
