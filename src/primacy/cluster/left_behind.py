@@ -48,8 +48,8 @@ _KINDS: Mapping[str, tuple[Harm, str]] = {
     ),
     LOGICAL_SLOT: (
         "stranded",
-        'Set postgresql.failover_slots = "all", which needs PostgreSQL 17. On older versions, no'
-        " slot can be protected, and the slots have to be dropped for `primacy upgrade`.",
+        "Only PostgreSQL 17 and later can protect a slot, unless postgresql.failover_slots is"
+        ' "requested". Otherwise drop the slot, and create it again on the new primary.',
     ),
     PHYSICAL_SLOT: ("minor", "Create the physical slot again on the new primary."),
     UNLOGGED_CONTENTS: (

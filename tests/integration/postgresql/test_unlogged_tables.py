@@ -46,8 +46,21 @@ def test_a_used_unlogged_sequence_and_a_row_of_the_last_moment_prevent_a_switcho
     refusal = command(cluster, "restart", "--rolling", "--agents").stderr
     assert ("queue_id_seq" in refusal, "unused" in refusal) == (True, False)
     query(cluster.url, "COMMENT ON TABLE queue IS 'primacy:disposable'")
+    assert "would be lost in" not in command(cluster, "switchover", "--check").stdout
     assert cluster.switchover() != primary
     query(cluster.url, "DROP TABLE queue; DROP SEQUENCE unused")
+
+
+def test_unlogged_rows_survive_a_stop_of_one_node_after_the_other(cluster):
+    query(cluster.url, "CREATE UNLOGGED TABLE kept AS SELECT 7")
+    primary, (first, last) = cluster.wait_until_ready(), cluster.replicas
+    assert command(cluster, "stop", "--node", first).returncode == 0
+    assert f"Stop {primary} first" in command(cluster, "stop", "--node", last).stderr
+    for node in (primary, last):
+        assert (done := command(cluster, "stop", "--node", node)).returncode == 0, done.stderr
+    cluster.start()
+    assert (cluster.primary, query(cluster.url, "TABLE kept")) == (primary, 7)
+    query(cluster.url, "DROP TABLE kept")
 
 
 def test_unlogged_rows_survive_a_stop_of_all_nodes_and_go_only_by_force(cluster):

@@ -81,7 +81,7 @@ def test_the_remedies_protect_a_slot_that_was_stranded_and_created_again(tmp_pat
         second = cluster.switchover(force=True)
         admin(cluster, second, CREATE)
         eventually(lambda: "consumers may have missed changes" in findings(cluster))
-        eventually(lambda: 'Set postgresql.failover_slots = "all"' in findings(cluster))
+        eventually(lambda: 'failover_slots is "requested"' in findings(cluster))
         changed = tmp_path / "primacy.toml"
         changed.write_text(cluster.config_path.read_text().replace('"requested"', '"all"'))
         applied = command(cluster, "config", "apply", changed)

@@ -13,12 +13,13 @@ from collections import Counter
 import msgspec
 import typer
 
-from primacy.cli.access import AccessOptions
+from primacy.cli.access import AccessOptions, StoreAccess
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.options import ApiOption, ConfigOption, JsonOption, TokenFileOption, run_to_end
 from primacy.cluster.control import operations
 from primacy.cluster.control.answers import Answer, ClusterAnswer, LeftBehindAnswer, as_json
 from primacy.cluster.control.bodies import EmptyQuery
+from primacy.cluster.control.switchover_check import refresh_local_objects
 from primacy.errors import Rejected
 from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, SessionsAnswer
 
@@ -27,7 +28,7 @@ CAUSES_SHOWN = TABLES_SHOWN = 20
 
 # By the harm to an object that only the primary has: its last copy is dropped, or it stays behind.
 _OUTCOMES = {
-    "destroyed": "A switchover without --force is refused. It first waits for a slot's copy.",
+    "destroyed": "A switchover without --force is refused.",
     "stranded": 'A switchover is refused while cluster.on_left_behind is "refuse".',
 }
 
@@ -92,6 +93,10 @@ def _row(session: SessionAnswer) -> list[str]:
 
 async def _check(options: AccessOptions, to: str | None) -> SwitchoverCheck:
     async with options.connect() as access:
+        if isinstance(access, StoreAccess):
+            await refresh_local_objects(
+                access.context.store, access.context.roster, access.context.clock
+            )
         status = await access.call(operations.STATUS, EmptyQuery())
         names = [node.node for node in status.nodes]
         if to is not None and (to not in names or to == status.primary):

@@ -191,7 +191,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
         # Only the agent that claimed the epoch knows whether its promotion allowed a loss.
         is_loss_known = change.kind in ("failover", "start") and "claiming" in change.steps_s
         is_safe = is_loss_known and not (change.may_have_lost or change.accepted_loss)
-        fate = "set aside, none of them acknowledged" if is_safe else "lost"
+        fate = "set aside before the replicas acknowledged them" if is_safe else "lost"
         loss = f"; {change.lost_count} transactions {fate}" if change.lost_count else ""
         lines.append(f"last change: {when(change.at_s)} UTC, {change.kind} to {change.node}{loss}")
         if change.cause and answer.primary is not None:  # It does not explain a present outage.

@@ -105,8 +105,8 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         raise Rejected("nothing to restart", hint="Use --databases, --agents, or both.")
     if len(context.roster.data_nodes) < 2:
         raise Rejected(
-            "a rolling restart needs at least two data nodes",
-            hint="Restart the node with systemctl.",
+            "this command keeps the database available, and so needs at least two data nodes",
+            hint="Run `primacy stop`, and start the node again with systemctl or `primacy up`.",
         )
     failure: BaseException | None = None
     try:

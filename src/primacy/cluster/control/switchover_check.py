@@ -6,6 +6,7 @@ advance. This also protects a primary of release 0.8.0, which does not refuse fo
 """
 
 from collections.abc import Collection
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -16,13 +17,20 @@ from primacy.cluster.surveyor import ask_for_survey
 from primacy.cluster.suspects import read_suspects
 from primacy.coordination.api import Store
 from primacy.coordination.records import read, read_prefix
-from primacy.errors import Conflict
+from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import NodeId
-from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
+from primacy.replication.records import (
+    NODES_PREFIX,
+    PRIMARY_KEY,
+    NodeStatus,
+    PrimaryRecord,
+    node_key,
+)
 
 COPIES_WITHIN_S = 20.0
 """How long to wait for a replica's copy of a failover slot, as the primary would."""
 POLL_S = 0.5
+STATUS_POLLS = 6
 FORCE = "To accept the loss, add --force."
 
 
@@ -35,6 +43,20 @@ class WouldLeaveBehind(Conflict):
             hint=f"{remedies(obstacles)} {way_through}",
         )
         self.obstacles = obstacles
+
+
+async def refresh_local_objects(store: Store, roster: Roster, clock: Clock) -> None:
+    """Try to make the primary's status list the objects that it has now."""
+    if not roster.has_surveys:
+        return
+    with suppress(Unavailable, OutcomeUnknown):
+        primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+        if primary and (surveyed := await ask_for_survey(store, primary.node, clock)) is not None:
+            for _ in range(STATUS_POLLS):
+                status, _ = await read(store, node_key(NODES_PREFIX, primary.node), NodeStatus)
+                if status is None or status.local_objects == surveyed:
+                    return
+                await clock.sleep(POLL_S)
 
 
 async def check_switchover(
