@@ -144,9 +144,9 @@ class Router(Section):
     """In session mode on PostgreSQL, all custom settings that applications set under a computed
     name, such as `app.tenant`. Without this list, a session that may have set one cannot move."""
     unreplicated_writes: Literal["allow", "refuse", "strict"] = "strict"
-    """In session mode on MariaDB and MySQL, what to do with statements that replicas would not
-    reproduce. `refuse` covers writes under `sql_log_bin = 0` and added columns with volatile
-    defaults, and `strict` all kinds that the router knows."""
+    """In session mode on MariaDB and MySQL, what to do with writes under `sql_log_bin = 0`, and
+    with the few statements that would stop the replicas or make them differ in a way that cannot
+    be repaired in place. `strict` and `refuse` both refuse them."""
     replace_table_select: Literal["allow", "refuse"] = "refuse"
     """In session mode on MariaDB, what to do with `CREATE OR REPLACE TABLE ... SELECT`, which can
     destroy the old table if the primary fails meanwhile."""

@@ -159,7 +159,6 @@ def _router_settings(
             drain_s=settings.drain_s,
             refuses_unreplicated=settings.refuses_unreplicated,
             refuses_replacement=settings.refuses_replacement,
-            refuses_hazards=settings.refuses_hazards,
         ),
         encode_refusal=adapter.encode_refusal,
         hold_s=settings.hold_s,

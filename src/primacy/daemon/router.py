@@ -349,7 +349,7 @@ def _shared_settings(config: Config) -> ClusterSettings:
         custom_settings=config.router.custom_settings,
         refuses_unreplicated=policy.refuses_unreplicated,
         refuses_replacement=policy.refuses_replacement,
-        refuses_hazards=policy.refuses_hazards,
+        refuses_hazards=policy.refuses_unreplicated,
     )
 
 

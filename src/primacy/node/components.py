@@ -91,7 +91,6 @@ def route_policy(config: Config) -> RoutePolicy:
         are_sites_distant=config.cluster.profile == "wan",
         drain_s=config.router.effective_drain_s,
         refuses_unreplicated=config.router.unreplicated_writes != "allow",
-        refuses_hazards=config.router.unreplicated_writes == "strict",
         refuses_replacement=(
             config.cluster.engine == "mariadb" and config.router.replace_table_select == "refuse"
         ),

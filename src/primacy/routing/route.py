@@ -83,9 +83,7 @@ class RoutePolicy:
     drain_s: float = 0.0
     """How long a planned stop waits for sessions to leave a server. 0 outside session mode."""
     refuses_unreplicated: bool = False
-    """Whether session mode refuses writes that replication would not reproduce."""
-    refuses_hazards: bool = False
-    """Whether it also asks the server about other statements, and refuses those that differ."""
+    """Whether session mode refuses the statements whose harm to replicas cannot be repaired."""
     refuses_replacement: bool = False
     """Whether it refuses MariaDB's `CREATE OR REPLACE TABLE ... SELECT`."""
 

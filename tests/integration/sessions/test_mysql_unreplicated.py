@@ -12,15 +12,7 @@ import pymysql
 import pytest
 from primacy.engines.mariadb.schema_watch import LogScanner
 from tests.integration.postgresql.conftest import command
-from tests.integration.sessions.mysql_hazards import (
-    ADD_KEY,
-    CASES,
-    CONDITIONAL_KEY,
-    HARMLESS,
-    KEYLESS,
-    READ_COMMITTED,
-    TIED,
-)
+from tests.integration.sessions.mysql_hazards import ADD_KEY, HARMLESS, KEYLESS, READ_COMMITTED
 from tests.integration.sessions.mysql_support import (
     APP,
     answer_on_all_nodes,
@@ -42,7 +34,6 @@ from primacy.errors import Conflict
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 ALLOWED = {"unreplicated_writes": "allow"}
-ADD_UUID = "ALTER TABLE {} ADD public_id char(36) DEFAULT (UUID())"
 
 
 def problems(cluster):
@@ -71,37 +62,12 @@ def single(request):
         yield cluster
 
 
-def test_the_log_shows_a_volatile_default_once_even_after_a_restart_of_the_agent(single):
-    engine, data = single.config.cluster.engine, single.config.state_dir(single.primary) / "data"
-
-    def add_to_filled(table):
-        prelude = ["USE app", "SET binlog_format = STATEMENT"] if engine == "mysql" else ["USE app"]
-        filled = [f"CREATE TABLE {table} (id int)", f"INSERT INTO {table} VALUES (1)"]
-        as_root(single, *prelude, *filled, ADD_UUID.format(table))
-
-    def scanned(cursor):
-        scanner = LogScanner(data, engine, cursor)
-        scanner.scan()
-        return scanner.cursor, set(map(str, scanner.unreported))
-
-    add_to_filled("earlier")
-    cursor, tables = scanned(None)
-    assert tables == set()
-    add_to_filled("one")
-    as_root(single, "FLUSH BINARY LOGS")
-    add_to_filled("two")
-    cursor, tables = scanned(cursor)
-    assert tables == {"app.one", "app.two"}
-    assert scanned(cursor)[1] == set()
-
-
 @pytest.mark.only_on("mariadb")
 def test_a_new_cluster_refuses_to_replace_a_table_from_a_query_and_the_remedy_works(single):
     replacing = "CREATE OR REPLACE TABLE totals SELECT 2 AS n"
     with opened(single, single.url) as client:
         rows(client, "CREATE TABLE totals SELECT 1 AS n")
-        rows(client, f"PREPARE later FROM '{replacing}'")
-        for statement in (replacing, "EXECUTE later"):
+        for statement in (replacing, f"PREPARE later FROM '{replacing}'"):
             with pytest.raises(pymysql.MySQLError, match="with one RENAME TABLE"):
                 rows(client, statement)
         assert rows(client, "SELECT n FROM totals") == ((1,),)
@@ -112,8 +78,6 @@ def test_a_new_cluster_refuses_to_replace_a_table_from_a_query_and_the_remedy_wo
 
 def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
     with loader(single) as client:
-        with pytest.raises(pymysql.MySQLError, match="primacy: each node would compute"):
-            rows(client, ADD_UUID.format("users"))
         wire = Wire(client)
         wire.prepare("p", "INSERT INTO users VALUES (2)")
         rows(client, "SET @saved = @@sql_log_bin, sql_log_bin = 0")
@@ -124,185 +88,48 @@ def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
         assert rows(client, "SELECT * FROM users") == ((1,),)
         rows(client, "SET sql_log_bin = @saved")
         assert error_of(wire.execute("p")) is None
-        rows(client, "ALTER TABLE users ADD public_id char(36)")
-        rows(client, "ALTER TABLE users ALTER public_id SET DEFAULT (UUID())")
-        rows(client, "UPDATE users SET public_id = UUID() WHERE public_id IS NULL")
-        assert rows(client, "SELECT count(DISTINCT public_id) FROM users") == ((2,),)
-
-
-def cases_for(cluster):
-    return [it for it in CASES.values() if it.only_on in ("", cluster.config.cluster.engine)]
-
-
-def refuse_and_follow_advice(cluster, case):
-    with in_empty_database(cluster) as client:
-        for statement in case.before:
-            rows(client, statement)
-        with pytest.raises(pymysql.MySQLError, match=f"1674, .primacy: .*{case.says}"):
-            rows(client, case.refused)
-        for statement in case.advised:
-            rows(client, statement)
-
-
-def test_each_hazard_is_refused_and_its_advice_is_accepted(single):
-    for case in cases_for(single):
-        refuse_and_follow_advice(single, case)
 
 
 def test_statements_that_only_resemble_a_hazard_are_accepted(single):
     with in_empty_database(single) as client:
         for statement in HARMLESS:
             rows(client, statement)
-        assert rows(client, "SELECT COUNT(*) FROM few") == ((2,),)
+        assert rows(client, "SELECT COUNT(*) FROM few") == ((1,),)
 
 
 def test_a_hazard_is_judged_when_it_runs_however_it_is_sent(single):
-    numbering = ADD_KEY
+    copying = "CREATE TABLE copy LIKE t"
     with in_empty_database(single, autocommit=False) as client:
         wire = Wire(client)
-        rows(client, READ_COMMITTED)
-        rows(client, KEYLESS[0])
-        wire.prepare("p", numbering)
-        rows(client, f"PREPARE later FROM '{numbering}'")
-        rows(client, TIED[1])
-        with pytest.raises(pymysql.MySQLError, match="1091"):  # It commits the rows.
-            rows(client, "ALTER TABLE t DROP PRIMARY KEY")
+        for statement in (READ_COMMITTED, KEYLESS[0], f"PREPARE later FROM '{copying}'"):
+            rows(client, statement)
+        wire.prepare("p", copying)
+        with pytest.raises(pymysql.MySQLError, match="1674"):
+            rows(client, "XA START 'x'; DELETE FROM t; XA END 'x'; XA PREPARE 'x'")
+        as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
+        rows(client, "CREATE TEMPORARY TABLE t (n int)")
         assert error_of(wire.execute("p")) is not None
-        rows(client, "USE information_schema")
-        assert error_of(wire.execute("p")) is not None
-        rows(client, "USE hazards")
-        for statement in (
-            "EXECUTE later",
-            f"USE app; USE hazards; {numbering}",
-            "SET default_week_format = 3; ALTER TABLE t ADD w int DEFAULT (WEEK(n))",
-            "CREATE TEMPORARY TABLE model (n int); CREATE TABLE copy LIKE model",
-            "XA START 'x'; DELETE FROM t; XA END 'x'; XA PREPARE 'x'",
-        ):
+        for statement in ("EXECUTE later", f"USE app; USE hazards; {copying}"):
             with pytest.raises(pymysql.MySQLError, match="1674"):
                 rows(client, statement)
-        as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
+        rows(client, "DROP TEMPORARY TABLE t")
         assert error_of(wire.execute("p")) is None
 
 
-def test_a_computed_query_finds_the_count_that_an_earlier_one_has_left(single):
+@pytest.mark.parametrize("route", ["{}", "CREATE PROCEDURE p() {}", "PREPARE p FROM '{}'"])
+def test_a_failed_insert_of_a_load_undoes_only_itself(single, route):
+    setting = "SET @old = @@UNIQUE_CHECKS, UNIQUE_CHECKS=0, foreign_key_checks=0"
     with in_empty_database(single) as client:
-        for statement in (*KEYLESS, "SET @q = 'SELECT FOUND_ROWS()'", "SELECT * FROM t"):
-            rows(client, statement)
-        rows(client, "PREPARE counting FROM @q")
-        assert rows(client, "EXECUTE counting") == ((2,),)
-
-
-def test_a_question_that_cannot_get_its_lock_fails_the_statement(single):
-    with in_empty_database(single) as client, root_of(single) as holder:
-        for statement in (*KEYLESS, "SET lock_wait_timeout = 1"):
-            rows(client, statement)
-        rows(holder, "LOCK TABLES hazards.t WRITE")
-        with pytest.raises(pymysql.MySQLError, match="1205"):
-            rows(client, ADD_KEY)
-        assert rows(client, "SELECT 1") == ((1,),)
-
-
-def test_rows_are_sorted_before_they_are_numbered_however_the_statement_is_sent(single):
-    with in_empty_database(single, autocommit=False) as client:
-        wire = Wire(client)
-        rows(client, "CREATE TABLE t (name text, n int, spot point, body json)")
-        rows(client, "INSERT INTO t (name, n) VALUES ('b', 1), ('a', 2), ('a', 1), ('a', 2)")
-        wire.prepare("p", ADD_KEY)
-        for run in (
-            lambda: wire.execute("p"),
-            lambda: rows(client, ADD_KEY),
-            lambda: rows(client, f"{ADD_KEY}; -- The server answers this comment too."),
-            lambda: [rows(client, it) for it in CONDITIONAL_KEY],
-            lambda: [rows(client, it) for it in ("LOCK TABLES t WRITE", ADD_KEY, "UNLOCK TABLES")],
-        ):
-            rows(client, "COMMIT")
-            as_root(single, "ALTER TABLE hazards.t ORDER BY n DESC")
-            run()
-            numbered = rows(client, "SELECT name, n FROM t ORDER BY id")
-            assert numbered == (("a", 1), ("a", 2), ("a", 2), ("b", 1))
-            rows(client, "ALTER TABLE t DROP id")
-        with pytest.raises(pymysql.MySQLError, match="1060"):
-            rows(client, "ALTER TABLE t ADD n serial")
-        as_root(single, "SET lock_wait_timeout = 5", "TRUNCATE hazards.t")  # No lock was kept.
-
-
-def test_rows_are_numbered_in_the_order_that_the_script_has_given_them(single):
-    with in_empty_database(single) as client:
-        rows(client, "CREATE TABLE source (name text, n int)")
-        rows(client, "INSERT INTO source VALUES ('c', 2), ('a', 1), ('d', 3), ('b', 2)")
-        for script in (
-            ["CREATE TABLE t SELECT * FROM source ORDER BY n DESC, name"],
-            ["RENAME TABLE source TO u", "ALTER TABLE u ORDER BY `n` DESC"],
-        ):
-            table = "t" if len(script) == 1 else "u"
-            for statement in (*script, ADD_KEY.replace(" t ", f" {table} ")):
-                rows(client, statement)
-            numbered = rows(client, f"SELECT GROUP_CONCAT(name ORDER BY id) FROM {table}")
-            assert numbered == (("d,b,c,a",),)
-
-
-def test_an_account_that_may_not_lock_the_table_is_refused_and_keeps_its_session(single):
-    with in_empty_database(single) as client:
-        for statement in KEYLESS:
-            rows(client, statement)
-    as_root(single, f"REVOKE LOCK TABLES ON hazards.* FROM {APP}")
-    with opened(single, single.url, database="hazards") as client:
-        with pytest.raises(pymysql.MySQLError, match=r"1674.*Give it a unique key"):
-            rows(client, ADD_KEY)
-        assert rows(client, "SELECT * FROM t") == ((None, "a"), (None, "b"))
-
-
-@pytest.mark.only_on("mariadb")
-def test_a_volatile_default_on_an_empty_table_passes_and_is_not_reported(single):
-    data = single.config.state_dir(single.primary) / "data"
-    with in_empty_database(single) as client:
-        for statement in ("CREATE TABLE T (n int)", "INSERT INTO T VALUES (1)", "DELETE FROM T"):
-            rows(client, statement)
-        with pytest.raises(pymysql.MySQLError, match="each node would compute"):
-            rows(client, f"INSERT INTO T VALUES (1); {ADD_UUID.format('T')}")
-        scanner = LogScanner(data, "mariadb", None)
-        scanner.scan()
-        rows(client, ADD_UUID.format("T"))
-        rows(client, "INSERT INTO T (n) VALUES (1)")
-        scanner.scan()
-        assert not scanner.unreported
-        rows(client, f"CREATE TABLE u (n int); {ADD_UUID.format('u')}")
-
-
-def fail_in_bulk_insert(client):
-    rows(client, "CREATE TABLE t (id int PRIMARY KEY)")
-    rows(client, "/*!40014 SET @old = @@UNIQUE_CHECKS, UNIQUE_CHECKS=0, foreign_key_checks=0 */")
-    rows(client, "BEGIN")
-    rows(client, "INSERT INTO t VALUES (1), (2)")
-    with pytest.raises(pymysql.IntegrityError):
-        rows(client, "INSERT INTO t VALUES (3), (2)")
-    rows(client, "INSERT INTO t VALUES (4)")
-    rows(client, "COMMIT")
-
-
-def test_a_failed_insert_of_a_load_undoes_only_itself(single):
-    with in_empty_database(single) as client:
-        fail_in_bulk_insert(client)
+        rows(client, "CREATE TABLE t (id int PRIMARY KEY)")
+        rows(client, f"/*!40014 {route.format(setting)} */")
+        rows(client, {"{": "DO 0", "C": "CALL p()", "P": "EXECUTE p"}[route[0]])
+        rows(client, "BEGIN")
+        rows(client, "INSERT INTO t VALUES (1), (2)")
+        with pytest.raises(pymysql.IntegrityError):
+            rows(client, "INSERT INTO t VALUES (3), (2)")
+        rows(client, "INSERT INTO t VALUES (4)")
+        rows(client, "COMMIT")
         assert rows(client, "SELECT * FROM t") == ((1,), (2,), (4,))
-
-
-@pytest.mark.soak
-@pytest.mark.release
-@pytest.mark.parametrize("server", ["mariadb", "mysql"])
-def test_the_advice_for_each_hazard_gives_all_nodes_the_same_data(server):
-    with mysql_cluster(server) as cluster:
-        for case in cases_for(cluster):
-            refuse_and_follow_advice(cluster, case)
-            answer_on_all_nodes(cluster, case.question)
-        with in_empty_database(cluster) as client:
-            for statement in HARMLESS:
-                rows(client, statement)
-            fail_in_bulk_insert(client)
-        succeed(cluster, "verify")
-        question = "SELECT * FROM t, few, named, numbered, rekeyed ORDER BY 1, 2, 3, 5, 7, 9"
-        seen = answer_on_all_nodes(cluster, question)
-        cluster.switchover()
-        assert answer_on_all_nodes(cluster, question) == seen
 
 
 @pytest.mark.soak
@@ -357,12 +184,14 @@ def test_a_table_of_many_pages_gets_the_same_numbers_on_all_nodes(server):
 @pytest.mark.soak
 @pytest.mark.parametrize("server", ["mariadb", "mysql"])
 def test_a_replica_that_would_wait_for_a_prepared_transaction_for_ever_goes_on(server):
-    with mysql_cluster(server, router={"unreplicated_writes": "refuse"}) as cluster:
+    with mysql_cluster(server, router=ALLOWED) as cluster:
         nodes = (cluster.primary, *cluster.replicas)
         with in_empty_database(cluster) as first, opened(cluster, cluster.url) as second:
             for client in (first, second):
                 rows(client, READ_COMMITTED)
-            for statement in (*KEYLESS, "XA START 'x'", "UPDATE t SET n = 1 WHERE name = 'a'"):
+            for statement in (KEYLESS[0], "INSERT INTO t (name) VALUES ('a'), ('b')"):
+                rows(first, statement)
+            for statement in ("XA START 'x'", "UPDATE t SET n = 1 WHERE name = 'a'"):
                 rows(first, statement)
             rows(first, "XA END 'x'")
             rows(first, "XA PREPARE 'x'")
@@ -405,40 +234,6 @@ def test_doctor_names_the_tables_without_a_key_after_a_migration(single):
         assert (problems(single), advice("address-rules")) == ("", "")
         rows(client, "ALTER TABLE `a-ü` ADD PRIMARY KEY (n)")
         until(lambda: "hazards." not in advice("table-keys"), "the remedy is noticed")
-
-
-@pytest.mark.soak
-def test_a_volatile_default_is_reported_by_status_and_by_a_restore(tmp_path):
-    archive = tmp_path / "archive"
-    with mysql_cluster("mariadb", backup=str(archive)) as cluster:
-        loader(cluster).close()
-        cluster.wait_until_archived()
-        migration = [
-            "CREATE TABLE new (id int)",
-            ADD_UUID.format("new"),
-            "INSERT INTO new SET id = 1",
-        ]
-        seen = as_root(
-            cluster, "USE app", *migration, ADD_UUID.format("users"), "SELECT * FROM users"
-        )
-        until(lambda: "app.users" in problems(cluster), "the change is reported")
-        reported = problems(cluster)
-        assert f"clients have seen the data of {cluster.primary}" in reported
-        assert "a restore would differ" in reported
-        assert "app.new" not in reported
-
-        def restored(name):
-            cluster.wait_until_archived()
-            done = command(cluster, "restore", archive, "--output", tmp_path / name)
-            assert done.returncode == 0, done
-            return done.stdout + done.stderr
-
-        assert "app.users" in restored("across")
-        succeed(cluster, "backup", "create")
-        assert "app.users" not in restored("after")
-        keep_the_primary(cluster, cluster.replicas)
-        cluster.switchover()
-        assert as_root(cluster, "SELECT * FROM app.users") == seen
 
 
 @pytest.mark.soak

@@ -76,6 +76,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     refuses_unreplicated: bool = False
     refuses_replacement: bool = False
     refuses_hazards: bool = False
+    """Only routers of releases 0.7 and 0.8 read it. It equals `refuses_unreplicated`."""
 
 
 class Value(msgspec.Struct, frozen=True, tag=True):

@@ -32,10 +32,12 @@ from primacy.routing.moving.mysql.effects import Name, Trait, Value
 from primacy.routing.moving.mysql.facts import Facts, Origin
 from primacy.routing.moving.mysql.packets import OK, Command, number
 from primacy.routing.moving.mysql.previous import FOLLOW_UPS_MAX, Previous
-from primacy.routing.moving.mysql.refusals.unreplicated import ReplicationGuard, Review
 from primacy.routing.moving.mysql.sql_text import Request
 from primacy.routing.moving.mysql.statements import DATABASE, Statement
+from primacy.routing.moving.mysql.unreplicated import ReplicationGuard, Review
 from primacy.routing.moving.reasons import Ended, Unmovable
+from primacy.routing.mysql_hazards import unique_checks
+from primacy.routing.mysql_hazards.search import Kind
 
 LAST_STATEMENT = 0xFFFFFFFF
 """On MariaDB, the ID of whichever statement was prepared last."""
@@ -78,8 +80,6 @@ class Awaited:
     """The EOF packets up to the end of the current result. 0 before its first packet."""
     has_other_columns: bool = False
     """A move has changed the number of the statement's columns, which the client must be told."""
-    judged: Request | None = None
-    """The request as the guard has seen it, with the statements that it runs by EXECUTE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,9 +186,8 @@ class Commands:
             return self._on_statement(kind, payload)
         if kind == Command.PREPARE:
             request = self._read(payload, is_whole=is_whole)
-            if request.may_bypass_log and self._may_skip_unique_checks(request):
-                payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
-                request = self._read(payload, is_whole=is_whole)
+            if request.may_bypass_log:
+                payload, request = self._with_unique_checks(payload, request, is_whole=is_whole)
             if is_whole and self._may_kill_hard(request, payload):
                 payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
             statement = self.facts.statements.new(payload[1:] if is_whole else None, request)
@@ -253,9 +252,8 @@ class Commands:
     def _on_query(self, payload: bytes, *, is_whole: bool) -> bytes | Errand:
         """Rewrite unsafe SET and KILL statements, and return the payload or an errand."""
         request = self._read(payload, is_whole=is_whole)
-        if request.may_bypass_log and self._may_skip_unique_checks(request):
-            payload = payload[:1] + sql_text.with_unique_checks(payload[1:], self._reader())
-            request = self._read(payload, is_whole=is_whole)
+        if request.may_bypass_log:
+            payload, request = self._with_unique_checks(payload, request, is_whole=is_whole)
         if (kill := request.steps[0].number) and len(request.steps) == 1:
             if (wanted := int(kill[0])) not in self.kill_targets:
                 return TranslateKill(wanted)
@@ -271,9 +269,14 @@ class Commands:
             payload = payload[:1] + sql_text.with_soft_kills(payload[1:], self._reader())
         return self._admit(request, None, payload) or payload
 
-    def _may_skip_unique_checks(self, request: Request) -> bool:
-        is_mariadb = self.facts.origin.engine == "mariadb"
-        return is_mariadb and any(step.may_skip_unique_checks for step in request.steps)
+    def _with_unique_checks(
+        self, payload: bytes, request: Request, *, is_whole: bool
+    ) -> tuple[bytes, Request]:
+        if not any(it.kind is Kind.UNIQUE_CHECKS for step in request.steps for it in step.hazards):
+            return payload, request
+        text, reader = payload[1:], self._reader()
+        payload = payload[:1] + unique_checks.kept_on(text, reader.normalised(text), reader.syntax)
+        return payload, self._read(payload, is_whole=is_whole)
 
     def _may_kill_hard(self, request: Request, payload: bytes) -> bool:
         if self.facts.origin.engine != "mariadb":
@@ -292,12 +295,9 @@ class Commands:
         if self.has_moved and (errand := self._errand_before(resolved_request)):
             self._unread = None
             return errand
-        judged: Request | Review = resolved_request
-        if self.guard is not None:
-            judged = self.guard.judge(request, statement, payload, facts, self.status)
-        if isinstance(judged, Review):
+        if self.guard is not None and not self.guard.lets_pass(resolved_request):
             self._unread = None
-            return judged
+            return Review(resolved_request, statement, payload)
         previous.on_request(resolved_request)
         facts.on_sent(resolved_request)
         # The payload is kept only to judge whether an insert renews a lost LAST_INSERT_ID().
@@ -305,7 +305,7 @@ class Commands:
             payload = b""
         elif statement is not None:
             payload += statement.text or b""
-        self._awaited.append(Awaited(Shape.RESULTS, request, statement, payload, judged=judged))
+        self._awaited.append(Awaited(Shape.RESULTS, request, statement, payload))
         return None
 
     def _errand_before(self, request: Request) -> Errand | None:
@@ -383,8 +383,6 @@ class Commands:
             self.facts.statements.with_cursor.discard(awaited.statement)
         if awaited.request is not None and not awaited.request.is_ordinary:
             self.facts.on_failure(awaited.request, code)
-            if awaited.judged and self.guard is not None:
-                self.guard.on_failure(awaited.judged)
 
     def on_result(self, awaited: Awaited, head: bytes) -> int:
         """Take the end of one result, and return the server's status."""

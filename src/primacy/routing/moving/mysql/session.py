@@ -41,14 +41,21 @@ from primacy.errors import Corrupt
 from primacy.net.network import Network
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
-from primacy.routing.moving.mysql import catalog, commands, packets, questions, restoring, state
+from primacy.routing.moving.mysql import (
+    catalog,
+    commands,
+    packets,
+    questions,
+    restoring,
+    state,
+    unreplicated,
+)
 from primacy.routing.moving.mysql.channel import Result, ServerError, query
 from primacy.routing.moving.mysql.connection import ConnectionMode
 from primacy.routing.moving.mysql.effects import Name, Trait, Value
 from primacy.routing.moving.mysql.packets import Command
 from primacy.routing.moving.mysql.previous import Expected, left_behind
 from primacy.routing.moving.mysql.reading import Reading, check_reach
-from primacy.routing.moving.mysql.refusals import unreplicated
 from primacy.routing.moving.mysql.reviews import RECENT_S, ReviewingConnection
 from primacy.routing.moving.mysql.statements import context_of
 from primacy.routing.moving.mysql.stored_code import Reach

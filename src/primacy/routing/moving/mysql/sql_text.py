@@ -1,8 +1,8 @@
 """Reads a client's request into steps, one for each statement. No I/O.
 
 The router needs to know what a request may do to the session (`effects.py`), and whether it may
-fail to replicate (`hazards.py`). Most requests are *ordinary*: queries, writes and transaction
-control that leave no state behind.
+be refused. Most requests are *ordinary*: queries, writes and transaction control that leave no
+state behind.
 
 This runs for every request, so results are cached by the request's *code*, which is its text
 without strings, numbers and comments. Where those matter, as in SET, the whole text is the key.
@@ -10,16 +10,13 @@ without strings, numbers and comments. Where those matter, as in SET, the whole 
 A `Reader` splits text as the session's server would: into *pieces*, one for each statement, and
 into *terms*, which are the names, keywords and variables.
 
-`with_soft_kills` and `with_unique_checks` rewrite two kinds of statement that are unsafe on
-MariaDB.
-
-A *hazard* is something in a statement that may not reach the replicas correctly. *Normalised* text
+A *hazard* is something in a statement that `routing/mysql_hazards/` may refuse. *Normalised* text
 has the same length as the original, with the marks of executable comments blanked and ambiguous
 multibyte characters replaced.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from msgspec import structs
@@ -38,15 +35,8 @@ from primacy.routing.moving.mysql.effects import (
     term_at,
     values_read,
 )
-from primacy.routing.moving.mysql.hazards import (
-    UNLOGGED_SETTINGS,
-    VERBS,
-    Hazard,
-    code_of,
-    hazards_in,
-)
-from primacy.sqlwire import lexer
-from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
+from primacy.routing.mysql_hazards import search, statements
+from primacy.sqlwire.lexer import Token
 
 REMEMBERED_BYTES_MAX = 16 * 1024
 """The longest code whose result is cached."""
@@ -66,8 +56,6 @@ _NEEDS_LITERALS = frozenset(b"set prepare execute kill".split())
 _WITH_FROM = frozenset(b"extract trim substring substr mid dual".split())
 """The words that explain a FROM without a table: `DUAL`, and functions such as `TRIM(a FROM b)`."""
 _LOG_ON = re.compile(rb"sql_log_bin\s*=\s*'?(1|on|true)'?\s*(,|for\b)", re.IGNORECASE)
-_CHECKS_OFF = re.compile(rb"""(?i)unique_checks`?\s*:?=\s*((?:0+|off|false)\b|'off'|"off")""")
-"""Matches `unique_checks = 0` and its other spellings. The group is the value."""
 _BEFORE_TARGET = _WRITES | frozenset(
     b"low_priority high_priority delayed quick ignore into from table data xml concurrent local"
     b" infile".split()
@@ -100,16 +88,10 @@ class Step:
     """The literal connection ID of KILL."""
     skips_log: bool = False
     """SET STATEMENT may turn `sql_log_bin` off for it."""
-    volatile_tables: tuple[TableName, ...] = ()
-    """Its request adds a column to these, whose default gives each server different values."""
-    replaces_table: bool = False
-    """Its request has a CREATE OR REPLACE TABLE that takes its rows from a query."""
-    hazards: tuple[Hazard, ...] = ()
+    hazards: tuple[search.Hazard, ...] = ()
     """One step has those of its whole request."""
     target: Name | None = None
     """The first table that a write names."""
-    # It is a SET that may turn `unique_checks` off.
-    may_skip_unique_checks: bool = False
 
     @property
     def exact_text(self) -> bytes | None:
@@ -136,7 +118,7 @@ class Request:
     lock_names: tuple[bytes | None, ...] = ()
     """The argument of each GET_LOCK, or None if that is not a literal."""
     may_bypass_log: bool = False
-    """It assigns a variable that matters to replicas, or has a step that may be refused."""
+    """It assigns `sql_log_bin`, or has a step that may be refused."""
 
 
 class _Cache:
@@ -160,48 +142,27 @@ _by_code, _by_text = _Cache(), _Cache()
 
 
 def read(text: bytes, reader: Reader) -> Request:
-    """Return the steps of a complete request, with the marks of what may not replicate."""
+    """Return the steps of a complete request, with its hazards."""
     normalised = reader.normalised(text)
     code = reader.code(normalised)
-    if request := _by_code.requests.get((reader, code)) or _by_text.requests.get((reader, text)):
+    has_hint = b"/*+" in text and search.HINT.search(text)
+    request = None if has_hint else _by_code.requests.get((reader, code))
+    if request := request or _by_text.requests.get((reader, text)):
         return request
     request = _read_bulk(code, reader) or _request(code, normalised, reader)
-    request = _with_unreplicated_marks(request, normalised, reader)
+    is_searched = has_hint or (not request.is_ordinary and search.WORDS.search(code))
+    if is_searched and (hazards := search.hazards_in(normalised, reader.syntax)):
+        # The step of an EXECUTE would lose them when it is replaced with what it runs.
+        steps = list(request.steps)
+        at = next((i for i, step in enumerate(steps) if step.kind != b"execute"), 0)
+        steps[at] = replace(steps[at], hazards=hazards)
+        request = replace(request, steps=tuple(steps), may_bypass_log=True)
     # A result that depends on literals is valid only for the same text.
-    if request.lock_names or any(it.text or it.is_literal or it.hazards for it in request.steps):
+    if is_searched or request.lock_names or any(it.text or it.is_literal for it in request.steps):
         _by_text.keep(reader, text, request)
     else:
         _by_code.keep(reader, code, request)
     return request
-
-
-def _with_unreplicated_marks(request: Request, normalised: bytes, reader: Reader) -> Request:
-    """Give the steps their `volatile_tables`, `replaces_table` and `hazards`."""
-    if request.is_ordinary:
-        return request
-    names, steps = request.effects.names, list(request.steps)
-    sql = normalised.decode("latin-1")
-    if b"alter" in names and (tables := tables_with_volatile_defaults(sql, reader.syntax)):
-        steps = [replace(step, volatile_tables=tuple(tables)) for step in steps]
-    if names >= {b"create", b"replace"} and _replaces_table_from_query(sql, reader.syntax):
-        steps = [replace(step, replaces_table=True) for step in steps]
-    if not VERBS.isdisjoint(names) and (hazards := hazards_in(normalised, reader)):
-        # The step of an EXECUTE would lose them when it is replaced with what it runs.
-        at = next((i for i, step in enumerate(steps) if step.kind != b"execute"), 0)
-        steps[at] = replace(steps[at], hazards=steps[at].hazards + hazards)
-    is_marked = tuple(steps) != request.steps
-    return replace(request, steps=tuple(steps), may_bypass_log=True) if is_marked else request
-
-
-def _replaces_table_from_query(sql: str, syntax: lexer.Syntax) -> bool:
-    """Whether a CREATE OR REPLACE TABLE takes its rows from SELECT or VALUES.
-
-    In the definition of a partition, VALUES is never followed by a parenthesis.
-    """
-    code = (each for each in lexer.tokens(sql, syntax) if not each.is_blank)
-    words = " ".join(it.text if it.text in ("(", ";") else it.keyword or "?" for it in code)
-    definitions = (each.partition("CREATE OR REPLACE TABLE")[2] for each in words.split(";"))
-    return any(" SELECT " in each or " VALUES (" in each for each in definitions)
 
 
 def read_beginning(text: bytes, reader: Reader) -> Request:
@@ -234,12 +195,7 @@ def _request(code: bytes, normalised: bytes, reader: Reader) -> Request:
     """
     parts = [terms for piece in reader.pieces(code) if (terms := reader.terms(piece))] or [[]]
     defined_kind, verb = _kind_defined(parts[0]), term_at(parts[0], 0).keyword
-    if defined_kind == b"view" and len(parts) == 1:
-        # `read` searches for hazards only if the verb is among the names of the effects.
-        return of_steps(
-            [Step(verb, Effects(names=frozenset({verb})), frozenset(), uses_table=False)]
-        )
-    if defined_kind and defined_kind != b"view":  # What follows may be its body.
+    if defined_kind and (defined_kind != b"view" or len(parts) == 1):  # Its body may follow.
         request = of_steps([Step(verb, Effects(), frozenset(), uses_table=False)])
         return replace(request, after_definition=_read_block(parts[1:]) if parts[1:] else None)
     if any(map(_opens_block, parts)):
@@ -259,13 +215,9 @@ def of_steps(steps: list[Step]) -> Request:
     effects = steps[0].effects if len(steps) == 1 else merged(step.effects for step in steps)
     asks = frozenset(value for step in steps for value in step.asks)
     is_ordinary = all(step.kind in _ORDINARY for step in steps) and not effects.leaves_state
-    has_unsafe_step = any(
-        it.skips_log or it.volatile_tables or it.replaces_table or it.may_skip_unique_checks
-        for it in steps
+    may_bypass_log = LOG_SWITCH in effects.settings or any(
+        step.skips_log or step.hazards or step.kind == b"xa" for step in steps
     )
-    has_hazards = any(step.hazards or step.kind == b"xa" for step in steps)
-    has_setting = LOG_SWITCH in effects.settings or effects.settings & UNLOGGED_SETTINGS.keys()
-    may_bypass_log = has_unsafe_step or has_hazards or bool(has_setting)
     return Request(tuple(steps), effects, asks, is_ordinary, may_bypass_log=may_bypass_log)
 
 
@@ -317,14 +269,12 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
         step = _step_from_terms(terms[inner_at:]) if inner_at else step
         if any(term.name.lower() == LOG_SWITCH for term in terms[:inner_at]):
             step = replace(step, skips_log=not _LOG_ON.search(text))
-        step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
         return [
             replace(step, text=text)
             if step.kind != b"set"
             else _read_block([terms[inner_at:]]).steps[0]
         ]
     if step.kind == b"set":
-        step = replace(step, may_skip_unique_checks=bool(_CHECKS_OFF.search(text)))
         return [replace(step, text=text, assignments=assignments_of(text, reader.syntax))]
     if step.kind == b"kill":
         return [replace(step, text=text, number=_kill_number(text, terms, reader))]
@@ -344,15 +294,19 @@ def _steps(text: bytes, terms: list[Term], reader: Reader) -> Sequence[Step]:
     return [step]
 
 
+def _tokens(text: bytes, reader: Reader) -> list[Token]:
+    return statements.code_of(text.decode("latin-1"), reader.syntax)
+
+
 def _string_literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
     """Return the value of the token `at` if it is a string, and the expression ends with it."""
-    tokens = code_of(text, reader.syntax)[at:]
+    tokens = _tokens(text, reader)[at:]
     if not tokens or tokens[0].kind != "string" or (tokens[1:] and tokens[1].keyword != "USING"):
         return None
-    return unquoted(tokens[0].text, reader)
+    return _unquoted(tokens[0].text, reader)
 
 
-def unquoted(literal: str, reader: Reader) -> bytes:
+def _unquoted(literal: str, reader: Reader) -> bytes:
     """Return the value of a string literal."""
     quote = literal[0]
     # The second pattern never matches, but still provides group 1.
@@ -367,7 +321,7 @@ def unquoted(literal: str, reader: Reader) -> bytes:
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
     """Find the literal connection ID of a KILL. MariaDB's `KILL QUERY ID` names none."""
     # A number is not a term, so these are the tokens after the keywords.
-    last = code_of(text, reader.syntax)[len(terms) :]
+    last = _tokens(text, reader)[len(terms) :]
     if len(last) != 1 or any(term.keyword == b"id" for term in terms):
         return None
     return re.compile(rb"\d{1,10}").fullmatch(text, last[0].start, last[0].end)
@@ -382,7 +336,7 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
     A backslash or a bracket can change where a string ends, under an SQL mode that the same request
     sets or that the lexer lacks. What follows one is left alone, because it could be data.
     """
-    tokens = code_of(reader.normalised(text), reader.syntax)
+    tokens = _tokens(reader.normalised(text), reader)
     certain_until = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
     for index in reversed(range(len(tokens) - 1)):
         word, following = tokens[index : index + 2]
@@ -396,47 +350,11 @@ def with_soft_kills(text: bytes, reader: Reader) -> bytes:
     return text
 
 
-def with_unique_checks(text: bytes, reader: Reader) -> bytes:
-    """Make each SET that turns the session's `unique_checks` off turn it on. The length is kept.
-
-    With this hint and without foreign key checks, MariaDB fills an empty table in a bulk mode. An
-    error then undoes earlier statements too, but leaves them in the binary log.
-
-    As in `with_soft_kills`, what follows a backslash or a bracket is left alone.
-    """
-    certain_until = ambiguous.start() if (ambiguous := _AMBIGUOUS.search(text)) else len(text)
-    normalised, changed, offset = reader.normalised(text), bytearray(text), 0
-    for piece in reader.pieces(normalised):
-        start = normalised.index(piece, offset)
-        offset = start + len(piece)
-        for begin, end in _values_turning_checks_off(piece, reader):
-            if start + end <= certain_until:
-                changed[start + begin : start + end] = b"1".ljust(end - begin)
-    return bytes(changed)
-
-
-def _values_turning_checks_off(statement: bytes, reader: Reader) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each value that turns the session's `unique_checks` off."""
-    tokens = code_of(statement, reader.syntax) if _CHECKS_OFF.search(statement) else []
-    words = [each.text.upper().strip("`") for each in tokens]
-    # Only a SET statement is searched, and of `SET STATEMENT ... FOR` only the part before FOR.
-    for index in range(len(words) if words[:1] == ["SET"] else 0):
-        if words[index] == "FOR":
-            return
-        before = "".join(words[max(index - 2, 0) : index])
-        # The global setting, or a user variable of the same name.
-        is_other_variable = "GLOBAL" in before or (before.endswith("@") and before != "@@")
-        if words[index] == "UNIQUE_CHECKS" and not is_other_variable:
-            at = tokens[index].start + (tokens[index].kind == "quoted")
-            if match := _CHECKS_OFF.match(statement, at):
-                yield match.span(1)
-
-
 def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
     """Return the argument of each GET_LOCK, with None for a name that is not known."""
     if len(text) > REMEMBERED_BYTES_MAX:
         return (None,)
-    tokens = code_of(text, reader.syntax)
+    tokens = _tokens(text, reader)
     names = []
     for index, token in enumerate(tokens[:-3]):
         if (
@@ -445,7 +363,7 @@ def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
         ):
             argument, after = tokens[index + 2 : index + 4]
             is_literal = argument.kind == "string" and after.text == ","
-            names.append(unquoted(argument.text, reader) if is_literal else None)
+            names.append(_unquoted(argument.text, reader) if is_literal else None)
     return tuple(names) or (None,)
 
 
