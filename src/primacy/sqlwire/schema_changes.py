@@ -15,7 +15,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import TableName, leading_name, split_at_commas
+from primacy.sqlwire.table_names import TableName, leading_name, split_at_commas
 
 NAME_CHARS_MAX = 64
 SHOWN_CHARS_MAX = 110

@@ -9,14 +9,11 @@ CHAR(36) DEFAULT (UUID())`.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import groupby
-from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Dialect, Token, tokens
-
-EMPTY_MARK = b"/* primacy: this table is empty */"
-"""A router logs an ALTER TABLE with only this comment before it lets such a default pass."""
+from primacy.sqlwire.table_names import TableName, leading_name, split_at_commas
 
 _VOLATILE_FUNCTIONS = frozenset(
     """UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RAND RANDOM_BYTES ENCRYPT SYSDATE VERSION
@@ -27,22 +24,6 @@ _VOLATILE_WORDS = frozenset(("CURRENT_USER", "CURRENT_ROLE", "SYSDATE", "NEXTVAL
 _MODIFIERS = frozenset(("IF", "NOT", "EXISTS", "COLUMN"))
 _ACTIONS = ("ADD", "ALTER", "MODIFY", "CHANGE")
 _MAY_MATCH = re.compile(r"ALTER\b", re.IGNORECASE)
-
-
-class TableName(NamedTuple):
-    schema: str
-    """Empty if the statement does not qualify the name."""
-    name: str
-
-    def __str__(self) -> str:
-        return f"{self.schema}.{self.name}" if self.schema else self.name
-
-    @property
-    def quoted(self) -> str:
-        return ".".join(f"`{part.replace('`', '``')}`" for part in self if part)
-
-    def within(self, schema: str) -> "TableName":
-        return TableName(self.schema or schema, self.name)
 
 
 def tables_with_volatile_defaults(sql: str, dialect: Dialect) -> list[TableName]:
@@ -63,22 +44,6 @@ def tables_with_volatile_defaults(sql: str, dialect: Dialect) -> list[TableName]
         if verb == ["ALTER"] and _adds_volatile_column(rest):
             tables.append(leading_name(rest))
     return tables
-
-
-def leading_name(code: Sequence[Token]) -> TableName:
-    """Read the name with which `code` begins, after any IF [NOT] EXISTS."""
-    start = next((i for i, each in enumerate(code) if each.keyword not in _MODIFIERS), 0)
-    parts = [_unquoted(each) for each in code[start : start + 3]]
-    if len(parts) == 3 and parts[1] == ".":
-        return TableName(parts[0], parts[2])
-    return TableName("", parts[0] if parts else "")
-
-
-def _unquoted(token: Token) -> str:
-    # In the place of a name, double quotes show ANSI_QUOTES, which the request may have just set.
-    quote = token.text[0]
-    is_quoted = token.kind == "quoted" or (token.kind == "string" and quote == '"')
-    return token.text[1:-1].replace(quote * 2, quote) if is_quoted else token.text
 
 
 def _adds_volatile_column(code: Sequence[Token]) -> bool:
@@ -103,23 +68,12 @@ def _adds_volatile_column(code: Sequence[Token]) -> bool:
     return bool(added_columns & volatile_columns)
 
 
-def split_at_commas(code: Sequence[Token]) -> Iterator[Sequence[Token]]:
-    """Split at the commas outside parentheses."""
-    depth = start = 0
-    for index, token in enumerate(code):
-        depth += (token.text == "(") - (token.text == ")")
-        if token.text == "," and not depth:
-            yield code[start:index]
-            start = index + 1
-    yield code[start:]
-
-
 def _has_volatile_default(column: Sequence[Token]) -> bool:
     words = [each.text.upper() for each in column]
-    return "DEFAULT" in words and is_volatile(words[words.index("DEFAULT") + 1 :])
+    return "DEFAULT" in words and _is_volatile(words[words.index("DEFAULT") + 1 :])
 
 
-def is_volatile(words: Sequence[str]) -> bool:
+def _is_volatile(words: Sequence[str]) -> bool:
     """Whether an expression can have another value on each server.
 
     `words` has the tokens of a column's definition from that expression on, in upper case.

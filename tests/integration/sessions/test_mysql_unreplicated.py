@@ -8,9 +8,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import msgspec
 import pymysql
 import pytest
-from primacy.engines.mariadb.schema_watch import LogScanner
 from tests.integration.postgresql.conftest import command
 from tests.integration.sessions.mysql_hazards import ADD_KEY, HARMLESS, KEYLESS, READ_COMMITTED
 from tests.integration.sessions.mysql_support import (
@@ -27,9 +27,13 @@ from tests.integration.sessions.mysql_wire import Wire, error_of
 from tests.integration.sessions.support import succeed, url_at
 from tests.polling import until
 
+from primacy.coordination.api import Put, Txn
 from primacy.engines.mariadb.audit import EVERY_S
 from primacy.engines.mariadb.keyless_tables import QUIET_S
 from primacy.errors import Conflict
+from primacy.local.cluster import run_blocking
+from primacy.node.store.access import store_of
+from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -88,6 +92,28 @@ def test_a_new_cluster_refuses_them_and_the_session_goes_on(single):
         assert rows(client, "SELECT * FROM users") == ((1,),)
         rows(client, "SET sql_log_bin = @saved")
         assert error_of(wire.execute("p")) is None
+
+
+def test_a_half_upgraded_cluster_refuses_to_compute_rows_and_then_accepts_it(single):
+    async def set_level(level):
+        async with store_of(single.config) as store:
+            await store.txn(Txn(then=(Put(LEVEL_KEY, msgspec.msgpack.encode(level)),)))
+
+    def outcome():
+        try:
+            return rows(client, "ALTER TABLE t ADD id serial, ADD id int")
+        except pymysql.MySQLError as error:
+            return str(error)
+
+    with in_empty_database(single) as client:
+        rows(client, KEYLESS[0])
+        run_blocking(set_level(9))
+        try:
+            until(lambda: "Finish the upgrade" in outcome(), "the router knows the level")
+        finally:
+            run_blocking(set_level(NEWEST_LEVEL))
+        until(lambda: "Duplicate column" in outcome(), "the server gets the statement")
+        rows(client, ADD_KEY)
 
 
 def test_statements_that_only_resemble_a_hazard_are_accepted(single):

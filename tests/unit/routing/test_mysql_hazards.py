@@ -8,7 +8,7 @@ from primacy.routing.mysql_hazards import unique_checks, verdicts
 from primacy.routing.mysql_hazards.search import WORDS, Kind, hazards_in
 from primacy.routing.mysql_hazards.xa import XaWatch
 from primacy.sqlwire import lexer
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 CHILD = "p int REFERENCES parent (id) ON DELETE CASCADE"
 HAZARDS = {

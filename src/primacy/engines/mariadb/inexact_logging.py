@@ -15,7 +15,7 @@ from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN
 from primacy.engines.mariadb.sequences.catalog import Catalog, read_states
 from primacy.model import Finding
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 _DECODED = """CONVERT(CONVERT(BINARY
   SUBSTRING_INDEX(SUBSTRING_INDEX(NAME, '#', 1), '/', {}) USING filename) USING utf8mb4)"""

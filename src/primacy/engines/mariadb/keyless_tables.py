@@ -9,7 +9,7 @@ from primacy.engines.mariadb.connection import Connection, is_mariadb, rows
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN
 from primacy.engines.mariadb.inexact_logging import tables_where
 from primacy.model import Finding
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 QUIET_S = 8.0
 """A migration is over when no schema change has begun for this long."""

@@ -20,7 +20,7 @@ from primacy.routing.mysql_hazards.statements import (
 from primacy.sqlwire import lexer
 from primacy.sqlwire.lexer import Token
 from primacy.sqlwire.schema_changes import named_objects
-from primacy.sqlwire.volatile_defaults import TableName, leading_name, split_at_commas
+from primacy.sqlwire.table_names import TableName, leading_name, split_at_commas
 
 NO_TABLE = TableName("", "")
 

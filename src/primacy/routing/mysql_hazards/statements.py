@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from primacy.sqlwire import lexer
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import split_at_commas
+from primacy.sqlwire.table_names import split_at_commas
 
 _DATA = re.compile(r"\s*+(insert|replace|update|delete|select|show)\s", re.IGNORECASE)
 _STORED_HEAD = re.compile(

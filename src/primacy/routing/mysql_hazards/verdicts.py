@@ -18,7 +18,7 @@ from primacy.routing.mysql_hazards.search import (
 from primacy.routing.mysql_hazards.statements import code_of, spelled
 from primacy.sqlwire import lexer
 from primacy.sqlwire.column_literals import probe_of
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 REASONS = {
     Kind.UNCHECKED: "this statement may compute other rows on each node, and the nodes check that"

@@ -10,7 +10,7 @@ former, and the verdict is kept for the latter.
 from collections.abc import Iterable
 
 from primacy.routing.mysql_hazards.verdicts import Server, lacks_key, worded
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 TABLES_MAX = 1000
 

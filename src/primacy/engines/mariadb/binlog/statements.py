@@ -24,7 +24,8 @@ from primacy.sqlwire.schema_changes import (
     names_utf8,
     shown_statement,
 )
-from primacy.sqlwire.volatile_defaults import TableName, tables_with_volatile_defaults
+from primacy.sqlwire.table_names import TableName
+from primacy.sqlwire.volatile_defaults import tables_with_volatile_defaults
 
 QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 EVENT_BYTES_MAX = 16 << 20

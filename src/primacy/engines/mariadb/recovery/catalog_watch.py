@@ -55,7 +55,7 @@ from primacy.replication.suspicion import CRASHED
 from primacy.runtime.files import sync_directory
 from primacy.runtime.threads import to_its_end
 from primacy.sqlwire.lexer import tokens
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 NOTE_NAME = "logged-catalog.json"
 EVERY_S = 0.5

@@ -22,7 +22,7 @@ from primacy.engines.mariadb.binlog.transactions import Transaction
 from primacy.engines.mariadb.gtid import DOMAIN
 from primacy.engines.mariadb.settings import Layout, MariaDbSettings
 from primacy.engines.node_state import replace_durably
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 POSITION_TABLE = TableName("mysql", "gtid_slave_pos")
 _CREATE_TABLE = (

@@ -32,7 +32,7 @@ import pymysql
 
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.runtime.files import replace_file, sync_directory
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 WRITTEN_TOGETHER_S = 2.0
 """The server writes a definition immediately after its list."""

@@ -23,7 +23,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Corrupt
 from primacy.runtime.files import replace_file, sync_directory
 from primacy.runtime.threads import to_its_end
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 NOTE_NAME = "primacy-lost-table.json"
 

@@ -35,7 +35,7 @@ import msgspec
 
 from primacy.engines.mariadb.binlog.transactions import Transaction
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 WAITING_GROUPS_MAX = 2
 """At most one group of commits is logged behind the one that waits for its acknowledgement."""

@@ -35,7 +35,7 @@ from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.connection import Connection, quoted, rows, value
 from primacy.engines.mariadb.sequences.catalog import Catalog, Column, State, read_states
 from primacy.engines.mariadb.sequences.record import Reservation, read_record
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 PROMOTION_S = 0.8
 """How long a promotion searches the columns."""

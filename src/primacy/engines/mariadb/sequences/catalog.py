@@ -24,7 +24,7 @@ from primacy.engines.mariadb.connection import Connection, Row, rows
 from primacy.engines.mariadb.data_checks import user_schemas
 from primacy.errors import Unavailable
 from primacy.sqlwire import lexer
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 READ_TOGETHER_MAX = 50
 

@@ -16,7 +16,7 @@ from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.sequences.catalog import Catalog, State, read_states
 from primacy.engines.mariadb.tables import SEQUENCES_TABLE
-from primacy.sqlwire.volatile_defaults import TableName
+from primacy.sqlwire.table_names import TableName
 
 STEPS_MAX = 1_000_000
 """More values than a server gives out between two heartbeats. A longer jump comes from SETVAL."""

@@ -45,7 +45,7 @@ from primacy.engines.mariadb.sites import catalog
 from primacy.engines.mariadb.sites.channels import PREFIX, log_next_as
 from primacy.engines.programs import Owner
 from primacy.runtime.files import sync_directory
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 _RELAY, _FORMER = f"relay-{PREFIX}", f"former-{PREFIX}"
 _DROP = re.compile(r"\s*(DROP\s+(?:TABLE|VIEW|SEQUENCE))\s+(?!IF\s)", re.IGNORECASE)

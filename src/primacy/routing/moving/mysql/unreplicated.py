@@ -18,7 +18,7 @@ from primacy.routing.moving.mysql.statements import Statement
 from primacy.routing.mysql_hazards.verdicts import worded
 from primacy.routing.mysql_hazards.xa import Action, XaWatch
 from primacy.sqlwire import lexer
-from primacy.sqlwire.volatile_defaults import TableName, leading_name
+from primacy.sqlwire.table_names import TableName, leading_name
 
 HEAD_BYTES = 500
 """This much of a statement is searched for the name of its table."""

@@ -18,7 +18,7 @@ from primacy.sharding.query.sql.lexer import without_comments, words
 from primacy.sharding.query.sql.parameters import MARKER, Sql, marker
 from primacy.sharding.query.sql.syntax import Editor, Span
 from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.volatile_defaults import split_at_commas
+from primacy.sqlwire.table_names import split_at_commas
 
 _SQLITE_NOW = "datetime('now', 'subsec')"
 _CLOCK_FUNCTION = re.compile("NOW|CURDATE|CURTIME|(TRANSACTION|STATEMENT)_TIMESTAMP")
