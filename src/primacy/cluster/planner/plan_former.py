@@ -97,9 +97,13 @@ def _goes_before(view: View, seal: SealNote, former: SealNote) -> bool:
     """Whether a sealed node is promoted in place of the former primary, whose log it contains.
 
     It is if it has more, or if it has as much and the former primary is broken or has wrong data.
+    An unchecked node needs the former primary, and holds it back only for writes that it has lost.
     """
-    if seal.is_broken or view.store.is_unchecked(seal.node):
+    if seal.is_broken:
         return False
+    if view.store.is_unchecked(seal.node):
+        record = view.store.durability
+        return record is not None and seal.received.epoch <= record.epoch and has_more(seal, former)
     is_unfit = former.is_broken or view.store.is_wrong(former.node)
     is_better = is_unfit and not view.store.is_wrong(seal.node)
     return has_more(seal, former) or (is_better and seal.received == former.received)
@@ -136,7 +140,8 @@ def judge_successor(view: View, policy: Policy, own: SealNote) -> Verdict | None
         return None
     for node in others:
         seal = current_seal(view, node)
-        if seal and _is_up(view, policy, node) and not seal.is_broken and has_more(seal, own):
+        is_rival = seal and _is_up(view, policy, node) and _goes_before(view, seal, former)
+        if seal and is_rival and has_more(seal, own):
             return None
     return Verdict(
         is_allowed=True,

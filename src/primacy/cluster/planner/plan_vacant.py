@@ -251,7 +251,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
     if not verdict.is_allowed:
         reason = f"{verdict.reason}{_advice(view, policy, verdict)}"
         return wait(f"sealed for epoch {epoch}: {reason}", look_again_s=policy.tie_wait_s)
-    first = _unless_unchecked(view, epoch, accepted)
+    first = _unless_unchecked(view, policy, own)
     if first := first or (None if accepted else _defer_to_former(view, policy, own)):
         return first
     verdict = _prefer_copies(view, policy, own, verdict)
@@ -314,14 +314,20 @@ def _unless_table_is_lost(view: View, verdict: Verdict, accepted: tuple[NodeId, 
     )
 
 
-def _unless_unchecked(view: View, epoch: Epoch, accepted: tuple[NodeId, ...]) -> Plan | None:
+def _unless_unchecked(view: View, policy: Policy, own: SealNote) -> Plan | None:
     """Apply rule 8: a copy is promoted only if its statements have had the primary's results.
 
     Only an applied log shows that. The former primary has those results, and checks this copy when
-    it returns.
+    it returns. If the store has lost the record that names it, any checked node with as much log
+    goes first. Without such a node, none of those that remain has the results.
     """
-    record, engine = view.store.durability, view.engine
-    if record is None or record.primary.node in accepted:
+    record, engine, epoch = view.store.durability, view.engine, own.epoch
+    equals = [
+        each.node
+        for each in view.store.seals.values()
+        if each.node != own.node and each.received == own.received and _can_lead(view, policy, each)
+    ]
+    if _is_former_given_up(view) or (record is None and not equals):
         return None
     if not engine.is_examined:
         reason = "the results of its statements are checked before it can be elected"
@@ -330,12 +336,19 @@ def _unless_unchecked(view: View, epoch: Epoch, accepted: tuple[NodeId, ...]) ->
         return act(Salvage(reason=reason) if engine.needs_salvage else Drain(reason=reason))
     if not engine.unchecked:
         return None
+    if record is None:
+        return wait(f"sealed for epoch {epoch}: {engine.unchecked}, so {min(equals)} goes first")
     former = record.primary.node
     return wait(
         f"sealed for epoch {epoch}: {engine.unchecked}, so it may differ from what clients saw on"
         f" {former}. Bring {former} back, or accept that with `primacy failover --accept-loss"
         f" {former}`"
     )
+
+
+def _is_former_given_up(view: View) -> bool:
+    record, request = view.store.durability, view.store.failover
+    return record is not None and request is not None and record.primary.node in request.accept_loss
 
 
 def _changed_since_seal(view: View, own: SealNote) -> str:
@@ -494,7 +507,7 @@ def _can_lead(view: View, policy: Policy, note: SealNote) -> bool:
         status.state == "absent" or status.incarnation not in (None, note.incarnation)
     )
     is_able = note.node not in policy.never_promote and not note.is_broken
-    is_able &= not view.store.is_unchecked(note.node)
+    is_able &= not view.store.is_unchecked(note.node) or _is_former_given_up(view)
     return is_able and not has_exited and not is_silent(view, policy, note.node)
 
 
