@@ -99,15 +99,23 @@ def balancer(live: Live) -> Iterator[Balancer]:
         process.wait()
 
 
+@pytest.fixture
+def token_file(tmp_path: Path) -> Path:
+    path = tmp_path / "token"
+    path.touch(0o600)
+    path.write_text(TOKEN)
+    return path
+
+
+@pytest.fixture
+def settings(token_file: Path) -> str:
+    return f'{SETTINGS}\n[api]\ntoken_file = "{token_file}"\n'
+
+
 @pytest.mark.skipif(
     HAPROXY is None, reason="unavailable: haproxy is not installed; `make servers` installs it"
 )
-async def test_haproxy_follows_a_switchover_and_a_failover(tmp_path: Path) -> None:
-    token_file = tmp_path / "token"
-    token_file.touch(0o600)
-    token_file.write_text(TOKEN)
-    settings = f'{SETTINGS}\n[api]\ntoken_file = "{token_file}"\n'
-
+async def test_haproxy_follows_a_switchover_and_a_failover(settings: str, token_file: Path) -> None:
     async with live_cluster(settings) as live:
         with balancer(live) as haproxy:
             await _leads_to(haproxy, haproxy.primary, lambda: live.primary)
@@ -116,6 +124,13 @@ async def test_haproxy_follows_a_switchover_and_a_failover(tmp_path: Path) -> No
             await _a_failover(live, haproxy)
         await live.healed()
         await _the_command_line_over_http(live, token_file)
+        await live.nothing_lost()
+
+
+async def test_generated_requests_harm_no_cluster(settings: str) -> None:
+    """The requests restart the databases several times, which can take minutes."""
+    async with live_cluster(settings) as live:
+        await live.healed()
         await _no_surprises(live)
         await live.healed()
         await live.nothing_lost()
