@@ -25,6 +25,7 @@ from tests.integration.mariadb.reconfiguring import warns
 from tests.integration.partial.syncs import SyncFault, Syncs
 
 from primacy.engines.api import Branch, ServerState
+from primacy.engines.mariadb import event_scheduler
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.events import FLAGS_OFFSET, MAGIC
 from primacy.engines.mariadb.binlog.files import (
@@ -37,7 +38,7 @@ from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.relay_control import RelayControl
 from primacy.engines.mariadb.seed import check_directory
-from primacy.errors import Rejected
+from primacy.errors import Rejected, Unavailable
 from primacy.model import Epoch
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
@@ -88,8 +89,7 @@ async def test_change_of_primary_leaves_the_definitions_of_events_alone(nodes):
         with client(nodes[A], "utf8mb4") as db:
             db.query("SET NAMES utf8mb4 COLLATE utf8mb4_bin")
             db.query(f"CREATE DEFINER = owner EVENT exact {schedule} DO SELECT 'a' = 'A'")
-            if is_mariadb(nodes[A]):  # MySQL has no way to keep this in an event.
-                db.query("ALTER DATABASE shop COLLATE latin1_bin")
+            db.query("ALTER DATABASE shop COLLATE latin1_bin")
 
         async def definitions(node, *left_out):
             found = await node.sql("SELECT * FROM information_schema.EVENTS ORDER BY EVENT_NAME")
@@ -106,6 +106,34 @@ async def test_change_of_primary_leaves_the_definitions_of_events_alone(nodes):
         assert await definitions(nodes[C], "STATUS") == without_status
         enabled = "SELECT COUNT(*) FROM information_schema.EVENTS WHERE STATUS = 'ENABLED'"
         assert await nodes[C].number(enabled) == 0
+        for node in (B, C):
+            assert "latin1_bin" in str(await nodes[node].sql("SHOW CREATE DATABASE shop"))
+
+
+@pytest.mark.soak
+async def test_a_successor_restores_a_default_that_was_lent_to_an_event(trio, monkeypatch):
+    def crash(*_):
+        raise Unavailable("crashed", hint="")
+
+    async with trio:
+        await trio.up()
+        await trio[A].sql("CREATE EVENT shop.e ON SCHEDULE EVERY 1 DAY DO DO 1")
+        await trio[A].sql("ALTER DATABASE shop COLLATE latin1_bin")
+        own = "SELECT DATABASE_COLLATION FROM information_schema.EVENTS"
+        before = await trio[A].sql(own)
+        await trio.caught_up(A, B, C)
+        await trio[A].engine.kill()
+        with monkeypatch.context() as patched:
+            patched.setattr(event_scheduler, "_run_in", crash)
+            with pytest.raises(Unavailable, match="crashed"):
+                await trio.lead(B, 2, C)
+        await trio.caught_up(B, C)
+        assert "latin1_bin" not in str(await trio[C].sql("SHOW CREATE DATABASE shop"))
+        await trio[B].engine.kill()
+        await trio.lead(C, 3, acks=0)
+        assert "latin1_bin" in str(await trio[C].sql("SHOW CREATE DATABASE shop"))
+        assert await trio[C].sql(own) == before
+        assert not await trio[C].sql("SHOW TABLES FROM mysql LIKE 'primacy%'")
 
 
 async def test_binary_text_in_a_replication_error_is_reported(nodes):

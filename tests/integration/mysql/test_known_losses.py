@@ -35,23 +35,6 @@ def test_a_generated_column_that_depends_on_the_session_is_found():
         assert (code, "app.parts" in output) == (1, True), output
 
 
-async def test_a_change_of_primary_gives_an_event_the_new_collation_of_its_database(trio):
-    collation = "SELECT DATABASE_COLLATION AS name FROM information_schema.EVENTS"
-    async with trio:
-        await trio.up()
-        await in_one_session(
-            trio[A],
-            "ALTER DATABASE shop COLLATE utf8mb4_bin",
-            "CREATE EVENT e ON SCHEDULE EVERY 1 DAY STARTS '2037-01-01' DO DO 1",
-            "ALTER DATABASE shop COLLATE latin1_bin",
-        )
-        assert await trio[A].sql(collation) == [{"name": "utf8mb4_bin"}]
-        await trio.caught_up(A, B, C)
-        await trio[A].engine.kill()
-        await trio.lead(B, 2, C)
-        assert await trio[B].sql(collation) == [{"name": "latin1_bin"}]
-
-
 async def test_a_primary_that_replicates_from_outside_is_reported(nodes):
     outside = "127.0.0.1"
     async with nodes:

@@ -27,6 +27,7 @@ from primacy.engines.mariadb.connection import (
 )
 from primacy.engines.mariadb.event_states import ScheduledEvent, previous_states, read_events
 from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
@@ -50,6 +51,12 @@ _RESTORE = (
     "UPDATE mysql.event SET character_set_client = %s, db_collation = %s"
     " WHERE db = %s AND name = %s"
 )
+_OTHER_DEFAULT = (
+    "SELECT 1 FROM information_schema.SCHEMATA"
+    " WHERE SCHEMA_NAME = %s AND DEFAULT_COLLATION_NAME <> %s"
+)
+_NOTE = "mysql.primacy_collations"
+"""Has a database's default collation while `_lend_collation` has replaced it."""
 
 
 class Scheduler:
@@ -65,6 +72,8 @@ class Scheduler:
         await self.repair()
         with suppress(Conflict):  # A damaged table of events must not keep writes disabled.
             await self._restore_states()
+        if self._settings.dialect.engine == "mysql":
+            await self._run(_restore_collations)
         if self._settings.runs_events:
             await self.go_on()
 
@@ -139,15 +148,45 @@ def _repair_table(connection: Connection, table: str) -> None:
 
 def set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> None:
     """Enable or disable the events, and leave their definitions as they are."""
+    _restore_collations(connection)
     contexts = {(row["db"], row["name"]): row for row in rows(connection, _CONTEXTS)}
     for each, is_enabled in enabled.items():
+        if (context := contexts.get((each.schema, each.name))) is None:
+            continue
         try:
-            if context := contexts.get((each.schema, each.name)):
-                _set_state(connection, each, context, "ENABLE" if is_enabled else "DISABLE")
+            _set_state(connection, each, context, "ENABLE" if is_enabled else "DISABLE")
         except pymysql.MySQLError:
             if not connection.open:
                 raise
             # One event that the server rejects must not keep writes disabled.
+        if context["own"] != context["inherited"]:
+            _restore_collations(connection)
+
+
+def _lend_collation(connection: Connection, context: Row) -> None:
+    """Give a MySQL database the collation of one of its events, unless the server refuses.
+
+    The real default is noted through the log first, so that a successor can put it back too.
+    """
+    columns = "db VARCHAR(64) COLLATE utf8mb4_bin PRIMARY KEY, name VARCHAR(64)"
+    with suppress(pymysql.MySQLError):  # The event must get its state in any case.
+        rows(connection, f"CREATE TABLE IF NOT EXISTS {_NOTE} ({columns})")
+        rows(connection, f"REPLACE {_NOTE} VALUES (%s, %s)", context["db"], context["inherited"])
+        _set_collation(connection, context["db"], context["own"])
+
+
+def _restore_collations(connection: Connection) -> None:
+    noted = unless_missing(lambda: rows(connection, f"SELECT db, name FROM {_NOTE}"))
+    for row in noted or ():
+        _set_collation(connection, row["db"], row["name"])
+    if noted is not None:
+        rows(connection, f"DROP TABLE {_NOTE}")
+
+
+def _set_collation(connection: Connection, database: object, collation: object) -> None:
+    if rows(connection, _OTHER_DEFAULT, database, collation):
+        rows(connection, "SET SESSION lock_wait_timeout = 1")
+        rows(connection, f"ALTER DATABASE {quoted(database)} COLLATE {quoted(collation)}")
 
 
 def _set_state(connection: Connection, event: ScheduledEvent, context: Row, state: str) -> None:
@@ -162,6 +201,8 @@ def _set_state(connection: Connection, event: ScheduledEvent, context: Row, stat
     is_role = not host
     definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
     statement = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"
+    if context["own"] != context["inherited"] and not is_mariadb(connection):
+        _lend_collation(connection, context)
     connection.select_db(event.schema)
     has_own_charset = _run_in(connection, statement, context["client"], context["connection"])
     if not has_own_charset:
