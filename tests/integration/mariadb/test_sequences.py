@@ -9,6 +9,7 @@ from tests.integration.mariadb.reconfiguring import warns
 
 from primacy.engines.mariadb import source
 from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.sequences import record
 from primacy.errors import PrimacyError
 
 pytestmark = [pytest.mark.soak, pytest.mark.release]
@@ -102,7 +103,8 @@ async def test_default_that_a_trigger_draws_is_not_given_out_again(pair):
         assert given == {name: expected for name, (*_, expected) in kinds.items()}
 
 
-async def test_record_covers_explicit_values_up_to_the_next_heartbeat(pair):
+async def test_record_covers_the_caches_that_are_still_on(pair, monkeypatch):
+    monkeypatch.setattr(record, "CACHES_ENDED_MAX", 0)
     a = pair[A]
     async with pair:
         await pair.up()
@@ -129,7 +131,7 @@ async def test_record_covers_explicit_values_up_to_the_next_heartbeat(pair):
         assert given == {"busy": 250_001, "quiet": 4001, "failed": 4001, "exact": 3}
 
 
-async def test_switchover_skips_only_the_cache_and_keeps_a_restart(pair):
+async def test_switchover_skips_no_value_and_keeps_a_restart(pair):
     a, b = pair[A], pair[B]
     async with pair:
         await pair.up()
@@ -148,7 +150,7 @@ async def test_switchover_skips_only_the_cache_and_keeps_a_restart(pair):
         await b.until(lambda seen: seen.received.sequence >= end)
         await a.engine.demote()
         await pair.lead(B, 2, A)
-        assert (await next_value(b, "cached"), await next_value(b, "tickets")) == (1001, 2)
+        assert (await next_value(b, "cached"), await next_value(b, "tickets")) == (10, 2)
         await b.engine.beat()
         await pair.caught_up(B, A)
 
@@ -187,17 +189,45 @@ async def test_column_that_takes_too_long_is_named_instead_of_delaying(pair, mon
         await pair[B].until(warns("no time to search their columns: shop.s"))
 
 
-async def test_only_cached_sequences_without_an_indexed_column_are_named(pair):
+async def test_a_burst_just_before_a_failure_repeats_no_value(pair):
+    a = pair[A]
     async with pair:
         await pair.up()
-        await run_all(
-            pair[A],
-            "CREATE TABLE a SELECT 5 AS cache_size, 1 AS next_not_cached_value",
-            "CREATE SEQUENCE b CACHE 1",
-            "CREATE SEQUENCE c",
-            "CREATE TABLE d (id INT PRIMARY KEY DEFAULT NEXTVAL(c))",
-            "CREATE SEQUENCE `é``/#%s`",
-        )
-        await pair[A].until(warns("as its default: shop.é`/#%s. "))
-        await pair[A].sql("ALTER SEQUENCE shop.`é``/#%s` NOCACHE")
-        await pair[A].until(lambda seen: not seen.findings)
+        await run_all(a, "CREATE SEQUENCE s")
+        await a.engine.beat()
+        async with unlogged_reservations(a, "s", count=20_000):
+            await run_all(a, "INSERT t VALUES (NEXTVAL(s), 0)")
+        await fail_over(pair)
+        assert await pair[B].number("SELECT id FROM shop.t") == 20_001
+        assert await next_value(pair[B], "s") == 20_002
+
+
+async def test_turning_a_cache_off_neither_skips_nor_repeats_a_value(pair):
+    """Each has its options, the values taken before, and the next one."""
+    kinds = {
+        "unused": ("START 7", 0, 7),
+        "short": ("MAXVALUE 100", 3, 4),
+        "round": ("MAXVALUE 100 CYCLE", 203, 4),
+        "down": ("INCREMENT -3", 2, -7),
+        "`é``/#%s`": ("", 1500, 1501),
+        "busy": ("", 1, 3),
+    }
+    a, holder = pair[A], pair[A].session()
+    async with pair:
+        await pair.up()
+        for name, (options, taken, _) in kinds.items():
+            draws = [f"DO NEXTVAL({name})"] * taken
+            await run_all(a, f"CREATE SEQUENCE {name} {options}", *draws)
+        await holder.run(lambda c: (c.begin(), rows(c, "DO NEXTVAL(shop.busy)")), within_s=30)
+        await a.engine.beat()
+        assert await a.number("SELECT cache_size FROM shop.busy") == 1000
+        await holder.run(lambda c: c.commit(), within_s=30)
+        holder.reset()
+        await a.engine.beat()
+        await pair.caught_up(A, B)
+        for name, (*_, expected) in kinds.items():
+            state = f"SELECT * FROM shop.{name}"
+            assert await a.sql(state) == await pair[B].sql(state)
+            assert (await a.sql(state))[0]["cache_size"] == 0
+            assert await next_value(a, name) == expected
+        assert await a.number("SELECT cycle_count FROM shop.round") == 2

@@ -27,7 +27,7 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN, obstacles
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.headroom import Headroom
-from primacy.engines.mariadb.inexact_logging import of_sequences, of_versioning
+from primacy.engines.mariadb.inexact_logging import of_versioning
 from primacy.engines.mariadb.keyless_tables import KeylessTables
 from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
 from primacy.engines.mariadb.observe import Status
@@ -76,7 +76,6 @@ class Audit:
         self._of_server: list[Finding] = []
         self._of_tables: list[Finding] = []
         self._of_versioning: list[Finding] = []
-        self._of_sequences: list[Finding] = []
         self._keyless = KeylessTables()
         self._first_values: dict[str, str] = {}
         """MySQL's global variables as first read, against which later changes are recognised."""
@@ -93,7 +92,6 @@ class Audit:
         self._of_server = []
         self._of_tables = []
         self._of_versioning = []
-        self._of_sequences = []
         self._keyless = KeylessTables()
         self._first_values = {}
 
@@ -113,8 +111,7 @@ class Audit:
             self._task = start_task(self._events, self._examine(status))
         findings = [*self._of_applier(status), *self._of_connections(), *self._of_server]
         if not status.is_read_only:  # Replicas have the same tables.
-            findings += self._of_tables + self._of_versioning + self._of_sequences
-            findings += self._keyless.findings
+            findings += self._of_tables + self._of_versioning + self._keyless.findings
         return findings
 
     async def _examine(self, status: Status) -> None:
@@ -145,11 +142,9 @@ class Audit:
         if not status.is_read_only:
             await self._examine_tables(now_s)
         with suppress(PrimacyError, OSError):
-            if settings.dialect.engine == "mariadb":  # On a replica, this prepares a promotion.
-                self._of_sequences = await self._session.run(
-                    partial(of_sequences, catalog=catalog_of(settings.layout.data)),
-                    within_s=settings.timing.command_s,
-                )
+            if settings.dialect.engine == "mariadb":
+                fill = catalog_of(settings.layout.data).fill
+                await self._session.run(fill, within_s=settings.timing.command_s)
         self._scans_s.append(self._clock.now_s() - began_s)
         self._scan_due_s = began_s + min(min(self._scans_s) / SCAN_SHARE, SCAN_REST_MAX_S)
 

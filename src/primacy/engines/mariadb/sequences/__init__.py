@@ -6,7 +6,7 @@ column's default, or that belongs to a failed `CREATE TABLE ... SELECT`. A repli
 therefore be behind its own rows.
 
 - `catalog` finds the sequences, and the columns that have one as their default.
-- `record` lets the primary's heartbeat write each reservation to a replicated table. A linked site
-  keeps no record.
+- `record` lets the primary's heartbeat turn caches off, and write each reservation to a replicated
+  table. A linked site does neither.
 - `advance` moves each sequence past both its record and its columns, before writes begin.
 """

@@ -126,6 +126,12 @@ class Catalog:
                     each.columns = _read_columns(connection, _name(connection, each))
                 yield from each.columns
 
+    def fill(self, connection: Connection) -> None:
+        """Read whatever has changed, so that a promotion need not."""
+        rows(connection, "SET SESSION lock_wait_timeout = 1")
+        list(self.columns(connection))
+        self.sequences(connection)
+
     def _scan(self) -> list[_Definition]:
         try:
             paths = user_schemas(self._data)
