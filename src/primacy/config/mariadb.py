@@ -24,7 +24,7 @@ OWNED_SETTINGS = frozenset(
     proxy_protocol_networks read_only relay_log relay_log_index relay_log_info_file
     relay_log_recovery report_host report_port server_id skip_grant_tables skip_slave_start
     slave_exec_mode slave_net_timeout slave_run_triggers_for_rbr slave_skip_errors socket
-    sync_binlog sync_relay_log tmpdir user wsrep_on
+    symbolic_links sync_binlog sync_relay_log tmpdir user wsrep_on
     """.split()  # noqa: SIM905 - a list of words is easier to read than 40 quoted lines.
 )
 """Variables that the guarantees depend on, or that other configuration keys set."""

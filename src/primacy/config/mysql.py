@@ -21,7 +21,7 @@ class MySql(BinlogServer):
     """Settings of the MySQL engine."""
 
     section = "mysql"
-    owned = OWNED_SETTINGS.union(_ALSO_OWNED.split())
+    owned = OWNED_SETTINGS.union(_ALSO_OWNED.split()) - {"symbolic_links"}
 
     server: str = "mysqld"
     """Name or path of the server program. A name is looked up in `PATH`."""

@@ -87,6 +87,13 @@ def test_adopt_under_load_and_leave(source):
         (finding,) = begin(source, "--dry-run", code=2)["must_change"]
         assert finding["problem"].endswith("shop.`far-off`")
         source.query("DROP TABLE `far-off`")
+        source.admin(
+            "CREATE TABLE shop.by_id (n INT PRIMARY KEY, s BIGINT UNSIGNED AS ROW START,"
+            " e BIGINT UNSIGNED AS ROW END, PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING"
+        )
+        (finding,) = begin(source, "--dry-run", code=2)["must_change"]
+        assert finding["problem"].endswith("writes to them fail: shop.by_id")
+        source.query("DROP TABLE by_id")
         source.admin("CREATE ROLE staff", "CREATE USER `o'``%s`, gone ACCOUNT LOCK")
         source.admin("ALTER USER `o'``%s` ACCOUNT UNLOCK")
     question, options = change_settings(source)

@@ -25,6 +25,7 @@ from primacy.coordination.records import read
 from primacy.model import Member
 from primacy.node.store.access import store_of
 from primacy.replication.records import NODES_PREFIX, NodeStatus, node_key
+from primacy.replication.suspicion import CRASHED
 
 pytestmark = pytest.mark.integration
 
@@ -33,13 +34,13 @@ BARRED = "its data is known to be wrong"
 SHORT_HOLD = {"hold_s": 2.0}
 
 
-def mark(cluster, node, cause):
+def mark(cluster, node, cause, detail="row 7"):
     """Mark a node as a comparison would. MariaDB's majority cannot outvote a recent primary."""
 
     async def write():
         async with store_of(cluster.config) as store:
             status, _ = await read(store, node_key(NODES_PREFIX, node), NodeStatus)
-            await mark_suspect(store, Member(node, status.incarnation), cause, "row 7", wall_s=1.0)
+            await mark_suspect(store, Member(node, status.incarnation), cause, detail, wall_s=1.0)
 
     asyncio.run(write())
 
@@ -147,6 +148,27 @@ def test_routers_serve_nothing_from_a_wrong_copy(engine, mode):
         mark(cluster, primary, "older")
         cli(cluster, "resume")
         until(lambda: cluster.primary != primary and new_amount(cluster, cluster.url) == 700)
+
+
+@pytest.mark.soak
+@pytest.mark.servers
+def test_a_primary_in_doubt_after_a_crash_holds_clients_until_a_replica_returns():
+    with started("mariadb", {"router": SHORT_HOLD}) as cluster:
+        primary, (away, other) = cluster.primary, cluster.replicas
+        cli(cluster, "pause")
+        cluster.kill(away)
+        for node in (other, primary):
+            mark(cluster, node, "damaged", f"{CRASHED} during a TRUNCATE")
+        cli(cluster, "resume")
+        until(lambda: BARRED in str(new_amount(cluster, cluster.url)))
+        assert f"`primacy diverged dismiss {primary}`" in " ".join(
+            cli(cluster, "status")[1].split()
+        )
+        cluster.start(away)
+        until(
+            lambda: cluster.primary == away and new_amount(cluster, cluster.url) == 700,
+            within_s=120,
+        )
 
 
 @pytest.mark.soak

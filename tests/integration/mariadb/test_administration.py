@@ -40,8 +40,24 @@ async def test_tables_outside_innodb_are_named(trio):
         assert listed in check_contents(data, {}, is_restored=True)[0]
         await node.sql("SET GLOBAL innodb_file_per_table = ON")
         await node.sql(f"CREATE TABLE `my-shop`.far (n INT) DATA DIRECTORY = '{elsewhere}'")
-        with pytest.raises(Rejected, match=r"outside the data directory: `my-shop`\.far"):
-            check_contents(data, {}, is_restored=True)
+        assert (data / "my@002dshop" / "far.ibd").exists()
+        assert not list(elsewhere.rglob("far.ibd"))
+
+
+@pytest.mark.soak
+async def test_an_existing_table_outside_the_data_directory_opens_and_is_named(trio):
+    node, far = trio[A], trio[A].settings.layout.temporary
+    async with trio:
+        configure(trio, further={**STEADY, "symbolic_links": "ON"})
+        await trio.start(A)
+        await trio[A].sql("CREATE DATABASE shop")
+        await trio[A].sql(f"CREATE TABLE shop.far DATA DIRECTORY = '{far}' SELECT 7 AS n")
+        await trio[A].engine.stop()
+        configure(trio, further=STEADY)
+        await trio[A].engine.start(as_primary=True)
+        assert await trio[A].number("SELECT n FROM shop.far") == 7
+        with pytest.raises(Rejected, match=r"outside the data directory: shop\.far"):
+            check_contents(node.settings.layout.data, {}, is_restored=True)
 
 
 @pytest.mark.soak

@@ -14,6 +14,7 @@ from tests.integration.mariadb.schema_changes import CHANGES, SCHEMA, logged
 from primacy.engines.mariadb.binlog.files import binary_logs, relay_logs
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.lifecycle import Lifecycle
+from primacy.engines.mariadb.recovery import catalog_watch
 from primacy.model import Epoch
 
 NOT_REPEATABLE = {
@@ -85,23 +86,38 @@ async def test_replica_has_the_primarys_data_and_log_after_a_crash(pair, moment,
 
 @pytest.mark.soak
 @pytest.mark.release_on("mariadb")
-async def test_replica_keeps_an_emptied_table_if_its_relay_log_loses_the_truncate(pair):
+@pytest.mark.parametrize(
+    ("statement", "is_relay_log_cut", "named"),
+    [
+        (CHANGES["truncate"], True, "shop.u"),
+        ("CREATE TABLE n SELECT * FROM u", True, "shop.n"),
+        (CHANGES["truncate"], False, ""),
+    ],
+)
+async def test_replica_is_marked_if_a_power_cut_leaves_an_empty_table_that_no_log_explains(
+    pair, monkeypatch, statement, is_relay_log_cut, named
+):
     a, b = pair[A], pair[B]
     async with pair:
         await pair.up()
         await in_one_session(a, *SCHEMA)
         await pair.caught_up(A, B)
+        await b.engine.catalog.renew()
+        await in_one_session(a, "CREATE TABLE unused (id INT)")
+        await pair.caught_up(A, B)
         await b.sql("STOP SLAVE SQL_THREAD")
-        before, history = relay_logs(b.settings.layout.data)[-1], await logged(b)
+        before = relay_logs(b.settings.layout.data)[-1]
         synced_bytes = before.stat().st_size
-        await in_one_session(a, CHANGES["truncate"])
+        await in_one_session(a, statement)
         await b.engine.kill()
         assert await crash_while_applying(b, 0)
-        os.truncate(before, synced_bytes)
+        if is_relay_log_cut:
+            os.truncate(before, synced_bytes)
+        monkeypatch.setattr(catalog_watch, "boot_id", lambda: b"another boot")
         b.restart_agent()
         await b.engine.seal(Epoch(2))
-        assert await logged(b) == history
-        assert await b.number("SELECT COUNT(*) FROM shop.u") == 0
+        finding = b.engine.damage.finding
+        assert f"TRUNCATE or CREATE TABLE of {named}," in finding if named else not finding
 
 
 async def interrupt_start(node, monkeypatch, step):

@@ -34,7 +34,7 @@ async def dump_cannot_drop_the_system_database(trio):
         await observed(trio, asyncio.to_thread(program, trio[A], "mariadb", text=dump))
     assert "interrupted" in failure.value.stderr
     await trio[A].until(warns("--add-drop-database"))
-    await observed(trio, trio[A].sql("TRUNCATE mysql.transaction_registry"))
+    await observed(trio, trio[A].sql("TRUNCATE mysql.general_log"))
     await trio.caught_up(A, B, C)
 
 

@@ -17,7 +17,7 @@ Start at `base_engine`. A star marks what MySQL does not use. By subject, the mo
 - After a crash: recovery/* (its introduction lists the steps).
 - Rejoining: former_primary, diverged, errant, harmless_writes, rewinder*, rewind_checks*.
 - Repairs of a running server: upkeep, drift, headroom, table_repair, system_tables, accounts,
-  account_repair, password_hashes, direct_clients.
+  account_repair, password_hashes, direct_clients, transaction_registry*.
 - Scheduled events: event_scheduler, event_statements, event_states.
 - Copies: clone, imported_tablespaces*, seed, outbound, in_place, variables, backup/.
 - Upgrades: upgrader, upgrade_step*.

@@ -137,6 +137,7 @@ def _mariadb_options(settings: MariaDbSettings) -> list[Option]:
         ("binlog_format", settings.binlog_format, "only ROW allows a rewind"),
         ("max_binlog_size", str(BINARY_LOG_BYTES_MAX), "the end of the log is found quickly"),
         ("enforce_storage_engine", "InnoDB", "other engines diverge after a crash"),
+        ("skip_symbolic_links", "ON", "ignores DATA DIRECTORY, whose files no copy would have"),
         ("sql_mode", SQL_MODE, "the default, but ENGINE=MyISAM becomes InnoDB and no error"),
         ("automatic_sp_privileges", "OFF", "replicas would grant what the primary does not"),
         ("performance_schema", "OFF", "memory and start time"),

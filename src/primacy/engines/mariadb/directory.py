@@ -24,7 +24,7 @@ import msgspec
 from primacy.engines.api import ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.lending import change_owner
-from primacy.engines.mariadb import first_user
+from primacy.engines.mariadb import first_user, transaction_registry
 from primacy.engines.mariadb.accounts import (
     agent_user,
     bootstrap_sql,
@@ -110,7 +110,10 @@ class Directory(DataDirectory[ServerMark]):
         self._write_options(settings or self._settings)
 
     def _write_options(self, settings: MariaDbSettings) -> None:
-        statements = start_sql(settings).encode() + configured_start_sql(settings)
+        sql = start_sql(settings)
+        if not transaction_registry.has_registry(settings):
+            sql += f"SET SESSION autocommit = 1;\n{transaction_registry.PROBE};\n"
+        statements = sql.encode() + configured_start_sql(settings)
         self._write_for_server(self._files.start_file, statements)
         self._write_for_server(self._files.config_file, server_config(settings).encode())
 
@@ -224,7 +227,8 @@ class Directory(DataDirectory[ServerMark]):
 
     def _install(self, incoming: Path, further: Sequence[str]) -> None:
         script = self._files.secrets / "bootstrap.sql"
-        replace_durably(script, bootstrap_sql(self._settings, further).encode())
+        statements = [*further, transaction_registry.DROP]
+        replace_durably(script, bootstrap_sql(self._settings, statements).encode())
         argv = [
             self._settings.installed.install,
             "--no-defaults",

@@ -53,8 +53,10 @@ from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites import recovery as site_recovery
 from primacy.engines.mariadb.sites.identity import read_identity
+from primacy.engines.mariadb.transaction_registry import has_registry, remove_registry
 from primacy.errors import Conflict, Corrupt, PrimacyError, Unavailable
 from primacy.model import Epoch, Finding, NodeId
+from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Sink
 
@@ -71,7 +73,9 @@ class MariaDbEngine(BinlogEngine):
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._schema_lock = SchemaLock(settings, self._notices)
         self._unfinished = UnfinishedTable(settings)
-        self.catalog = CatalogWatch(settings, self._seals, self._notices, self.damage)
+        self.catalog = CatalogWatch(
+            settings, self._seals, self._notices, self.damage, self._server.relay_logs
+        )
         self.one_phase = OnePhaseCommits(settings, self._seals)
         self._checks = CrashChecks(
             settings,
@@ -216,10 +220,18 @@ class MariaDbEngine(BinlogEngine):
     async def enable_writes(self) -> None:
         await self._complete_start()
         await self._schema_lock.check(is_primary=True)
+        await self._remove_registry()
         await self.catalog.renew()
         if self.one_phase.record is None:
             await self.one_phase.record_prepared(self._has_unchecked_crash)
         await super().enable_writes()
+
+    async def _remove_registry(self) -> None:
+        """Have a primary refuse versioning by transaction ID. The next health check tries again."""
+        settings = self._settings
+        if has_registry(settings) and FeatureGate(settings.state_dir).allows(Level.V10):
+            with suppress(PrimacyError):
+                await run_as_maintenance(settings, remove_registry)
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
         """Undo the diverged transactions, and compare their tables with the primary's."""
@@ -247,6 +259,8 @@ class MariaDbEngine(BinlogEngine):
         if problem := version_problem(parse_version(status.version)):
             what, _, remedy = problem.partition(". ")
             self._notices.add_event("server-version-unsupported", what, remedy=f"{remedy}.")
+        if not status.is_read_only:
+            await self._remove_registry()
         self._report_other_domains(status)
         await self._settle_loss(status)
         return status, is_undecided

@@ -1,7 +1,6 @@
-"""Names the tables and sequences that MariaDB's binary log does not describe exactly.
+"""Finds the system-versioned tables that MariaDB's binary log does not describe exactly.
 
-`audit.py` reports three kinds: system-versioned tables that use transaction IDs, system-versioned
-tables with cascading foreign keys, and cached sequences whose used values cannot be looked up.
+These use transaction IDs (`transaction_registry.py`), or have cascading foreign keys.
 
 The tables are looked up in InnoDB's dictionary, because `information_schema.COLUMNS` would open
 views, and so run users' functions as the agent.
@@ -12,8 +11,7 @@ from itertools import islice
 
 from primacy.codes import FindingCode
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.data_checks import NAMES_SHOWN
-from primacy.engines.mariadb.sequences.catalog import Catalog, read_states
+from primacy.engines.mariadb.data_checks import NAMES_SHOWN, Obstacle
 from primacy.model import Finding
 from primacy.sqlwire.table_names import TableName
 
@@ -35,11 +33,15 @@ _WITH_CASCADE = f"""{_VERSIONED.format("")} AND NAME IN (
 
 
 def of_versioning(connection: Connection) -> list[Finding]:
-    return _transaction_id_findings(connection) + _cascade_findings(connection)
+    code = FindingCode.UNSUPPORTED_TABLES
+    return [
+        Finding("writers", "critical", *each, is_problem=True, code=code)
+        for each in versioned_by_transaction(connection) + _with_cascades(connection)
+    ]
 
 
-def _cascade_findings(connection: Connection) -> list[Finding]:
-    """Warn of versioned tables with cascading foreign keys.
+def _with_cascades(connection: Connection) -> list[Obstacle]:
+    """Find versioned tables with cascading foreign keys.
 
     A cascade is not logged. Each replica repeats it, with a time that lacks the fraction.
     """
@@ -50,38 +52,19 @@ def _cascade_findings(connection: Connection) -> list[Finding]:
         " action gives the replicas another history, which can stop them later"
     )
     remedy = "Make those foreign keys RESTRICT, and change the dependent rows with statements."
-    return [Finding("writers", "warning", message, remedy)]
+    return [Obstacle(message, remedy)]
 
 
-def _transaction_id_findings(connection: Connection) -> list[Finding]:
+def versioned_by_transaction(connection: Connection) -> list[Obstacle]:
     if not (names := _first_names(tables_where(connection, _BY_TRANSACTION))):
         return []
-    message = (
-        f"these tables are versioned by transaction ID: {names}."
-        " Their changes are logged as statements, so replicas and restores can get other rows"
+    problem = f"these tables are versioned by transaction ID, so writes to them fail: {names}"
+    remedy = (
+        "Run `SET system_versioning_alter_history = KEEP`, and for each `ALTER TABLE t DROP SYSTEM"
+        " VERSIONING, DROP s, DROP e` with its columns for ROW START and ROW END. That deletes its"
+        " history. `ALTER TABLE t ADD SYSTEM VERSIONING` then versions it by time."
     )
-    remedy = "Copy their rows into tables whose ROW START and ROW END columns are TIMESTAMP(6)."
-    code = FindingCode.UNSUPPORTED_TABLES
-    return [Finding("writers", "critical", message, remedy, is_problem=True, code=code)]
-
-
-def of_sequences(connection: Connection, catalog: Catalog) -> list[Finding]:
-    """Name the cached sequences that no indexed column has as its default.
-
-    A new primary cannot look up their highest used value, and can only skip ahead by an estimate.
-    See `sequences/`.
-    """
-    rows(connection, "SET SESSION lock_wait_timeout = 1")
-    indexed = {each.sequence for each in catalog.columns(connection) if each.is_quick_to_search}
-    unindexed = sorted(set(catalog.sequences(connection)) - indexed)
-    states = read_states(connection, unindexed)
-    if not (names := _first_names(name for name, it in states.items() if it.cache > 1)):
-        return []
-    message = (
-        f"these sequences have a cache, and no indexed number has them as its default: {names}."
-        " If one is used much faster than ever before just as the primary fails, values can repeat"
-    )
-    return [Finding("writers", "warning", message, "Run `ALTER SEQUENCE name NOCACHE` for each.")]
+    return [Obstacle(problem, remedy)]
 
 
 def tables_where(connection: Connection, condition: str) -> Iterator[TableName]:

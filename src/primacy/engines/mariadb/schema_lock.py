@@ -16,7 +16,7 @@ from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError
 
-TABLE = "transaction_registry"
+TABLE = "general_log"
 _DROP = re.compile(
     r"\b(DROP|REPLACE)\s+(DATABASE|SCHEMA)\b.*(?<![\w$-])mysql(?![\w$-])", re.IGNORECASE | re.DOTALL
 )

@@ -19,6 +19,7 @@ from primacy.engines.mariadb.data_checks import (
     not_innodb,
     outside,
 )
+from primacy.engines.mariadb.inexact_logging import versioned_by_transaction
 from primacy.engines.mariadb.installation import Version, parse_version
 from primacy.engines.mysql.settings import SQL_MODE as MYSQL_SQL_MODE
 from primacy.operations.adoption.api import Finding, about
@@ -170,6 +171,7 @@ def _contents(connection: Connection) -> Iterator[Finding]:
         *([RESERVED_NAME] if has_reserved_name else []),
         *not_innodb(tables(f"{_USER_TABLES} AND engine <> 'InnoDB'")),
         *outside(tables(_OUTSIDE_ON_MARIADB if is_mariadb(connection) else with_directory)),
+        *(versioned_by_transaction(connection) if is_mariadb(connection) else []),
     ):
         yield Finding(each.problem, each.remedy)
     yield from about(

@@ -19,7 +19,7 @@ Once it answers (`MariaDbEngine.start`):
 5. `split_partitions` finishes the renaming of partitions, and `definition_files` looks for lost
    definitions. They need no record, as they run at every start.
 6. `checks` runs its list: the limit of the truncation, the last transaction that a replica has
-   applied and the next one, a partial `DROP`, a primary's catalog (`catalog_watch`, by the rules in
+   applied and the next one, a partial `DROP`, the catalog (`catalog_watch`, by the rules in
    `unlogged_changes`), `xa_recovery` and `one_phase`.
 7. The record is removed. If damage was found, the record remains until the store has the mark.
 

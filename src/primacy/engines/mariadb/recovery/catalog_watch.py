@@ -1,4 +1,4 @@
-"""Keeps a record of a primary's catalog that is known to be in its log, and uses it after a crash.
+"""Keeps a record of a server's catalog that is known to be in its log, and uses it after a crash.
 
 Statements such as `TRUNCATE` and `GRANT` do not take effect atomically with their log entry, so a
 crash can leave one without the other. The `Catalog` summarises what they can change, and
@@ -10,6 +10,10 @@ crash can leave one without the other. The `Catalog` summarises what they can ch
 3. A copy whose data may differ from its log is reported as damaged. Its log is still right, so it
    can serve the other nodes until it is replaced. A cluster with one node only gets the advice to
    take a full backup.
+
+A replica's applier can begin a `TRUNCATE` or a `CREATE TABLE ... SELECT` before the relay log is
+synced, and a power cut then leaves an empty table that neither log explains. So a replica records
+its highest table ID, after syncing its relay log. It is examined only if its host has restarted.
 
 The comparison of copies after a crash cannot replace this check. It needs another running node and
 `verify.every_s`, comes after the node may have been promoted, and does not read the rows that a
@@ -31,10 +35,12 @@ import pymysql
 from primacy.clock import Clock
 from primacy.engines.damage import NodeDamage
 from primacy.engines.mariadb.base_tables import held_table
-from primacy.engines.mariadb.binlog.files import binary_logs, log_number
-from primacy.engines.mariadb.binlog.transactions import transactions
+from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.files import RelayLogSyncer, binary_logs, log_number
+from primacy.engines.mariadb.binlog.transactions import Transaction, transactions
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
 from primacy.engines.mariadb.gtid import DOMAIN, sequence_of
+from primacy.engines.mariadb.inexact_logging import tables_where
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.recovery.position_table import POSITION_TABLE
@@ -53,6 +59,7 @@ from primacy.engines.seals import Seals
 from primacy.errors import PrimacyError
 from primacy.replication.suspicion import CRASHED
 from primacy.runtime.files import sync_directory
+from primacy.runtime.processes import boot_id
 from primacy.runtime.threads import to_its_end
 from primacy.sqlwire.lexer import tokens
 from primacy.sqlwire.table_names import TableName
@@ -64,9 +71,12 @@ REST_FACTOR = 20.0
 SAVE_EVERY_S = 10.0
 """Bounds the part of the log that is read after a crash."""
 HEAD_CHARS = 4096
+FOLLOWING = -1
+"""The `epoch` of a replica's record."""
 INCOMPLETE_REMEDY = "Take a full backup. If this is a linked site, run `primacy link verify`."
 
 _TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
+_LAST_TABLE_ID = f"SELECT MAX(TABLE_ID) FROM {_TABLES}"
 _NOT_OWN = "WHERE LEFT(User, 8) <> 'primacy_'"
 _OBJECTS = {
     "SCHEMA_NAME, DEFAULT_COLLATION_NAME": "information_schema.SCHEMATA",
@@ -107,6 +117,7 @@ class Record(msgspec.Struct, frozen=True):
     """The log ended in this file or a later one, at this sequence, before the catalog was read."""
     catalog: Catalog
     finding: str = ""
+    boot: str = ""
 
 
 class CatalogWatch:
@@ -114,7 +125,7 @@ class CatalogWatch:
 
     | State      | Recognised by      | What follows                                            |
     | ---------- | ------------------ | ------------------------------------------------------- |
-    | Absent     | `_current is None` | `renew` makes a record if the node leads.               |
+    | Absent     | `_current is None` | `renew` makes a record.                                 |
     | Damaged    | `finding`          | `renew` removes it once the store has the mark.         |
     | Unexamined | `is_unexamined()`  | `examine` makes it current or damaged.                  |
     | Current    | None of the above  | `renew` replaces it, and `note_clean_stop` removes it.  |
@@ -129,7 +140,9 @@ class CatalogWatch:
         seals: Seals,
         notices: Notices,
         damage: NodeDamage,
+        relay_logs: RelayLogSyncer,
     ) -> None:
+        self._relay_logs = relay_logs
         self._settings = settings
         self._seals = seals
         self._notices = notices
@@ -147,12 +160,12 @@ class CatalogWatch:
     def _current(self) -> Record | None:
         """The record, if it still applies.
 
-        A finding applies to this copy of the data, and a catalog only while the node leads.
+        A finding applies to this copy of the data, and a catalog only to the node's present role.
         """
         record, notes = self._record, self._seals.notes
         if record is None or record.incarnation != notes.incarnation:
             return None
-        return record if record.finding or record.epoch == notes.led_epoch else None
+        return record if record.finding or record.epoch == (notes.led_epoch or FOLLOWING) else None
 
     @property
     def finding(self) -> str:
@@ -170,18 +183,20 @@ class CatalogWatch:
             if self._current is not None and not (self.finding or self.is_unexamined()):
                 await self._remove()
 
-    async def examine(self) -> None:
+    async def examine(self, next_to_apply: Transaction | None) -> None:
         """Judge the data if the server has crashed since the last record. Nothing may write yet."""
-        if not self.is_unexamined():
-            return
         async with self._lock:
             if (record := self._current) is None or not self.is_unexamined():
                 return
-            tail = await asyncio.to_thread(self._read_tail, record)
-            doubt = await self._session.run(
-                lambda connection: _first_doubt(connection, record.catalog, tail),
-                within_s=self._settings.timing.start_s,
+            # An applier begins nothing after a schema change until it has logged that one.
+            is_in_relay_log = next_to_apply is not None and bool(
+                next_to_apply.statement and next_to_apply.flags & events.DDL
             )
+            doubt = ""
+            if record.epoch != FOLLOWING or not (is_in_relay_log or record.boot == boot_id().hex()):
+                tail = await asyncio.to_thread(self._read_tail, record)
+                judge = partial(_first_doubt, record=record, tail=tail)
+                doubt = await self._session.run(judge, within_s=self._settings.timing.start_s)
             if doubt:
                 finding = _FINDING.format(doubt)
                 if len(self._settings.peers) > 1:
@@ -191,7 +206,8 @@ class CatalogWatch:
                 # A single node has no other copy to be replaced from, so it warns and carries on.
                 self._notices.add_event("log-incomplete", finding, remedy=INCOMPLETE_REMEDY)
             # This start of the server now counts as examined.
-            await self._save(msgspec.structs.replace(record, starts=self._seals.notes.starts))
+            starts = self._seals.notes.starts
+            await self._save(msgspec.structs.replace(record, starts=starts, boot=boot_id().hex()))
 
     def is_unexamined(self) -> bool:
         """Whether the server has been started again since the record was made."""
@@ -212,20 +228,24 @@ class CatalogWatch:
                 with suppress(OSError):
                     await self._remove()
             notes = self._seals.notes
-            if not notes.led_epoch or self.finding or self.is_unexamined():
+            if self.finding or self.is_unexamined():
                 return
             with suppress(PrimacyError, OSError):  # An older record only makes a doubt more likely.
                 known = self._current
                 files = await asyncio.to_thread(binary_logs, self._settings.layout.data)
                 within_s = self._settings.timing.health_s
-                if (logged := await self._session.run(_read_logged, within_s=within_s)) is None:
+                read = _read_logged if notes.led_epoch else _read_applied
+                if (logged := await self._session.run(read, within_s=within_s)) is None:
                     return
                 sequence, catalog = logged
                 if even_if_equal or known is None or known.catalog != catalog:
-                    await self._session.run(_sync_sequences, within_s=within_s)
-                    run = (notes.incarnation, notes.led_epoch, notes.starts)
+                    if notes.led_epoch:
+                        await self._session.run(_sync_sequences, within_s=within_s)
+                    else:
+                        await to_its_end(self._relay_logs.sync)
+                    run = (notes.incarnation, notes.led_epoch or FOLLOWING, notes.starts)
                     number = max(map(log_number, files), default=0)
-                    await self._save(Record(*run, number, sequence, catalog))
+                    await self._save(Record(*run, number, sequence, catalog, boot=boot_id().hex()))
 
     async def _save(self, record: Record) -> None:
         await to_its_end(replace_durably, self._path, msgspec.json.encode(record))
@@ -261,6 +281,11 @@ def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
     return None if _may_be_changing(connection) else (sequence, catalog)
 
 
+def _read_applied(connection: Connection) -> tuple[int, Catalog]:
+    sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
+    return sequence, Catalog(integer(connection, _LAST_TABLE_ID), partitions="", objects="")
+
+
 def _sync_sequences(connection: Connection) -> None:
     """Make any `ALTER SEQUENCE` durable, since the log before a record is never examined.
 
@@ -293,7 +318,7 @@ def _read_catalog(connection: Connection) -> Catalog:
         return f"SELECT SUM(CRC32(CONCAT_WS(0x00, {columns}))) FROM {source}"
 
     return Catalog(
-        last_table_id=integer(connection, f"SELECT MAX(TABLE_ID) FROM {_TABLES}"),
+        last_table_id=integer(connection, _LAST_TABLE_ID),
         partitions=checksum(summed("NAME, TABLE_ID", f"{_TABLES} AND LOCATE('#P#', NAME)")),
         objects=checksum(*(summed(*each) for each in _OBJECTS.items()), *_GRANTS),
         events=checksum(_EVENTS),
@@ -305,22 +330,20 @@ def _read_catalog(connection: Connection) -> Catalog:
     )
 
 
-def _first_doubt(connection: Connection, before: Catalog, tail: LogTail) -> str:
+def _first_doubt(connection: Connection, record: Record, tail: LogTail) -> str:
     """Describe the first doubt about the recovered data, or return an empty string.
 
-    `TRUNCATE` gives a table a new InnoDB ID. An empty table with a higher ID than any in `before`
+    `TRUNCATE` gives a table a new InnoDB ID. An empty table with a higher ID than any recorded
     may therefore have been truncated, and `doubts` checks whether the log explains it.
     """
     rows(connection, "SET SESSION lock_wait_timeout = DEFAULT")
-    # InnoDB names a table "database/table", in the encoding of file names.
-    parts = (f"SUBSTRING_INDEX(NAME, '/', {side})" for side in (1, -1))
-    names = (f"CONVERT(CONVERT(BINARY {each} USING filename) USING utf8mb4)" for each in parts)
-    is_new = f"NOT LOCATE('#', NAME) AND TABLE_ID > {before.last_table_id}"
-    listed = rows(connection, f"SELECT {', '.join(names)} FROM {_TABLES} AND {is_new}")
-    new = (TableName(*map(str, row.values())) for row in listed)
+    new = tables_where(connection, f"TABLE_ID > {record.catalog.last_table_id}")
     # Setting the position truncates its table.
     empty = (each for each in new if each != POSITION_TABLE and _is_empty(connection, each))
-    return next(doubts(before, _read_catalog(connection), tail, empty), "")
+    if record.epoch == FOLLOWING:
+        unexplained = (each for each in empty if each not in tail.empty_tables)
+        return next((f"a TRUNCATE or CREATE TABLE of {each}" for each in unexplained), "")
+    return next(doubts(record.catalog, _read_catalog(connection), tail, empty), "")
 
 
 def _is_empty(connection: Connection, table: TableName) -> bool:

@@ -103,7 +103,7 @@ class CrashChecks:
             self._check_last_applied,
             self._check_next_to_apply,
             self._report_partial_drop,
-            self._catalog.examine,
+            self._examine_catalog,
             self._complete_xa,
         ):
             await check()
@@ -150,6 +150,9 @@ class CrashChecks:
             return
         if ("EXCHANGE", "PARTITION") in pairwise(each.keyword for each in first.statement.head()):
             self._damage.report(f"{CRASHED} during an EXCHANGE PARTITION")
+
+    async def _examine_catalog(self) -> None:
+        await self._catalog.examine(await self._next_to_apply())
 
     async def _report_partial_drop(self) -> None:
         if dropped := await asyncio.to_thread(dropped_by_recovery, self._data):

@@ -186,11 +186,11 @@ def doubts(
 
     `new_and_empty` are the tables without rows whose ID is beyond those of `before`.
     """
+    if before.partitions != after.partitions:
+        yield "a change of partitions"
     for table in new_and_empty:
         if table not in tail.empty_tables:
             yield f"a TRUNCATE of {table}"
-    if before.partitions != after.partitions:
-        yield "a change of partitions"
     has_changed = before.objects != after.objects
     is_unlogged = has_changed and not tail.object_changes
     # With several logged changes, a new checksum does not prove that the last one took effect.
