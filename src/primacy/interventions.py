@@ -702,9 +702,10 @@ SECTIONS = (
             ),
             Row(
                 "backup-taken",
-                "The newest base backup is too old or in doubt, or the archive has a gap.",
+                "The newest base backup is too old or in doubt, the archive has a gap, or a restore"
+                " may get another result from a schema change.",
                 "operations.backup.upkeep:schedule",
-                delay="`backup.every_s`, and none in the other cases",
+                delay="`backup.every_s`, 10 s to an hour after a schema change, and otherwise none",
                 effect="A base backup is taken.",
             ),
             Row(

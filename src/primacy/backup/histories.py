@@ -27,6 +27,7 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True):
     base_id: str | None = None
     is_forward: bool = False
     """For a restore in place: the archive is newer than the nodes, and lacks their own history."""
+    accepts_loss: bool = False
 
     @property
     def target(self) -> Target:

@@ -6,7 +6,7 @@ data. It therefore works in a *workspace* beside the output, where each stage ke
 1. Choose the newest base backup before the target. If one of its parts turns out to be lost, try an
    earlier one. A backup that is in doubt is used only if the user names it or accepts the loss.
 2. Copy the log, and unpack the base backup.
-3. Have the engine replay the log.
+3. Have the engine replay the log. A result that may not be the primary's is refused.
 4. Rename the *companion* file, which has the store's keys, and then the data into place.
 
 Repeating the restore continues where it stopped. A replay is continued only if the host has not
@@ -56,7 +56,7 @@ from primacy.backup.workspace import (
     read_progress,
     scratch_directory,
 )
-from primacy.engines.archiving import BaseInfo, LogPoint, Restorer, Target, abridged
+from primacy.engines.archiving import BaseInfo, Doubt, LogPoint, Restorer, Target, abridged
 from primacy.engines.seed import Report
 from primacy.engines.unpacking import BaseReader, Mark
 from primacy.errors import Corrupt, NotFound, Rejected, Unavailable
@@ -80,6 +80,7 @@ __all__ = [
     "scratch_directory",
 ]
 
+_MAY_DIFFER = "the restored data may differ from what clients saw"
 _NO_KEYS = (
     "every copy of the store's keys (keys/*) is damaged or missing, so the database is complete but"
     " the store is empty; create its keys, grants and any SQLite users again"
@@ -94,6 +95,7 @@ class Plan:
     target: Target
     base: Base
     logs: list[LogObject]
+    accepts_loss: bool = False
 
     @property
     def info(self) -> BaseInfo:
@@ -258,7 +260,9 @@ def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its
         if not (base_id or accepts_loss):
             check_trusted(plan)
         try:
-            point, keys = restore(archive, plan, engine, output, report)
+            point, keys = restore(
+                archive, replace(plan, accepts_loss=accepts_loss), engine, output, report
+            )
         except LostPart as error:
             report(f"{error.what}; looking for an earlier base backup")
             skipped.append(error)
@@ -412,9 +416,26 @@ def _replay(
     workspace.save(msgspec.structs.replace(workspace.progress, replay=started))
     chunks = log.chunks(base.log_start, report)
     reached = engine.replay(plan.info, chunks, plan.target, workspace.data, report)
+    if not plan.accepts_loss and (refused := [it for it in reached.doubts if it.is_refused]):
+        workspace.start_over(archive.label.id, base.id)  # The next attempt takes the best backup.
+        raise _refusal(plan.catalog, refused)
+    if doubts := abridged(each.what for each in reached.doubts):
+        reached = replace(reached, warnings=(*reached.warnings, f"{_MAY_DIFFER}: {doubts}"))
     # Without the time of a replayed commit, use that of the backup, but none after the target.
     return replace(
         reached, time_s=reached.time_s or min(base.time_s, plan.target.time_s or math.inf)
+    )
+
+
+def _refusal(catalog: Catalog, doubts: list[Doubt]) -> Rejected:
+    first, last = (pick(each.before for each in doubts) for pick in (min, max))
+    later = "to a point after the next base backup (`primacy backup create`)"
+    if base := next((it for it in catalog.sound_bases if it.info.position > last), None):
+        later = f"from base backup {base.id}, to {base.info.position} or later"
+    return Rejected(
+        f"{_MAY_DIFFER}: {abridged(each.what for each in doubts)}",
+        hint=f"Restore with --to-position {first}, which is before that, or {later}."
+        " To take the data as it is, add --accept-loss.",
     )
 
 

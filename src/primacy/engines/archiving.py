@@ -34,6 +34,16 @@ class LogPurged(Conflict):
 
 
 @dataclass(frozen=True, slots=True)
+class Doubt:
+    """A replayed statement that may have had another result than on the primary."""
+
+    what: str
+    before: Position
+    is_refused: bool
+    """If not, it is only a warning."""
+
+
+@dataclass(frozen=True, slots=True)
 class LogPoint:
     """A position in the log and, if known, the Unix time of the last commit up to it."""
 
@@ -41,6 +51,7 @@ class LogPoint:
     time_s: float | None = None
     warnings: tuple[str, ...] = ()
     """What the user should know about a restore that ended here."""
+    doubts: tuple[Doubt, ...] = ()
 
 
 def abridged(names: Iterable[str]) -> str:

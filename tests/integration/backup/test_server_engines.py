@@ -41,8 +41,11 @@ def test_binary_log_is_archived_searched_and_replayed(engine, tmp_path):
     archive = tmp_path / "archive"
     with start(engine, backup=archive, nodes=1) as cluster:
         sql(cluster, *(f"CREATE TABLE {name} (id int PRIMARY KEY)" for name in "abc"))
-        sql(cluster, "INSERT INTO a VALUES (1)", "DROP TABLE c")
+        # The verification fails unless its replay has repaired this value.
+        sql(cluster, "INSERT INTO a VALUES (1)", "ALTER TABLE a ADD token uuid DEFAULT UUID()")
+        sql(cluster, "DROP TABLE c")
         find(archive, "drop table c")
+        assert cli("backup", "find", "primacy.repair", archive)["matches"] == []
         with superuser_session(cluster) as connection:
             assert unclassified(engine, connection) == []
     assert cli("backup", "verify", archive)["check"] == "2 tables"

@@ -11,6 +11,7 @@ from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
 from primacy.engines.mariadb.backup.scratch import ScratchServer
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.settings import Programs
+from primacy.verification.statements.restored import judge
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -31,7 +32,7 @@ def test_setting_that_the_server_refuses_is_reported(data):
 
 
 def test_prepared_transaction_without_changes_is_rolled_back(data, monkeypatch):
-    restorer = MariaDbRestorer(Programs())
+    restorer = MariaDbRestorer(Programs(), judge=judge)
     scratch = ScratchServer(programs=Programs(), options=(), values={}, configured=None)
     with scratch.running(data) as server:
         with closing(server.connect()) as client:

@@ -75,8 +75,8 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         bool,
         typer.Option(
             "--accept-loss",
-            help="With --output, go on even with an untrusted backup, without the store's keys,"
-            " or with an earlier restore point of the shards.",
+            help="Go on even with an untrusted backup, an unconfirmed result of a schema change,"
+            " without the store's keys, or with an earlier restore point of the shards.",
         ),
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --in-place, do not ask first.")] = False,
@@ -98,16 +98,15 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         raise Rejected("--to-time and --to-position cannot be combined", hint="Give one of them.")
     if in_place:
         _check_in_place(url, output, key_file, credentials_file, shards or None)
-        if accept_loss:
-            hint = "Name an untrusted backup with --backup ID. The store keeps its keys."
-            raise Rejected("--in-place cannot be combined with --accept-loss", hint=hint)
     elif output is None or yes or dry_run:
         raise typer.BadParameter(
             "give --output PATH or --in-place. --yes and --dry-run need the latter"
         )
     epoch, sequence = (None, None) if to_position is None else parse_position(to_position)
     time_s = None if to_time is None else _instant(to_time, as_json=as_json)
-    goal = Goal(epoch=epoch, sequence=sequence, time_s=time_s, base_id=base)
+    goal = Goal(
+        epoch=epoch, sequence=sequence, time_s=time_s, base_id=base, accepts_loss=accept_loss
+    )
     if output is None:
         from primacy.cli.commands.restore_in_place import restore_in_place
 
@@ -141,7 +140,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
     restoring.check_output(output)
     with large_files_in(output.parent):
         access = opened(url, config, *files)
-        _restore_copy(access, goal, output, accepts_loss=accept_loss, as_json=as_json)
+        _restore_copy(access, goal, output, as_json=as_json)
 
 
 def _check_in_place(*unused: object) -> None:
@@ -153,15 +152,13 @@ def _check_in_place(*unused: object) -> None:
         )
 
 
-def _restore_copy(
-    access: Opened, goal: Goal, output: Path, *, accepts_loss: bool, as_json: bool
-) -> None:
+def _restore_copy(access: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
     archive = access.archive
     target = goal.target
     # Each restore in place begins a new history in the archive. Take the one with the goal.
     catalog = goal.history(archive, recent_catalog(archive, goal.time_s))
     engine, report = access.restorer(), progress_printer()
-    if not accepts_loss and catalog.bases:  # Otherwise the lack of a backup is the better error.
+    if catalog.bases and not goal.accepts_loss:  # The lack of a backup is the better error.
         restoring.check_keys(archive, catalog)
     try:
         result = restoring.restore_target(
@@ -172,7 +169,7 @@ def _restore_copy(
             output,
             report,
             goal.base_id,
-            accepts_loss=accepts_loss,
+            accepts_loss=goal.accepts_loss,
         )
     except KeyboardInterrupt as interrupt:
         for note in getattr(interrupt, "__notes__", ()):

@@ -201,6 +201,7 @@ class MySqlRestorer(MariaDbRestorer):
         """Clear the replication state of the unpacked clone, and add its tail to the relay log."""
         with self._server(output) as server:
             rows(server.sql, "RESET REPLICA ALL")
+            relay.copied_until = _executed(server.sql)
         remove_history(output)
         with (output / _TAIL_NAME).open("rb") as tail:  # The server skips what it already has.
             relay.add_tail(Chunk(ORIGIN, info.position, tail))

@@ -253,14 +253,17 @@ class MariaDbAdapter:
     def restorer(self, config: Config | None) -> "MariaDbRestorer":
         """Return a restorer with the cluster's programs, or without `config` those on PATH."""
         from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
+        from primacy.verification.statements.restored import judge
 
         if config is not None:
             of_series = partial(self.programs_of, config)
             section = self.section(config)
             owner = server_owner(section.user)
-            return MariaDbRestorer(self.installed(config), of_series, section.variables, owner)
+            return MariaDbRestorer(
+                self.installed(config), of_series, section.variables, owner, judge=judge
+            )
         found = {key: shutil.which(name) or name for key, name in asdict(Programs()).items()}
-        return MariaDbRestorer(Programs(**found), owner=server_owner("mysql"))
+        return MariaDbRestorer(Programs(**found), owner=server_owner("mysql"), judge=judge)
 
     def versions(self, config: Config) -> list[str]:
         programs, owner = self.installed(config), server_owner(self.section(config).user)

@@ -57,14 +57,17 @@ class MySqlAdapter(MariaDbAdapter):
 
     def restorer(self, config: Config | None) -> "MySqlRestorer":
         from primacy.engines.mysql.backup import MySqlRestorer
+        from primacy.verification.statements.restored import judge
 
         if config is not None:
             of_series = partial(self.programs_of, config)
             section = self.section(config)
             owner = server_owner(section.user)
-            return MySqlRestorer(self.installed(config), of_series, section.variables, owner)
+            return MySqlRestorer(
+                self.installed(config), of_series, section.variables, owner, judge=judge
+            )
         programs = Programs(server=shutil.which("mysqld") or "mysqld")
-        return MySqlRestorer(programs, owner=server_owner("mysql"))
+        return MySqlRestorer(programs, owner=server_owner("mysql"), judge=judge)
 
     def versions(self, config: Config) -> list[str]:
         owner = server_owner(self.section(config).user)

@@ -2,7 +2,9 @@
 
 1. Choose the node: a replica with `purpose = "backup"`, otherwise another current replica, and only
    then the primary. A failed attempt moves to the next one. A node whose data is suspected takes a
-   backup only if no other can, and one that is known to be damaged takes none.
+   backup only if no other can, and one that is known to be damaged takes none. On MariaDB and
+   MySQL, a copy must be checked throughout (`verification/statements/`). If a replica was not, the
+   primary is next, since schema changes may be too frequent for any replica.
 2. Upload the copy. SQLite first checks its integrity, unless an index needs the user's own
    functions.
 3. Wait until the archived log has reached the copy, since a failover could still discard its end.
@@ -14,7 +16,7 @@ taken (`upkeep.py`).
 
 A backup's data is stored in *parts*, and its *manifest* describes it. The *archiver* is the process
 on the primary that uploads the log and publishes its `BackupState`. The job's `data` has the number
-of `attempts`, and in `uploads` the backup id of each.
+of `attempts`, in `uploads` the backup id of each, and in `unchecked` the node if it has failed so.
 """
 
 import asyncio
@@ -22,7 +24,7 @@ import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -51,6 +53,7 @@ from primacy.operations.backup.access import in_thread, own_archive
 from primacy.operations.backup.engines import backup_adapter
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.runtime.features import FeatureGate, Level
+from primacy.verification.statements.reports import UncheckedSource, checked_source
 
 KIND = "backup"
 SCRATCH = "backup-scratch"
@@ -138,12 +141,15 @@ async def chosen_node(config: Config, store: Store, job: Job) -> NodeId | None:
     Each attempt goes to the next candidate, in case the last failure was that node's own.
     """
     suspects = await read_suspects(store)
-    usable = candidates(config, await node_statuses(store))
+    statuses = await node_statuses(store)
+    usable = [each for each in candidates(config, statuses) if not statuses[each].unchecked]
     # In a dispute, the copies that have the data which the clients have seen count as trusted.
     trusted = [each for each in usable if each not in suspects or suspects[each].is_origin]
     disputed = [each for each in usable if each in suspects and not suspects[each].is_wrong]
     # If all are known to be wrong, the attempt fails in `_check_not_damaged`, which says why.
     nodes = trusted or disputed or usable
+    if refused := job.data.get("unchecked"):
+        nodes = [it for it in nodes if it != refused and not statuses[it].is_read_only] or nodes
     avoided = job.params.get("avoided", [])[::-1]
     # The sort is stable, so it only moves the avoided nodes to the end.
     nodes.sort(key=lambda each: avoided.index(each) if each in avoided else -1)
@@ -175,7 +181,10 @@ async def _attempt_backup(config: Config, store: Store, node: NodeId | None, run
     except (PrimacyError, OSError) as error:
         with suppress(PrimacyError):
             failure = f"the base backup failed on {node}: {error}"
-            await run.save(failures=data.get("failures", 0) + 1, failure=failure)
+            unchecked = node if isinstance(error, UncheckedSource) else ""
+            await run.save(
+                failures=data.get("failures", 0) + 1, failure=failure, unchecked=unchecked
+            )
         raise
     await announce_change(store)
     await run.save(
@@ -216,14 +225,19 @@ class _Attempt:
         incarnation = status.incarnation
         await self._check_not_damaged()
         archived_sequence = await self._catch_up_with_archive()
-        upload = spawn(partial(self._upload, archive, ident, archived_sequence))
+        upload = None
         try:
-            base = await self._confirm_log(archive, await self._wait_for_upload(upload))
+            async with self._checked():
+                upload = spawn(partial(self._upload, archive, ident, archived_sequence))
+                base = await self._wait_for_upload(upload)
+            base = await self._confirm_log(archive, base)
             await self._check_not_damaged()
         except BaseException as error:
             self._is_cancelled.set()
             archive.storage.close()
-            upload.add_done_callback(lambda _: spawn(partial(remove_unfinished, archive, ident)))
+            if upload is not None:
+                remove = partial(remove_unfinished, archive, ident)
+                upload.add_done_callback(lambda _: spawn(remove))
             if isinstance(error, SourceDamaged) and incarnation:
                 member = Member(self._node, incarnation)
                 await mark_suspect(
@@ -233,6 +247,13 @@ class _Attempt:
         base = replace(base, incarnation=str(incarnation or ""))
         await in_thread(publish, archive, base)
         return base
+
+    def _checked(self) -> AbstractAsyncContextManager[None]:
+        config = self._config
+        has_checks = config.cluster.engine in ("mariadb", "mysql")
+        if has_checks and FeatureGate(config.state_dir(self._node)).allows(Level.V10):
+            return checked_source(self._store, _CLOCK, self._node)
+        return nullcontext()
 
     async def _check_not_damaged(self) -> None:
         suspect = (await read_suspects(self._store)).get(self._node)

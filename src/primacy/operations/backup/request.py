@@ -7,7 +7,7 @@ from primacy.coordination.api import Delete, Txn
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.errors import Unavailable
 from primacy.node.store.access import store_of
-from primacy.operations.backup.base_job import POLL_S, active_job, request_backup
+from primacy.operations.backup.base_job import POLL_S, active_job, lasting_failure, request_backup
 
 START_WITHIN_S = 90.0
 
@@ -37,13 +37,16 @@ async def create_backup(
 async def wait_for_end(jobs: Jobs, job: Job, report: Report) -> Job:
     """Follow the job, also through an outage of the store, while some node is seen to run it."""
     running_s = jobs.clock.now_s()
-    while job.state == "running":
+    # After a replica has turned out to be unchecked, the primary takes the backup.
+    while job.state == "running" or (
+        job.state == "failed" and job.data.get("unchecked") and not lasting_failure(job)
+    ):
         report(job.progress or "waiting for a node to start the backup")
         await jobs.clock.sleep(POLL_S)
         is_overdue = jobs.clock.now_s() - running_s > START_WITHIN_S
         try:
             job = await jobs.get(job.id)
-            is_interrupted = await jobs.is_interrupted(job)
+            is_interrupted = job.state == "failed" or await jobs.is_interrupted(job)
         except Unavailable:
             if is_overdue:
                 raise

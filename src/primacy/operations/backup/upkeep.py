@@ -17,7 +17,7 @@ empty object that records a doubt about it. A *proof* is a trial restore of a ba
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
 
@@ -31,7 +31,7 @@ from primacy.backup.unreplayable import new_unreplayable
 from primacy.backup.uploading import remove_unfinished
 from primacy.backup.writing import LogArchiver
 from primacy.cluster.features import cluster_level
-from primacy.coordination.api import Put, Txn
+from primacy.coordination.api import Delete, KeyValue, Put, Txn, unchanged
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.recipes.operations import change_within
@@ -51,6 +51,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
 from primacy.runtime.features import Level
+from primacy.verification.statements.reports import BACKUP_KEY
 
 POLL_S = 1.0
 EVERY_S = 300.0
@@ -58,6 +59,9 @@ IDLE_EVERY_S = 1800.0
 IDLE_SPOT_CHECK_EVERY_S = 6 * 3600.0
 """While nothing is written, a bucket is looked at less often, since each request costs money."""
 RETRY_S = 30.0
+NEEDED_AFTER_S, NEEDED_AFTER_MAX_S, NEEDED_COUNTS_S = 10.0, 3600.0, 6 * 3600.0
+"""A backup that a schema change calls for waits four times longer for each recent one of its kind,
+so that a long migration leads to only a few."""
 
 
 class Upkeep:
@@ -90,6 +94,9 @@ class Upkeep:
         self._spot_check_at_s = 0.0
         """The monotonic time before which spot checks are skipped. With 0, the next one is due."""
         self._still_damaged: dict[str, Stored] = {}
+        self._needed_since_s: float | None = None
+        self._needed_taken_s: list[float] = []
+        """Since when a schema change has called for a backup, and when earlier ones have got it."""
         self.is_range_open = False
         """Whether newly archived log extends the newest recoverable range."""
 
@@ -102,7 +109,7 @@ class Upkeep:
         2. It marks backups and log that have come into doubt, which causes another listing.
         3. If it has marked nothing and no backup is under way, it may request a base backup. It
            does so if the newest one is too old or in doubt, or if a restore cannot reach the end of
-           the log from any backup.
+           the log from any backup, or may not get the primary's result from a schema change.
         """
         listed_stamp, listed_s, busy_count = None, 0.0, 0
         while True:
@@ -134,15 +141,13 @@ class Upkeep:
             # copy is known to be right, so log that cannot be replayed calls for no backup yet.
             awaits_decision = self._replay_gap and any(each.mismatch for each in statuses.values())
             is_old = self._age_s() >= self._settings.every_s
+            needed = (await self._store.range(BACKUP_KEY, is_serializable=True)).items
             is_due = is_old or not (self.is_range_open or awaits_decision)
+            is_due |= bool(needed) and self._has_waited()
             if await self._mark_damaged_donors() or await self._mark_unreplayable(statuses):
                 await announce_change(self._store)
             elif job is None and (is_due or self._suspect_nodes):
-                # From level 5, the job may name nodes that take the backup only if no other can.
-                can_avoid_nodes = await cluster_level(self._store) >= Level.V5
-                await base_job.request_backup(
-                    self._jobs, self._suspect_nodes if can_avoid_nodes else ()
-                )
+                await self._request_backup(needed)
             failure = base_job.lasting_failure(job) if job else ""
             self._publisher.report("schedule", "; ".join(filter(None, (self._replay_gap, failure))))
             if self.is_range_open:
@@ -150,15 +155,35 @@ class Upkeep:
             else:  # Nothing can be restored until the next backup has been listed.
                 await change_within(self._store, CHANGED_KEY, changes.revision, POLL_S)
 
+    async def _request_backup(self, needed: Sequence[KeyValue]) -> None:
+        # From level 5, the job may name nodes that take the backup only if no other can.
+        can_avoid_nodes = await cluster_level(self._store) >= Level.V5
+        await base_job.request_backup(self._jobs, self._suspect_nodes if can_avoid_nodes else ())
+        self._needed_since_s = None
+        for each in needed:
+            self._needed_taken_s.append(self._clock.now_s())
+            await self._store.txn(Txn((unchanged(each.key, each.mod),), (Delete(each.key),)))
+
+    def _has_waited(self) -> bool:
+        """Whether a schema change has waited long enough for its backup."""
+        now_s = self._clock.now_s()
+        self._needed_since_s = self._needed_since_s or now_s
+        self._needed_taken_s = [it for it in self._needed_taken_s if now_s - it < NEEDED_COUNTS_S]
+        wait_s = min(NEEDED_AFTER_S * 4 ** len(self._needed_taken_s), NEEDED_AFTER_MAX_S)
+        return bool(now_s - self._needed_since_s >= wait_s)
+
     async def _mark_damaged_donors(self) -> bool:
         """Mark the backups of damaged nodes as doubtful, and return whether there were any.
 
         It is unknown when the damage began, so all that follow the last verified one are marked.
+        A node that differs after a statement has taken no backup since.
         """
         catalog = self._catalog
         marks = await read_prefix(self._store, SUSPECTS_PREFIX, SuspectRecord, is_serializable=True)
         damaged_members = {
-            (each.node, each.incarnation) for each in marks.values() if each.is_wrong
+            (each.node, each.incarnation)
+            for each in marks.values()
+            if each.is_wrong and each.cause != "differing"
         }
         if catalog is None or not damaged_members:
             return False

@@ -136,7 +136,14 @@ class Staging:
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
         engine = self._adapter.in_place_restorer(self.config)
         result = restoring.restore_target(
-            self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
+            self.archive,
+            plan.catalog,
+            goal.target,
+            engine,
+            output,
+            self.report,
+            goal.base_id,
+            accepts_loss=goal.accepts_loss,
         )
         if goal.is_forward:
             self._check_abandoned(current, self.archive.tail())
@@ -176,7 +183,7 @@ class Staging:
         engine = self._adapter.in_place_restorer(self.config)
         target = Locator(self.archive, catalog, engine, self.report).located(goal.target)
         plan = restoring.plan_restore(catalog, target, goal.base_id)
-        if goal.base_id is None:
+        if goal.base_id is None and not goal.accepts_loss:
             # The backups that have lost parts do not count, since the restore would pass them over.
             whole = [each for each in catalog.whole_bases if each.sequence <= plan.base.sequence]
             sound = [each for each in whole if each in catalog.sound_bases]

@@ -22,5 +22,5 @@ Every write that depends on a statement follows it in the log, so a replica that
 also has the subject pending or checked. That needs neither the store nor the router, and has no
 race. A replica that has received the check can pass it even if the primary is gone by then.
 
-`service` runs these steps in the agent, from feature level 10.
+`service` runs these steps in the agent, from feature level 10. `restored` judges a restore.
 """

@@ -71,6 +71,8 @@ class Pending:
         self.entries = {each.subject: each for each in entries}
         self.doubt_count = doubt_count
         """How many statements of other nodes may have computed rows here."""
+        self.has_bound = any(each.is_binding for each in self.entries.values())
+        """Set by each binding subject, until the owner clears it."""
         self.alteration_count = 0
         """How many statements may have renamed an object or changed another's definition."""
 
@@ -123,6 +125,7 @@ class Pending:
         )
         if entry.is_binding or earlier is not None or len(self.entries) < ENTRIES_MAX:
             self.entries[subject] = entry
+        self.has_bound |= binds
         self.doubt_count += subject.kind == ROWS and not entry.is_own
         return subject
 

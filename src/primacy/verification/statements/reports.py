@@ -24,9 +24,15 @@ from primacy.verification.statements.pending import Entry
 
 PREFIX = "cluster/checks/"
 WANTED_KEY = "cluster/checks/wanted"
+BACKUP_KEY = "cluster/backup/needed"
+"""Written when the log may not give a restore the primary's result, to ask for a base backup."""
 LISTED_MAX = 100
 CHECKED_WITHIN_S = 60.0
 """How long a clone or a backup waits for its source to be checked."""
+
+
+class UncheckedSource(Unavailable):
+    """A node's data is not known to have the primary's results."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +54,7 @@ async def ask_for_reports(store: Store, sequence: int = 0) -> Revision:
 
 @asynccontextmanager
 async def checked_source(store: Store, clock: Clock, node: NodeId) -> AsyncIterator[None]:
-    """Raise `Unavailable` unless the node's data was checked throughout the block.
+    """Raise `UncheckedSource` unless the node's data was checked throughout the block.
 
     The log of a copy begins after the statements whose results it has, so it could not know.
     """
@@ -56,7 +62,7 @@ async def checked_source(store: Store, clock: Clock, node: NodeId) -> AsyncItera
     yield
     after = await _checked_report(store, clock, node)
     if before and after and after.doubt_count != before.doubt_count:
-        raise Unavailable(
+        raise UncheckedSource(
             f"a schema change has computed rows on {node} while it was copied", hint="Try again."
         )
 
@@ -77,4 +83,4 @@ async def _checked_report(store: Store, clock: Clock, node: NodeId) -> Report | 
 
     if report := await wait_until(checked, clock, within_s=CHECKED_WITHIN_S, every_s=0.05):
         return report
-    raise Unavailable(f"{node} cannot be copied: {reason}", hint="Try again.")
+    raise UncheckedSource(f"{node} cannot be copied: {reason}", hint="Try again.")

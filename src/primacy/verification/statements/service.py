@@ -33,7 +33,7 @@ from primacy.verification.records import CHECKS_PREFIX
 from primacy.verification.statements import reports
 from primacy.verification.statements.checker import Checker
 from primacy.verification.statements.outcomes import committed_sequence, outcomes
-from primacy.verification.statements.pending import CRASH, FAILURE, Entry, Subject
+from primacy.verification.statements.pending import CRASH, FAILURE, ROWS, Entry, Subject
 from primacy.verification.statements.primary import DEFINITIONS_AT_ONCE, PrimaryChecks, is_safe
 from primacy.verification.statements.reports import Report
 from primacy.verification.statements.watch import Watch
@@ -49,6 +49,7 @@ GIVEN_UP_AFTER_S = 3600.0
 """A replica forgets such a subject if no check of it has come."""
 REPORTED_AFTER_S = 30.0
 """A check that has failed for this long is a finding."""
+ARCHIVED_WITHIN_S = 60.0
 
 _EARLIER_RECORDS = tuple(
     Delete(f"cluster/verify/{key}", is_prefix=True) for key in ("due/", "migration", "round")
@@ -82,6 +83,8 @@ class CheckService:
             for name in ("binding checks", "other checks")
         )
         self._primary: PrimaryChecks | None = None
+        self._needs_backup = self._differs = False
+        self._rows_pending_s = float("-inf")
         self._reports: dict[NodeId, Report] = {}
         self._wanted = (Revision(0), 0, 0.0)
         """The last request for reports: its revision, its sequence, and when it came."""
@@ -211,6 +214,7 @@ class CheckService:
             self._notify()
         if any(not each.bars_copy for each in list(self._watch.pending.entries.values())):
             self._others_pending.set()
+        await self._ask_for_backup()
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await self._wake.wait()
@@ -227,10 +231,26 @@ class CheckService:
             return min(max((self._clock.now_s() - asked_s) / 8, SOON_S), EVERY_S)
         return EVERY_S
 
+    async def _ask_for_backup(self) -> None:
+        """Ask if this replica differs for good, or no replica could show that a restore would."""
+        pending = self._watch.pending
+        if len(self._settings.peers) == 1 and pending.has_bound:
+            self._needs_backup, pending.has_bound = True, False
+        entries = [] if self._primary else list(pending.entries.values())
+        differed, self._differs = self._differs, any(it.state == "lasting" for it in entries)
+        self._needs_backup |= self._differs and not differed
+        if any(each.subject.kind == ROWS for each in entries):
+            self._rows_pending_s = self._clock.now_s()
+        if self._needs_backup and self._has_backups:
+            await self._store.txn(Txn(then=(Put(reports.BACKUP_KEY, b""),)))
+            self._needs_backup = False
+
     async def _change_role(self) -> None:
         self._primary = None
         if epoch := self._engine.notes.led_epoch:
             await self._store.txn(Txn(then=_EARLIER_RECORDS))
+            # The archive may get a check from this node's log, which has only its outcome here.
+            self._needs_backup |= self._clock.now_s() - self._rows_pending_s < ARCHIVED_WITHIN_S
             self._primary = PrimaryChecks(
                 epoch, self._clock, lambda: len(self._settings.peers) == 1, self._on_repair
             )

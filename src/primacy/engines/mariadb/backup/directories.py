@@ -45,12 +45,12 @@ _KEYWORD = re.compile(rb"\bDIRECTORY\b", re.IGNORECASE)
 
 def copy_transaction(
     start: bytes, frame: Frame, description: bytes, out: IO[bytes]
-) -> list[LoggedStatement]:
+) -> tuple[bytes, list[LoggedStatement]]:
     """Copy one archived transaction to `out`, with its definitions rewritten.
 
     `start` is the beginning of its GTID event, which the caller has already read from `frame`. On
     MariaDB, it ends just before the event's flags. `description` is the format description event of
-    its log file. Return the statements that may be definitions.
+    its log file. Return the whole GTID event, and the statements that may be definitions.
     """
     statements = []
     _, kind, _, size, _, _ = events.HEADER.unpack_from(start)
@@ -61,10 +61,12 @@ def copy_transaction(
         # `rest[0]` has the GTID event's flags. If they mark DDL, examine all the remaining events.
         while rest[0] & _IS_DDL and frame.remaining:
             statements.append(_copy_event(frame, "mariadb", checksum_bytes, out))
-    elif frame.remaining:  # MySQL logs a definition directly after its GTID.
+    elif frame.remaining:  # MySQL logs a definition after its GTID, or a copied table after BEGIN.
         statements.append(_copy_event(frame, "mysql", checksum_bytes, out))
+        if frame.remaining and statements[0] and statements[0].text == b"BEGIN":
+            statements = [_copy_event(frame, "mysql", checksum_bytes, out)]
     frame.copy(out, frame.remaining)
-    return [each for each in statements if each is not None]
+    return start + rest, [each for each in statements if each is not None]
 
 
 def _copy_event(

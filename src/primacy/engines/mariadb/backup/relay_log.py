@@ -6,16 +6,19 @@ number and format description of the file from which the next ones came. That pa
 written in *periods* that end at those points.
 """
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
-from primacy.engines.archiving import BaseInfo, Chunk, LogPoint, Target, abridged
+from primacy.engines.archiving import BaseInfo, Chunk, LogPoint, Target
 from primacy.engines.mariadb.backup.directories import copy_transaction
 from primacy.engines.mariadb.backup.frames import Frame, read_frames
 from primacy.engines.mariadb.binlog.events import HEADER, MARIADB_GTID, MARIADB_GTID_BODY
+from primacy.engines.mariadb.binlog.statements import LoggedStatement
+from primacy.engines.mariadb.binlog.tail import transaction_id
 from primacy.engines.mariadb.gtid import DOMAIN, parse_list
 from primacy.model import Position
 
@@ -25,18 +28,25 @@ _ESTIMATED = (
     "the next transaction's commit time is an estimate, so the restore may have stopped up to a"
     " second early; compare with `primacy backup find`"
 )
-_VOLATILE = (
-    "the log adds a column with a non-deterministic default, such as UUID(), to {tables}. Rows that"
-    " existed then have other values here than clients have seen, which only a later base backup of"
-    " the primary has"
-)
 _OTHER_DOMAINS = (
     "positions count only GTID domain 0, so the writes in other domains may end up to a second"
     " away from the target; --to-time is more exact"
 )
+_KEEPS_DEFINITIONS = re.compile(
+    rb"\s*(BEGIN|COMMIT|XA|SAVEPOINT|INSERT|UPDATE|DELETE|REPLACE|SELECT|TRUNCATE|ANALYZE)\b", re.I
+)
 
 _Logged = tuple[Chunk, tuple[float, bytes], Frame]
 """A transaction with its chunk, and with the number and description of its file."""
+
+
+class Replayed(NamedTuple):
+    """A statement that may change a definition or an account."""
+
+    statement: LoggedStatement
+    gtid: bytes
+    before: Position
+    time_s: float
 
 
 class RelayLog:
@@ -59,7 +69,9 @@ class RelayLog:
         """The last GTID that the base backup has in each of the other domains."""
         self._has_other_domains = bool(self._in_base)
         self._is_estimate = False
-        self._volatile_tables: set[str] = set()
+        self.copied_until = 0
+        """The server skips the transactions up to this sequence, since its files have them."""
+        self.statements: list[Replayed] = []
         self.point = LogPoint(base.position)
         """The position and the time that the transactions written so far reach."""
         self.last: tuple[int, int] | None = None
@@ -92,23 +104,24 @@ class RelayLog:
                     stack.close()
                     yield frame.sequence
                     self._origin, self._files, self.last = None, [], None
+                before = self.point.position
                 if self._advance(chunk, frame, start := frame.read(_START_BYTES)):
                     if origin != self._origin:
                         stack.close()
                     if self._file is None or self._file.closed:
                         self._file = stack.enter_context(self._file_for(origin).open("ab"))
-                    for statement in copy_transaction(start, frame, origin[1], self._file):
-                        self._volatile_tables.update(map(str, statement.volatile_tables()))
+                    first, statements = copy_transaction(start, frame, origin[1], self._file)
+                    self.statements += (
+                        Replayed(each, transaction_id(first), before, frame.time_s)
+                        for each in statements
+                        if not _KEEPS_DEFINITIONS.match(each.text)
+                        and frame.sequence > self.copied_until
+                    )
 
     def warnings(self, target: Target) -> tuple[str, ...]:
-        warnings = []
-        if self._volatile_tables:
-            warnings.append(_VOLATILE.format(tables=abridged(sorted(self._volatile_tables))))
         if target.sequence is not None and self._has_other_domains:
-            warnings.append(_OTHER_DOMAINS)
-        elif self._is_estimate:
-            warnings.append(_ESTIMATED)
-        return tuple(warnings)
+            return (_OTHER_DOMAINS,)
+        return (_ESTIMATED,) if self._is_estimate else ()
 
     def _advance(self, chunk: Chunk, frame: Frame, start: bytes) -> bool:
         """Record a transaction as the last one, or return False if the base backup has it."""

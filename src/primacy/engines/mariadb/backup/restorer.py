@@ -6,7 +6,8 @@ which applies them exactly as a replica would.
 1. `unpack` extracts the base backup, and `_prepare` makes it consistent.
 2. If the cluster has moved to a later major version since, the data is upgraded.
 3. The log is replayed in *periods*, each under the settings that the primary had at the time.
-4. The last server enables the scheduled events and advances the sequences, as a promotion would.
+4. `judge` examines the results of the replayed statements on the last server.
+5. That server enables the scheduled events and advances the sequences, as a promotion would.
 
 `remove_history` deletes the logs and replication files that each temporary server leaves behind.
 MySQL's restorer is a subclass, which overrides the steps that differ.
@@ -31,6 +32,7 @@ from primacy.engines.archiving import (
     BaseInfo,
     Checked,
     Chunk,
+    Doubt,
     LoggedTransaction,
     LogPoint,
     Settings,
@@ -104,6 +106,8 @@ class MariaDbRestorer:
         of_series: Callable[[str], Programs] | None = None,
         configured: Mapping[str, str] | None = None,
         owner: Owner = None,
+        *,
+        judge: Callable[..., list[Doubt]],
     ) -> None:
         """Take the programs of the cluster's present version.
 
@@ -111,7 +115,7 @@ class MariaDbRestorer:
         variables of the cluster's configuration, if one was given. Under root, the programs run as
         `owner` if that user can reach the output.
         """
-        self._owner = owner
+        self._owner, self._judge = owner, judge
         self._programs = self._current = programs
         self._of_series = of_series or (lambda _: programs)
         self._configured = configured
@@ -187,13 +191,15 @@ class MariaDbRestorer:
                     hint="Restore again, and use another base backup if this happens again.",
                 )
             self._replay(server, relay, report)
+            end_s, has_checks = relay.point.time_s or 0.0, "checks" in info.details
+            doubts = self._judge(server.connect, relay.statements, end_s, has_checks=has_checks)
             _restore_event_states(server.sql)
             advance_sequences(server.sql, Catalog(output), SystemClock())
             warnings = relay.warnings(target) + _prepared_warnings(server.sql)
         remove_history(output)
         if listed := abridged(f"{k} = {v!r}" for k, v in (unmet | server.unmet).items()):
             warnings += (f"this server does not accept the recorded settings {listed}",)
-        return replace(relay.point, warnings=warnings)
+        return replace(relay.point, warnings=warnings, doubts=tuple(doubts))
 
     def roll_back_prepared(self, output: Path, prefix: str) -> tuple[str, ...]:
         """Roll back the XA transactions whose ID begins with `prefix`, and warn of the others."""

@@ -53,6 +53,7 @@ from primacy.engines.process import program_path
 from primacy.engines.programs import run_blocking
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Position
+from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import replace_file
 
 LONG_STATEMENT_S = 7 * DAY_S
@@ -93,6 +94,7 @@ class MariaDbBackupSource:
         `scratch` is an empty directory. If `archived` is given, the backup may rely on the archive
         for the log after that sequence.
         """
+        has_checks = FeatureGate(self._settings.state_dir).allows(Level.V10)
         # One connection throughout proves that the server was not replaced meanwhile.
         with self._connect(LONG_STATEMENT_S) as sql:
             rows(sql, "SET SESSION wait_timeout = %s", LONG_STATEMENT_S)
@@ -103,6 +105,8 @@ class MariaDbBackupSource:
             details = {name: str(each) for name, each in rows(sql, f"SELECT {columns}")[0].items()}
             settings = read_settings(sql, self._settings.further)
         details["gtids"] = gtids
+        if has_checks:
+            details["checks"] = "logged"
         return BaseInfo(status.position_of(sequence), details, log_start, (settings,))
 
     def remove_leftovers(self) -> None:

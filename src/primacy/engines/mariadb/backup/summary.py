@@ -43,6 +43,8 @@ _WITHOUT_CHANGES = (
 )
 _OMITTED = re.compile(
     r"(BEGIN|COMMIT)$|XA (START|END)|(UPDATE|(INSERT|REPLACE) INTO|DELETE FROM) primacy\."
+    r"|(CREATE|ALTER|DROP) TABLE (IF NOT EXISTS )?primacy\.(checks|repair)\b"
+    r"|(DELETE|INSERT INTO) `.* JOIN primacy\.checks ON "
 )
 _NOT_UTF8 = re.compile("[\\udc80-\\udcff]")
 """The surrogates that stand for bytes which are not valid UTF-8."""

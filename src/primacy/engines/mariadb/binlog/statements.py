@@ -16,7 +16,7 @@ from typing import NamedTuple
 from pymysql.charset import charset_by_id
 
 from primacy.engines.mariadb.binlog import events
-from primacy.sqlwire.lexer import Syntax, Token, first_word, syntax, tokens
+from primacy.sqlwire.lexer import Syntax, Token, syntax, tokens
 from primacy.sqlwire.schema_changes import (
     Named,
     is_schema_change,
@@ -25,7 +25,6 @@ from primacy.sqlwire.schema_changes import (
     shown_statement,
 )
 from primacy.sqlwire.table_names import TableName
-from primacy.sqlwire.volatile_defaults import tables_with_volatile_defaults
 
 QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 EVENT_BYTES_MAX = 16 << 20
@@ -120,15 +119,6 @@ class LoggedStatement:
             # Two readings of one rename would pass the rows on twice.
             changes += [it for it in found if it.named not in seen]
         return changes
-
-    def volatile_tables(self) -> list[TableName]:
-        """Return the tables in which each server that runs the statement gets different values."""
-        sql = self.plain.decode(errors="replace")
-        if first_word(sql, self.syntax).upper() == "CREATE":
-            return []  # The body of a stored program is logged again when it runs.
-        return [
-            each.within(self.schema) for each in tables_with_volatile_defaults(sql, self.syntax)
-        ]
 
 
 def _spelled(named: Named, *, folds_case: bool) -> Named:

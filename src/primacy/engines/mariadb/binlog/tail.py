@@ -62,12 +62,16 @@ class StatementEvent(NamedTuple):
 
     @property
     def gtid(self) -> bytes:
-        """Bytes that identify the statement's transaction, and are the same on every node."""
-        time_s, kind, server_id, *_ = HEADER.unpack_from(self.gtid_event.ljust(HEADER.size))
-        body = self.gtid_event[HEADER.size :]
-        # A tagged GTID is encoded together with values that differ between the nodes.
-        number = {events.MARIADB_GTID: body[:12], events.MYSQL_GTID: body[1:25]}.get(kind)
-        return b"%d %b" % (server_id, number or b"%d" % time_s)
+        return transaction_id(self.gtid_event)
+
+
+def transaction_id(gtid_event: bytes) -> bytes:
+    """Return bytes that identify a transaction, and are the same on every node."""
+    time_s, kind, server_id, *_ = HEADER.unpack_from(gtid_event.ljust(HEADER.size))
+    body = gtid_event[HEADER.size :]
+    # A tagged GTID is encoded together with values that differ between the nodes.
+    number = {events.MARIADB_GTID: body[:12], events.MYSQL_GTID: body[1:25]}.get(kind)
+    return b"%d %b" % (server_id, number or b"%d" % time_s)
 
 
 class LogTail:
