@@ -62,7 +62,8 @@ _SWITCHES = {"on": "1", "true": "1", "off": "0", "false": "0", "null": ""}
 _DESCRIPTION = "CONCAT_WS('', `Field`, `Type`, `Default`, `Comment`)"
 _GENERATED = """SELECT CAST(CONCAT(table_schema, '.', table_name) AS BINARY) FROM (
   SELECT table_schema, table_name, generation_expression AS e FROM information_schema.columns
-  WHERE generation_expression <> '' UNION ALL SELECT table_schema, table_name, expression
+  WHERE table_schema NOT IN ('information_schema', 'performance_schema', 'sys', 'mysql')
+  AND generation_expression <> '' UNION ALL SELECT table_schema, table_name, expression
   FROM information_schema.statistics WHERE expression <> '') AS generated_columns
 WHERE UPPER(CONVERT(e USING utf8mb4)) REGEXP _utf8mb4'{}' LIMIT 1"""
 
