@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from typing import Literal
 
 import pymysql
 from pymysql.constants import ER
@@ -26,6 +27,9 @@ GIVEN = 1_000_000
 """The neighbour's values of `made` begin here, where no copy has numbered a row."""
 POLL_S = 0.005
 HOLD_S = 1.0
+
+Step = Literal["update", "early-read"]
+"""The neighbour is about to update a row, or has read the values before the statement's answer."""
 
 
 @dataclass
@@ -82,9 +86,8 @@ def run(
     change: Change,
     known: Known,
     connect: Callable[[], AbstractContextManager],
-    on_early_read: Callable[[], None],
+    on_step: Callable[[Step], None],
 ) -> None:
-    """`on_early_read` is called if the neighbour has read the values before the answer."""
     table, is_over = change.table, threading.Event()
     statement = f"ALTER TABLE {table} {change.clauses}"
     with connect() as own, connect() as other, ThreadPoolExecutor(1) as thread:
@@ -92,7 +95,7 @@ def run(
         if change.is_in_procedure:
             query(own, f"CREATE PROCEDURE {table}() {statement}")
             statement = f"CALL {table}()"
-        neighbour = thread.submit(_write_beside, other, change, known, is_over, on_early_read)
+        neighbour = thread.submit(_write_beside, other, change, known, is_over, on_step)
         try:
             query(own, statement)
         finally:
@@ -116,7 +119,7 @@ def _write_beside(
     change: Change,
     known: Known,
     is_over: threading.Event,
-    on_early_read: Callable[[], None],
+    on_step: Callable[[Step], None],
 ) -> None:
     table = change.table
 
@@ -134,13 +137,14 @@ def _write_beside(
                 raise
     known.keys.add(GIVEN)
     if change.is_updated:
+        on_step("update")
         query(connection, f"UPDATE {table} SET n = 1 WHERE u = {change.row_count}")
         known.updated.add(change.row_count)
     query(connection, "BEGIN")
     insert(GIVEN + 1)
     known.values.update(query(connection, f"SELECT k, made FROM {table} WHERE k <= {GIVEN}"))
     if not is_over.is_set():
-        on_early_read()
+        on_step("early-read")
     is_over.wait(change.hold_s)
     query(connection, "COMMIT")
     known.keys.add(GIVEN + 1)

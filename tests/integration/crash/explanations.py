@@ -114,13 +114,13 @@ class Explanations:
                 return "the primary's log begins at its own clone"
         if clone.code == ReasonCode.DATA_TORN:
             return self._of_torn_data(node, has_copied_tables=has_copied_tables)
-        return self._of_wrong_data(clone) if clone.code == ReasonCode.DATA_WRONG else ""
+        return self._of_wrong_data(clone)
 
     def _of_wrong_data(self, clone: Decision) -> str:
         if self._causes.may_differ and DIFFERING.search(clone.reason):
             return "update before the repair"
         change = UNSAFE_MOMENT.search(clone.reason)
-        if change and clone.node in self._crashed:
+        if change and clone.node in self._crashed and clone.code == ReasonCode.DATA_WRONG:
             return f"crash at an unsafe moment ({change[0]})"
         return ""
 

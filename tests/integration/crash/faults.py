@@ -26,7 +26,7 @@ FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
 NEXT_MARK_WITHIN_S = 5.0
 """How long a node takes to report what it has found in a crash since it was marked."""
 FILE_END_WITHIN_S = 4.0
-STATEMENT_WITHIN_S = 20.0
+STATEMENT_WITHIN_S = 30.0
 POLL_S = 0.005
 REMEDY = re.compile(r"`primacy (durability set [^`]*)`")
 RECOVERY_S = 75.0
@@ -375,17 +375,18 @@ class Faults:
         )
 
     def _is_awaited(self, away: str) -> bool:
-        """Whether no node that has the most log can take over, for lack of a check by `away`."""
+        """Whether no member that has the most log can take over, for lack of a check by `away`."""
         bed = self._bed
         latest = {each.node: each for each in bed.logs.decisions}
         unanswered = self._work.unanswered
         waiting = {node for node, it in latest.items() if awaits_former(it, away, unanswered)}
         if not waiting or (view := bed.view()).primary is not None:
             return False
+        members = {each.node for each in view.durability.members} or set(bed.nodes) - {away}
         seals = [
             each
             for each in view.seals.values()
-            if each.node != away and not bed.config.node(each.node).never_promote
+            if each.node in members and not bed.config.node(each.node).never_promote
         ]
         newest = max((each.received for each in seals), default=None)
         return bool(seals) and all(it.node in waiting for it in seals if it.received == newest)

@@ -20,7 +20,8 @@ ALARM = re.compile(
 )
 UNSAFE_MOMENT = re.compile(r"just after (a TRUNCATE|a change of partitions)|\.par is lost")
 """The crashes of MariaDB after which the guarantees have the node copied anew."""
-DIFFERING = re.compile(r"its data differs from the primary's: .* the rows of \w+\.computed_")
+DIFFERING = re.compile(r"(differs from the primary's: .* rows of|event on table) \w+\.computed_")
+"""Why a replica is copied anew if a row was updated before its number had been repaired."""
 
 
 class Decision(NamedTuple):

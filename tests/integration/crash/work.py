@@ -243,10 +243,16 @@ class Work:
             is_held=self.aim == "check",
             may_need_clone="differing" in self._kinds and not (self.aim or bed.logs.may_differ),
         )
-        bed.logs.may_differ |= change.needs_clone
+
+        def on_step(step: computed.Step) -> None:
+            if step == "early-read":
+                self.is_read_early.set()
+            elif change.needs_clone:
+                bed.logs.may_differ = True
+
         known = bed.ledger.computed[table] = computed.Known()
         with self._doing(str(change), table):
-            computed.run(change, known, partial(bed.routed, router), self.is_read_early.set)
+            computed.run(change, known, partial(bed.routed, router), on_step)
         if change.hold_s:  # The answer does not wait for a repair that a lock delays.
             self.unanswered.add(table)
         until_s = time.monotonic() + self._rng.uniform(0, 2 * COMPUTE_EVERY_S)
