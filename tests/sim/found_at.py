@@ -6,6 +6,11 @@ of the same kind, and after those with all from 1.
 
 FOUND_AT: dict[str, int] = {
     "heartbeat-names-no-lease": 2,
+    "unchecked-elected": 3_000_000,
+    "unexamined-elected": 3_000_005,
+    "unchecked-takes-over": 3_000_000,
+    "unexamined-takes-over": 3_000_000,
+    "unchecked-copied": 3_000_038,
     "leader-leaves-a-stall": 3_500_002,
     "leader-stays-hung": 3_500_002,
     "stall-taken-for-a-hang": 3_500_004,

@@ -32,6 +32,7 @@ from tests.sim import planted_restore as restore
 from tests.sim import planted_server as server
 from tests.sim import planted_sqlite as sqlite
 from tests.sim import planted_stalls as stalls
+from tests.sim import planted_statements as statements
 from tests.sim import planted_store as store
 from tests.sim.found_at import FOUND_AT
 
@@ -119,6 +120,20 @@ STALLS: dict[str, Assembly] = {
     "stall-taken-for-a-hang": with_parts(agent=stalls.CountsStalls, level=Level.V7),
 }
 """Mutants that only the seeds with stalled disks detect."""
+
+STATEMENTS: dict[str, Assembly] = {
+    name: with_parts(level=Level.V10, **parts)
+    for name, parts in {
+        "unchecked-elected": {"agent": statements.overlooking("checks", in_election=True)},
+        "unexamined-elected": {"agent": statements.overlooking("examination", in_election=True)},
+        "unchecked-takes-over": {"agent": statements.overlooking("checks", in_election=False)},
+        "unexamined-takes-over": {
+            "agent": statements.overlooking("examination", in_election=False)
+        },
+        "unchecked-copied": {"engine": statements.CopiesUnchecked},
+    }.items()
+}
+"""Mutants that only the seeds with checked statements detect."""
 
 SURROUNDINGS: dict[str, dict[str, Any]] = {"sent-swap-given-up": {"client": cluster.DelaysSwaps}}
 """Parts without a bug that bring a mutant's to light. The run without the mutant has them too."""
@@ -223,6 +238,7 @@ MUTANTS: dict[str, Assembly] = {
     **PARTIAL,
     **FORKS,
     **STALLS,
+    **STATEMENTS,
 }
 
 

@@ -51,6 +51,8 @@ class Setup:
     """Whether a primary shuts down before it hands over, as on PostgreSQL."""
     has_forks: bool = False
     """Whether a log can end within a record, and a rewind needs the primary, as on PostgreSQL."""
+    has_statements: bool = False
+    """Whether a statement can have another result on each copy, as on MariaDB and MySQL."""
 
     def __str__(self) -> str:
         policy = self.policy

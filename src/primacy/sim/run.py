@@ -44,6 +44,7 @@ from primacy.sim.core.network import Network
 from primacy.sim.core.trace import Trace
 from primacy.sim.core.world import NodeClock, Process, World
 from primacy.sim.drains import report_drains
+from primacy.sim.engines.checking_model import CheckingModel
 from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.forking_model import ForkingModel
 from primacy.sim.engines.sqlite_model import SqliteModel
@@ -109,6 +110,8 @@ def _model(setup: Setup) -> type[ModelEngine]:
         return UpgradingModel
     if setup.has_forks:
         return ForkingModel
+    if setup.has_statements:
+        return CheckingModel
     return StoppingModel if setup.stops_for_handover else ENGINES[setup.engine]
 
 
@@ -373,7 +376,7 @@ class Run:
             return "an upgrade has not finished"
         if self.faults.partial.has_crash_loop:
             return "a server keeps crashing"
-        if damaged := self.faults.damaged_disks.unrepaired():
+        if damaged := self.faults.damaged_disks.unrepaired() or self.faults.statements.unrepaired():
             return damaged
         # The time of the last acknowledged write. A replay without writers needs none.
         ok_at_s = max((writer.ok_at_s for writer in writers), default=inf)

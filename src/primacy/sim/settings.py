@@ -18,6 +18,7 @@ most one of the residues. "Raft" and "MariaDB" restrict a row to that algorithm 
 | 1    | `STALL_SEEDS`, Raft                        | Likewise.                                  |
 | 1    | `PARTIAL_SEEDS`                            | Likewise.                                  |
 | 1    | `FORK_SEEDS`, MariaDB                      | Likewise.                                  |
+| 1    | `STATEMENT_SEEDS`, MariaDB                 | Likewise.                                  |
 | 2    | seed % 6 == 4                              | Replaces the faults by one of `FOCUSED`.   |
 | 2    | seed % 18 == 13                            | Replaces them by `STORE_FAULTS`.           |
 | 2    | seed % 18 == 12                            | Replaces them by one of `MOMENTS`.         |
@@ -61,6 +62,7 @@ from primacy.sim.faults.forks import FORK_FAULTS
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
 from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
 from primacy.sim.faults.partial import PARTIAL_FAULTS, STALL_FAULTS
+from primacy.sim.faults.statements import STATEMENT_FAULTS
 from primacy.sim.parameters import EngineName, Setup
 
 PARTS = ("network", "disk")
@@ -167,6 +169,9 @@ PARTIAL_SEEDS = range(4_000_000, 4_500_000)
 FORK_SEEDS = range(4_500_000, 5_000_000)
 """On the MariaDB model, these seeds add PostgreSQL's torn records and rewinds to failovers."""
 
+STATEMENT_SEEDS = range(3_000_000, 3_500_000)
+"""On the MariaDB model, these seeds run statements whose results are checked and repaired."""
+
 APPLIED_SHARE = 0.3
 """The fraction of seeds that use `ack_on = applied`, on engines that support it."""
 
@@ -184,9 +189,16 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
     """Derive a setup. Engine features use separate streams, so the rest is the same for all."""
     if seed in DAMAGE_SEEDS and consensus == "raft":
         return _damage_setup(seed, engine)
+    if seed in STATEMENT_SEEDS and engine == "mariadb":
+        return replace(_statement_setup(seed), consensus=consensus)
     has_stalls = seed in STALL_SEEDS and consensus == "raft"
     if has_stalls or seed in PARTIAL_SEEDS or (seed in FORK_SEEDS and engine == "mariadb"):
         return replace(_partial_failure_setup(seed, engine), consensus=consensus)
+    return _general_setup(seed, engine, consensus)
+
+
+def _general_setup(seed: int, engine: EngineName, consensus: Algorithm) -> Setup:
+    """Take steps 2 to 4."""
     setup = _base_setup(seed)
     if engine != "mariadb":
         setup = _with_engine_features(setup, engine)
@@ -251,6 +263,19 @@ def _partial_failure_setup(seed: int, engine: EngineName) -> Setup:
     kinds = STALL_FAULTS if seed in STALL_SEEDS else PARTIAL_FAULTS
     faults = tuple((FORK_FAULTS if has_forks else kinds).items())
     return replace(setup, policy=policy, timing=timing, faults=faults, has_forks=has_forks)
+
+
+def _statement_setup(seed: int) -> Setup:
+    """Writes never degrade, so that accepting the loss of a primary loses none of them."""
+    setup = _mixed_setup(seed)
+    return replace(
+        setup,
+        policy=replace(setup.policy, on_timeout="block"),
+        faults=tuple(STATEMENT_FAULTS.items()),
+        fault_every_s=2 * setup.policy.lease_ttl_s,
+        wall_rate=30.0,
+        has_statements=True,
+    )
 
 
 def _with_operations(setup: Setup, engine: EngineName) -> Setup:

@@ -25,7 +25,7 @@ class Copies:
     def marked(self, record: SuspectRecord, files: Files) -> None:
         """Note a new mark, and check that it does not call an intact copy wrong."""
         self._marked.add(Member(record.node, record.incarnation))
-        is_intact = not files.is_damaged and not files.is_older
+        is_intact = not files.is_damaged and not files.is_older and record.cause != "differing"
         if record.is_wrong and is_intact and files.incarnation == record.incarnation:
             self._fail(NAME, f"the intact copy of {record.node} was marked: {record}")
 

@@ -30,11 +30,13 @@ from primacy.errors import InvariantBroken
 from primacy.model import Epoch, LogIndex, Member, NodeId, Term
 from primacy.replication.records import (
     DURABILITY_KEY,
+    FAILOVER_KEY,
     HANDOVER_KEY,
     HISTORY_PREFIX,
     PRIMARY_KEY,
     SEALS_PREFIX,
     DurabilityRecord,
+    FailoverRequest,
     Handover,
     HistoryRecord,
     PrimaryRecord,
@@ -192,6 +194,9 @@ class Invariants:
                 self._on_primary(change)
             elif change.key == DURABILITY_KEY and change.after is not None:
                 self._on_durability(decoded(DurabilityRecord, change.after.value))
+            elif change.key == FAILOVER_KEY:
+                request = change.after and decoded(FailoverRequest, change.after.value)
+                self.ledger.results.given_up = request.accept_loss if request else ()
             elif change.key == FIRST_EPOCH_KEY and change.after is not None:
                 self._on_switch(Epoch(decoded(int, change.after.value)), batch)
             elif change.key.startswith(SEALS_PREFIX) and change.after is not None:

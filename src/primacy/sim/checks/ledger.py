@@ -26,9 +26,10 @@ from primacy.replication.pull.acks import AckOn
 from primacy.replication.records import DurabilityRecord, SealNote
 from primacy.sim.checks.copies import Copies
 from primacy.sim.checks.restores import Restores
+from primacy.sim.checks.results import Results
 from primacy.sim.core.triggers import Trigger, Triggers
 from primacy.sim.core.world import World
-from primacy.sim.engines.engine_log import Files, Record
+from primacy.sim.engines.engine_log import Files, Kind, Record
 from primacy.sim.engines.observers import ObservedServer
 
 Fail = Callable[[str, str], None]
@@ -51,6 +52,7 @@ class Ledger:
         """The number of acknowledged writes that were lost while the policy allowed it."""
         self.restores = Restores(fail)
         self.copies = Copies(fail)
+        self.results = Results(fail)
         self._world = world
         self._fail = fail
         self._moments = moments
@@ -76,6 +78,9 @@ class Ledger:
 
     def claimed(self, epoch: Epoch, node: NodeId) -> None:
         self._primaries.setdefault(epoch, node)
+        former = self.durability[max(self.durability)].primary.node if self.durability else None
+        if former in self.results.given_up:
+            self.results.accepted.add(epoch)
         self.restores.check_current(self.engines[node].files, epoch, f"{node} was elected")
 
     def switched(self, first_epoch: Epoch, *, is_continued: bool = False) -> None:
@@ -241,6 +246,8 @@ class Ledger:
 
     def on_append(self, engine: ObservedServer, record: Record) -> None:
         """Check that a primary never appends after a record of a newer epoch."""
+        if record.kind is Kind.STATEMENT:
+            self.results.allow(engine.files)
         if record.epoch < engine.files.position(record.sequence - 1).epoch:
             self._fail(
                 "one-primary-per-epoch",
@@ -302,6 +309,7 @@ class Ledger:
     def on_replacing(self, engine: ObservedServer, donor: ObservedServer, copy: Files) -> None:
         """Check the replacement of a node's data by `copy`, which comes from `donor`."""
         self.copies.replacing(engine.node, engine.files, donor, copy)
+        self.results.check(copy, f"the copy of {donor.node} for {engine.node}")
 
     def on_cloned(self, engine: ObservedServer) -> None:
         self._moments.has_come(Trigger.CLONED, engine.node)
@@ -352,6 +360,9 @@ class Ledger:
         """
         if self._primaries.get(epoch) != engine.node:
             self._fail("one-primary-per-epoch", f"{engine.node} began epoch {epoch} unelected")
+        if epoch in self.results.accepted:
+            self.results.allow(engine.files)
+        self.results.check(engine.files, f"the new primary {engine.node}")
         held = frozenset(record.uid for record in engine.files.log)
         self._world.note(engine.node, "epoch-row", f"epoch {epoch}, {len(held)} records")
         if not self._is_loss_in_force:

@@ -24,6 +24,11 @@ class Kind(Enum):
     MARKER = "marker"
     WRITE = "write"
     BEAT = "beat"
+    # Only `checking_model.py` writes these.
+    STATEMENT = "statement"
+    CHECK = "check"
+    REPAIR = "repair"
+    LAST_CHECK = "last-check"
 
 
 class Record(NamedTuple):

@@ -32,6 +32,7 @@ from primacy.sim.faults.partial import PartialFaults
 from primacy.sim.faults.partitions import Partitions
 from primacy.sim.faults.restores import RestoreFaults
 from primacy.sim.faults.sequences import FaultSequences
+from primacy.sim.faults.statements import StatementFaults
 from primacy.sim.faults.upgrades import UpgradeFaults
 
 FAULTS: dict[str, float] = {
@@ -136,6 +137,7 @@ class FaultInjector:
         self.upgrades = UpgradeFaults(context)
         self.damaged_disks = DamageFaults(context)
         self.partial = PartialFaults(context)
+        self.statements = StatementFaults(context)
         flights = DelayedRequests(context, outages)  # These delay requests that are in flight.
         sequences = FaultSequences(
             context, outages=outages, cuts=cuts, damage=self._disks, flights=flights
@@ -155,6 +157,7 @@ class FaultInjector:
             **self.upgrades.kinds,
             **self.damaged_disks.kinds,
             **self.partial.kinds,
+            **self.statements.kinds,
             **ForkFaults(context).kinds,
         }
         self._check_replayed()
