@@ -197,11 +197,7 @@ class Publisher:
 
 
 def status_of(view: View, activity: Activity) -> NodeStatus:
-    """Build the status to publish.
-
-    Revisions come from `activity`, because the view may have records that the node has not yet
-    acted on.
-    """
+    """Build the status. Its revisions are those on which the node has acted, from `activity`."""
     engine = view.engine
     undismissed = _undismissed(view)
     members = view.store.durability.members if view.store.durability else ()

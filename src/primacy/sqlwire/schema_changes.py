@@ -98,8 +98,9 @@ def _named_accounts(code: Sequence[Token]) -> list[Named]:
     if words[:1] not in (["CREATE"], ["ALTER"], ["GRANT"], ["REVOKE"]) or "TEMPORARY" in words[:4]:
         return []
     is_doubtful = "CURRENT_USER" in words or "CURRENT_ROLE" in words
-    has_password = any(one == "BY" and it.kind == "string" for one, it in zip(words, code[1:]))  # noqa: B905
-    return [Named("account", "", "", is_doubtful=is_doubtful)] * (is_doubtful or has_password)
+    has_password = any(one.keyword == "BY" and it.kind == "string" for one, it in pairwise(code))
+    is_named = is_doubtful or has_password
+    return [Named("account", "", "", is_doubtful=is_doubtful)] if is_named else []
 
 
 def _is_doubtful(head: list[str], code: Sequence[Token]) -> bool:

@@ -32,7 +32,8 @@ def test_a_long_migration_leads_to_few_backups_and_the_first_is_prompt(monkeypat
     keeper = upkeep.Upkeep(Mock(clock=clock), AsyncMock(), Mock(), Mock(), Mock())
     for now_s in range(1, 2 * 3600):
         clock.now_s.return_value = now_s
-        if keeper._has_waited():  # noqa: SLF001
-            asyncio.run(keeper._request_backup([SimpleNamespace(key="needed", mod=1)]))  # noqa: SLF001
+        if keeper._has_waited():  # noqa: SLF001 - the loop around it needs a store.
+            request = keeper._request_backup  # noqa: SLF001 - the loop around it needs a store.
+            asyncio.run(request([SimpleNamespace(key="needed", mod=1)]))
             taken_s.append(now_s)
     assert (taken_s[0], len(taken_s)) == (11, 6)

@@ -443,8 +443,9 @@ def _judge_by_seals(
     record = view.store.durability
     notes = list(view.store.seals.values())
     candidates = [note for note in notes if _can_lead(view, policy, note)]
+    store = view.store
     weights = {
-        node: weight + SUSPECT_WEIGHT * (view.store.is_wrong(node) or view.store.is_unchecked(node))
+        node: weight + (SUSPECT_WEIGHT if store.is_wrong(node) or store.is_unchecked(node) else 0)
         for node, weight in policy.weights.items()
     }
     if record is None:

@@ -65,17 +65,15 @@ _STOP_WORDS = {
 }
 _EXPRESSION = r"^(?>((?! SELECT ).)*? (AS|[(,]) \( (?!SELECT |WITH ))"
 """A statement up to the expression of its first generated column or functional index."""
-_USES = {
-    "mariadb": {
-        **_STOP_WORDS,
-        "default_storage_engine": r"^CREATE (?!.* ENGINE ).* PARTITION BY ",
-        "old_passwords": r" IDENTIFIED BY (?!PASSWORD )",
-    },
-    "mysql": {
-        **_STOP_WORDS,
-        **{name: f"{_EXPRESSION}.*{use}" for name, use in GENERATING.items()},
-        "default_week_format": r"^(?!CREATE TABLE .* SELECT ).*\bWEEK \(",
-    },
+_USES_ON_MARIADB = {
+    **_STOP_WORDS,
+    "default_storage_engine": r"^CREATE (?!.* ENGINE ).* PARTITION BY ",
+    "old_passwords": r" IDENTIFIED BY (?!PASSWORD )",
+}
+_USES_ON_MYSQL = {
+    **_STOP_WORDS,
+    **{name: f"{_EXPRESSION}.*{use}" for name, use in GENERATING.items()},
+    "default_week_format": r"^(?!CREATE TABLE .* SELECT ).*\bWEEK \(",
 }
 """The variables that the log lacks, and the statements that would put them into a definition."""
 WORDS = re.compile(
@@ -140,7 +138,8 @@ class _Search:
 
     def _of_settings(self, statement: Statement) -> Iterator[Hazard]:
         if statement.words.startswith(("CREATE ", "ALTER ", "GRANT ")):
-            for name, use in _USES[self._engine].items():
+            uses = _USES_ON_MYSQL if self._engine == "mysql" else _USES_ON_MARIADB
+            for name, use in uses.items():
                 if re.search(use, statement.words):
                     yield Hazard(Kind.SETTING, variable=name, value=self._assigned.get(name))
         for name, code in session_assignments(statement):

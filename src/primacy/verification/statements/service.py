@@ -224,7 +224,7 @@ class CheckService:
         own, (asked, wanted, asked_s) = self._reports.get(self._settings.node), self._wanted
         wanted = wanted if self._clock.now_s() - asked_s < 2 * ASKED_EVERY_S else 0
         is_asked = own is None or own.answers < asked or own.examined < wanted or bool(own.entries)
-        examined = await self._in_lane(self._binding_lane, partial(self._follow, is_asked))
+        examined = await self._in_lane(self._binding_lane, partial(self._follow, is_asked=is_asked))
         if examined:
             await self._report(examined, asked)
         if 0 < examined < wanted:
@@ -286,7 +286,7 @@ class CheckService:
         primary.take_requests(checker, known)
         return primary.work(checker, is_binding=True)
 
-    def _follow(self, is_asked: bool, checker: Checker) -> int:  # noqa: FBT001
+    def _follow(self, checker: Checker, *, is_asked: bool) -> int:
         """Take a turn as a replica, and return the sequence that it has examined, or 0."""
         if not (self._scan(checker) or is_asked) or self._engine.guardian is None:
             return 0

@@ -101,7 +101,7 @@ class LogTail:
         """Yield the statements up to the present end of the log. The iterator must be exhausted."""
         while (fd := self._fd) is not None or (fd := self._open_first_unread()) is not None:
             # A file is complete once its successor exists, so that is looked for first.
-            is_complete = os.path.exists(self._next_path)  # noqa: PTH110
+            is_complete = os.path.exists(self._next_path)  # noqa: PTH110 - for speed.
             is_replaced = self._is_replaced()
             yield from self._read_file(fd)
             if not (is_complete or is_replaced):
@@ -120,7 +120,7 @@ class LogTail:
 
     def _is_replaced(self) -> bool:
         try:
-            return os.stat(self._path).st_ino != self._inode  # noqa: PTH116
+            return os.stat(self._path).st_ino != self._inode  # noqa: PTH116 - for speed.
         except FileNotFoundError:
             return True
 
