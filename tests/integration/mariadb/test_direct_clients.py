@@ -13,12 +13,13 @@ from primacy.local.network import why_no_namespaces
 
 UNLISTED_CLIENT = """
 import pathlib, sys, pymysql
-from tests.integration.partial.clients import connect
+from tests.integration.partial import clients
 from primacy.config import load
+clients.PASSWORD = input()
 config = load(pathlib.Path(sys.argv[1]))
 primary, replica = map(config.node, sys.argv[2:])
 addresses = primary.rw, replica.database_address, primary.database_address
-routed, reader, direct = (connect(config, [each]) for each in addresses)
+routed, reader, direct = (clients.connect(config, [each]) for each in addresses)
 try:
     direct.query("DO SLEEP(60)")
 except pymysql.OperationalError:
@@ -48,9 +49,8 @@ def test_only_listed_clients_can_stay_on_the_own_port_of_a_primary(engine, tmp_p
 
         def output_on(host, *arguments):
             argv = network.inside(host, [sys.executable, *arguments])
-            return subprocess.run(
-                argv, stdout=subprocess.PIPE, text=True, cwd=request.config.rootpath, check=False
-            ).stdout
+            given = {"input": clients.PASSWORD, "cwd": request.config.rootpath, "text": True}
+            return subprocess.run(argv, **given, stdout=subprocess.PIPE, check=False).stdout
 
         with closing(clients.connect(config, [config.node(primary).database_address])) as listed:
             assert "only the" in output_on(SPARE, "-c", UNLISTED_CLIENT, path, primary, replica)
