@@ -39,9 +39,10 @@ WHERE COMMAND = 'Busy' OR COMMAND = 'Killed' AND (INFO IS NOT NULL OR STATE <> '
 """
 """A session is `Busy` while a kill is being delivered. An idle one forgets that it was killed."""
 _COUNTERS = """
-SHOW STATUS WHERE Variable_name IN ('Uptime', 'Uptime_since_flush_status',
+SHOW GLOBAL STATUS WHERE Variable_name IN ('Uptime', 'Uptime_since_flush_status',
   'Rpl_semi_sync_master_no_tx', 'Rpl_semi_sync_master_yes_tx')
 """
+"""From MariaDB 11.5, a session has a time of its own for the last reset."""
 _COMMIT = "UPDATE primacy.marker SET n = n + 1 WHERE id = 1 AND NOT @@global.read_only"
 """A primary that has disabled writes must not add to its log."""
 _IS_ASYNCHRONOUS = "SELECT NOT (@@global.rpl_semi_sync_master_enabled OR @@global.read_only)"
