@@ -90,7 +90,9 @@ def run_cases(cluster, cases):
 
 def wait_until_healthy(cluster):
     def is_healthy():
-        return not json.loads(command(cluster, "status", "--json").stdout)["problems"]
+        """The crashed node may have been copied anew, which `status` says until it is dismissed."""
+        problems = json.loads(command(cluster, "status", "--json").stdout)["problems"]
+        return all("its server crashed during or just after" in each for each in problems)
 
     cluster.wait_until_ready()
     until(is_healthy, "all copies are checked, repaired or cloned", within_s=300)
