@@ -152,3 +152,13 @@ def test_another_definition_is_refused_until_a_backup_has_followed(cluster, tmp_
     )
     assert ("app.copy" in warnings[0], found) == (True, [(("?",),)])
     assert restored(cluster, tmp_path / "latest", query) == ([], [(("📁",),)])
+
+
+def test_a_backup_follows_if_the_replicas_have_stopped_before_the_check(cluster, tmp_path):
+    before = backups(cluster)
+    client(cluster, *NUMBERED, table="stopped")
+    change = ("LOCK TABLES {0} WRITE", WIDEN, "DELETE FROM {0} WHERE name = 'c'")
+    query = "SELECT * FROM app.stopped ORDER BY name"
+    seen = client(cluster, *change, query, table="stopped")
+    until(lambda: backups(cluster) != before, "a backup follows", within_s=240)
+    assert restored(cluster, tmp_path / "copy", query) == ([], [seen])

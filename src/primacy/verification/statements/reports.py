@@ -61,9 +61,9 @@ async def checked_source(store: Store, clock: Clock, node: NodeId) -> AsyncItera
     before = await _checked_report(store, clock, node)
     yield
     after = await _checked_report(store, clock, node)
-    if before and after and after.doubt_count != before.doubt_count:
+    if (before and before.doubt_count) != (after and after.doubt_count):
         raise UncheckedSource(
-            f"a schema change has computed rows on {node} while it was copied", hint="Try again."
+            f"{node} has computed rows or changed its role while it was copied", hint="Try again."
         )
 
 

@@ -83,7 +83,7 @@ class CheckService:
             for name in ("binding checks", "other checks")
         )
         self._primary: PrimaryChecks | None = None
-        self._needs_backup = self._differs = False
+        self._needs_backup = self._differs = self._has_new_copy = False
         self._rows_pending_s = float("-inf")
         self._reports: dict[NodeId, Report] = {}
         self._wanted = (Revision(0), 0, 0.0)
@@ -180,7 +180,9 @@ class CheckService:
         elif key == reports.WANTED_KEY:
             self._wanted = item.mod, int(item.value), self._clock.now_s()
         else:
-            self._reports[node] = decoded(Report, item.value)
+            before, self._reports[node] = self._reports.get(node), decoded(Report, item.value)
+            if before is not None and before.incarnation != self._reports[node].incarnation:
+                self._has_new_copy = True
         if key == reports.WANTED_KEY or (self._primary and node != self._settings.node):
             self._wake.set()
         self._notify()
@@ -232,9 +234,13 @@ class CheckService:
         return EVERY_S
 
     async def _ask_for_backup(self) -> None:
-        """Ask if this replica differs for good, or no replica could show that a restore would."""
-        pending = self._watch.pending
-        if len(self._settings.peers) == 1 and pending.has_bound:
+        """Ask if this replica differs for good, or no replica could show that a restore would.
+
+        A replica that is cloned may have stopped before it got to a check.
+        """
+        pending, is_cloned = self._watch.pending, self._has_new_copy and self._primary is not None
+        self._has_new_copy = False
+        if pending.has_bound and (is_cloned or len(self._settings.peers) == 1):
             self._needs_backup, pending.has_bound = True, False
         entries = [] if self._primary else list(pending.entries.values())
         differed, self._differs = self._differs, any(it.state == "lasting" for it in entries)
