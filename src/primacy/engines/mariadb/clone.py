@@ -119,7 +119,7 @@ class CloneServer:
             await wire.send(writer, await self._checksums(hello.compare))
             return
         if self._clone_count >= CLONES_MAX:
-            await end_stream(writer, error_message="another clone is in progress")
+            await end_stream(writer, error_message="it is busy with another copy, which goes first")
             return
         self._clone_count += 1
         try:

@@ -2,7 +2,7 @@
 
 These are plugins, `CREATE SERVER` entries, resource groups, and variables changed by `SET GLOBAL`.
 A new primary would lack them, so each node publishes its list, and `cluster/left_behind.py`
-compares them. Variables that the agent sets or that match the configuration are left out.
+compares them. Variables that primacy sets or that match the configuration are left out.
 """
 
 import re
@@ -53,7 +53,7 @@ _QUERIES = {
 """Each query returns a name and a definition."""
 _SET_BY_AGENT = re.compile(
     r"""read_only | server_id | (binlog_)?expire_logs_\w+ | auto_increment_\w+ | offline_mode
-    | innodb_(fast_shutdown|log_checkpoint_now|strict_mode) | max_binlog_size
+    | innodb_(fast_shutdown|log_checkpoint_now|strict_mode) | max_binlog_size | log_warnings
     | (rpl_semi_sync|gtid|slave|replica|replicate|clone)_\w+""",
     re.VERBOSE,
 )
