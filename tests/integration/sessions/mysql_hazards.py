@@ -51,6 +51,7 @@ CONDITIONAL_KEY = [
     "EXECUTE adding",
 ]
 ADD_TOKEN = "ALTER TABLE t ADD token char(36) DEFAULT (UUID())"
+ADD_NUMBER = "ALTER TABLE t ADD n bigint DEFAULT NEXTVAL(s)"
 COPY = "CREATE TABLE t SELECT * FROM source"
 COPY_IN_STEPS = ["CREATE TABLE t LIKE source", "INSERT INTO t SELECT * FROM source"]
 NEW_ROW = "INSERT INTO t (id) VALUES (2)"
@@ -147,6 +148,9 @@ WORKING = {
         [*KEYLESS, "UPDATE t SET n = 1"], ["ALTER IGNORE TABLE t ADD UNIQUE (n)"], only_on="mariadb"
     ),
     "volatile-default": Case(BANDS, [ADD_TOKEN], only_on="mariadb"),
+    "sequence-in-an-empty-table": Case(
+        [BANDS[0], "CREATE SEQUENCE s NOCACHE"], [ADD_NUMBER, NEW_ROW], only_on="mariadb"
+    ),
     "weeks": Case([*BANDS, "SET default_week_format = 3"], [WEEK], only_on="mariadb"),
     "directory": Case(
         ["SET sql_mode = NO_DIR_IN_CREATE"],
@@ -350,6 +354,19 @@ REFUSED = {
         ["ALTER TABLE t ADD luck double AS (RAND()), ADD PRIMARY KEY (name(9))", "DELETE FROM t"],
         "SELECT name FROM t",
         "mariadb",
+    ),
+    "default-from-a-sequence": Case(
+        [*BANDS, "CREATE SEQUENCE s NOCACHE"],
+        [ADD_NUMBER],
+        "fill it with UPDATE",
+        [
+            "ALTER TABLE t ADD n bigint",
+            "UPDATE t SET n = NEXTVAL(s)",
+            "ALTER TABLE t ALTER COLUMN n SET DEFAULT NEXTVAL(s)",
+            ADD_NUMBER.replace("ADD", "ADD IF NOT EXISTS"),
+            NEW_ROW,
+        ],
+        only_on="mariadb",
     ),
     "writing-function": Case(
         [

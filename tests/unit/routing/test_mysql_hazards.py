@@ -17,6 +17,10 @@ HAZARDS = {
     "CREATE SPATIAL INDEX i ON t (spot)": "NEEDS_KEY t",
     "CREATE TABLE t (n decimal(9, 0), at datetime(6) AS (NOW(6)), KEY (n))": "NEEDS_KEY t",
     "alter online table `a b`.t add r double as (1 + (rand ()))": "NEEDS_KEY a b.t",
+    "ALTER TABLE a.t NOWAIT ADD n bigint DEFAULT NEXTVAL(s)": "SEQUENCE a.t",
+    "alter table t add (m int, n int default (1 + next value for a.s))": "SEQUENCE t",
+    "ALTER TABLE t ADD COLUMN n int, ALTER `N` SET DEFAULT s.`nextval`": "SEQUENCE t",
+    "ALTER TABLE IF EXISTS t ADD n int DEFAULT (SETVAL(s, 9))": "SEQUENCE t",
     "CREATE TABLE t AS (SELECT shop.f(1))": "WRITING_FUNCTION ",
     "CREATE TABLE t (b binary(2) DEFAULT x'FFFE') SELECT 1": "LITERALS ",
     "CREATE TABLE t SELECT 1 AS größe": "CHARACTER_SET ",
@@ -41,6 +45,10 @@ ROUTES = [
 HARMLESS = [
     "ALTER TABLE t ADD id SERIAL, ADD token char(36) DEFAULT (UUID())",
     "ALTER IGNORE TABLE t ADD UNIQUE (n)",
+    "ALTER TABLE t ADD m int, ADD KEY (n), ALTER n SET DEFAULT NEXTVAL(s)",
+    "ALTER TABLE t MODIFY n int DEFAULT NEXTVAL(s), ADD m int DEFAULT LASTVAL(s)",
+    "ALTER TABLE t ADD nextval text DEFAULT 'NEXTVAL (s)'",
+    "CREATE TABLE t (n int DEFAULT NEXTVAL(s))",
     "CREATE TABLE t (n int, twice int AS (n * 2), r double DEFAULT RAND())",
     "CREATE TEMPORARY TABLE t SELECT f(1); ALTER TABLE t ADD SPATIAL KEY (spot)",
     "CREATE TABLE t (select_id int, name varchar(9)) DATA DIRECTORY = '/x'",
@@ -189,6 +197,20 @@ async def test_the_text_and_the_server_decide_together(text, is_refused):
     versioned = [["t", "CREATE TABLE `t` (`p` int) WITH SYSTEM VERSIONING"]]
     server = Server(**{"SHOW CREATE": versioned, "@@global": [["ON", "ON"]]})
     assert bool(await server.refusal(text)) == is_refused
+
+
+async def test_a_default_from_a_sequence_is_refused_only_if_it_would_fill_rows():
+    adding = "ALTER TABLE t ADD n int DEFAULT NEXTVAL(s)"
+    unless_present = adding.replace("ADD", "ADD IF NOT EXISTS")
+    empty = {"SHOW CREATE": [["t", "CREATE TABLE t (id int)"]]}
+    filled = empty | {"SELECT 1": [["1"]]}
+    temporary = filled | {"SHOW CREATE": [["t", "CREATE TEMPORARY TABLE t (id int)"]]}
+    assert "fill it with UPDATE" in await Server(**filled).refusal(adding)
+    assert await Server(**filled).refusal(unless_present)
+    assert await Server(**empty).refusal(f"INSERT INTO `t` VALUES (1); {adding}")
+    assert not await Server(**empty).refusal(f"INSERT u SET n = 1; {adding}; INSERT t SET id = 1")
+    assert not await Server(**temporary).refusal(adding)
+    assert not await Server(**filled, COLUMNS=[["n", "int", *"    "]]).refusal(unless_present)
 
 
 async def test_a_setting_and_a_generated_column_that_it_affects_exclude_each_other():

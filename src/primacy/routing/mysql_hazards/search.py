@@ -32,6 +32,7 @@ class Kind(Enum):
     REPLACEMENT = auto()
     TABLESPACE = auto()
     NEEDS_KEY = auto()
+    SEQUENCE = auto()
     TEMPORARY = auto()
     LITERALS = auto()
     CHARACTER_SET = auto()
@@ -54,7 +55,8 @@ class Hazard(NamedTuple):
     """What the text assigns to the variable, if anything."""
     names: frozenset[str] = frozenset()
     """In lower case, the columns that a query may select, or `*`. For WRITING_FUNCTION, all names
-    in the query, and once more with a parenthesis those that precede one."""
+    in the query, and once more with a parenthesis those that precede one. For SEQUENCE, the columns
+    that are added only if they do not exist."""
 
 
 GENERATING = {"div_precision_increment": " / ", "block_encryption_mode": "AES_(EN|DE)CRYPT ?[(]"}
@@ -83,7 +85,13 @@ WORDS = re.compile(
 """A text has no hazard unless it has a `HINT`, or one of these outside strings and comments."""
 HINT = re.compile(rb"(?i)/\*\+[^/]{0,999}?SET_VAR\s*\(\s*(div_precision_increment)\s*=\s*(\d*)")
 
-_ONLY_ON_MARIADB = {Kind.NEEDS_KEY, Kind.WRITING_FUNCTION, Kind.OWN_ROLE, Kind.CASCADE}
+_ONLY_ON_MARIADB = {
+    Kind.NEEDS_KEY,
+    Kind.SEQUENCE,
+    Kind.WRITING_FUNCTION,
+    Kind.OWN_ROLE,
+    Kind.CASCADE,
+}
 _BEFORE_TABLE = re.compile(
     r"(CREATE|ALTER|RENAME|DROP) (OR REPLACE |ONLINE |IGNORE |TEMPORARY )*TABLES? "
     r"|CREATE (OR REPLACE )?(\w+ )?INDEX .*? ON "
@@ -99,6 +107,9 @@ _VOLATILE = re.compile(
     r"|ENCRYPT|SYSDATE|VERSION|(SESSION_|SYSTEM_)?USER|CONNECTION_ID) \() "
 )
 """What gives a virtual column another value on a replica. The log has the time in whole seconds."""
+_BEFORE_CLAUSES = re.compile(r"(IF EXISTS )?\S+ (\. \S+ )?(NOWAIT |WAIT 0 )?")
+_DRAWS = re.compile(r"(?i)DEFAULT .*(\b(NEXTVAL|SETVAL) \(|NEXT VALUE FOR |\. \W?NEXTVAL\b)")
+"""A default that advances a sequence. Unlike the other patterns, it needs the qualified names."""
 _QUERY = re.compile(r"\b(SELECT|TABLE|WITH \S+ AS|VALUES \() ")
 """The beginning of the query in CREATE TABLE ... SELECT."""
 _HEXADECIMAL = re.compile(r"(?i)(?:0x|x')((?:[0-9a-f]{2})+)'?")
@@ -108,7 +119,7 @@ _BEFORE_SOURCE = ("FROM", "JOIN", "STRAIGHT_JOIN", "TABLE", ",", "(")
 def hazards_in(text: bytes, syntax: lexer.Syntax) -> tuple[Hazard, ...]:
     """Return the hazards of all statements in the text, whether they run now or are stored."""
     sql, is_mariadb = text.decode("latin-1"), syntax.engine == "mariadb"
-    hazards = list(_Search(syntax.engine).of(statements_in(sql, syntax)))
+    hazards = list(_Search(sql, syntax.engine).of(statements_in(sql, syntax)))
     if is_mariadb and any(unique_checks.changes_in(sql, syntax)):
         hazards.append(Hazard(Kind.UNIQUE_CHECKS))
     if not is_mariadb and (hint := HINT.search(text)):
@@ -120,8 +131,8 @@ def hazards_in(text: bytes, syntax: lexer.Syntax) -> tuple[Hazard, ...]:
 class _Search:
     """Goes through the statements of one text, and remembers what the earlier ones have done."""
 
-    def __init__(self, engine: str) -> None:
-        self._engine, self._database = engine, ""
+    def __init__(self, text: str, engine: str) -> None:
+        self._text, self._engine, self._database = text, engine, ""
         self._assigned: dict[str, str] = {}
         self._tables: dict[TableName, str] = {}
         """The words of the statements that have created or altered each table."""
@@ -170,6 +181,22 @@ class _Search:
         if not known.startswith("CREATE TEMPORARY "):
             yield from self._of_creation(statement, rest) if is_creation else ()
             yield from (Hazard(kind, table, known) for kind in _kinds_of_change(statement))
+            yield from self._of_new_defaults(table, rest) if head[1] == "ALTER" else ()
+
+    def _of_new_defaults(self, table: TableName, rest: Sequence[Token]) -> Iterator[Hazard]:
+        """Only a new column gets its default in the existing rows, from whichever clause."""
+        words, added = spelled(rest), dict[str, bool]()
+        start = _BEFORE_CLAUSES.match(words)
+        for clause in split_at_commas(tokens_from(start.end(), words, rest)) if start else ():
+            column = leading_name(clause[1:]).name.lower()
+            if spelled(clause).startswith("ADD "):
+                added[column] = " IF NOT EXISTS " in spelled(clause)
+            text = " ".join(each.text for each in clause if each.kind != "string")
+            if column in added and _DRAWS.search(text):
+                filling = rf"(?i)\b(insert|replace|load)\b[^;(]*\b{re.escape(table.name)}\b"
+                if re.search(filling, self._text[: rest[0].start]):
+                    yield Hazard(Kind.SEQUENCE)
+                yield Hazard(Kind.SEQUENCE, table, names=frozenset([column] * added[column]))
 
     def _of_creation(self, statement: Statement, rest: Sequence[Token]) -> Iterator[Hazard]:
         words = spelled(rest)

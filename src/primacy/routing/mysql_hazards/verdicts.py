@@ -30,6 +30,8 @@ REASONS = {
     Kind.NEEDS_KEY: "replicas cannot find the rows of a table that has no primary key, but a"
     " spatial index or a volatile virtual column. Give {table} a primary key, first or in this"
     " statement.",
+    Kind.SEQUENCE: "filling a new column from a sequence stops the replicas. Add the column without"
+    " the default, fill it with UPDATE, and then use ALTER TABLE ... ALTER COLUMN ... SET DEFAULT.",
     Kind.TEMPORARY: "{table} is a temporary table, which the replicas do not have. Instead of LIKE,"
     " write its definition out. Instead of RENAME TABLE, use ALTER TABLE ... RENAME TO.",
     Kind.LITERALS: "the replicas would get ? for each emoji, and each byte that is not UTF-8, in"
@@ -104,6 +106,8 @@ async def _cause(hazard: Hazard, server: Server) -> str | bool:
         case Kind.NEEDS_KEY:
             is_new, has_key = hazard.words.startswith("CREATE"), _KEY.search(hazard.words)
             return not has_key and (is_new or await lacks_key(hazard.table, server))
+        case Kind.SEQUENCE:
+            return hazard.table is NO_TABLE or await _fills_rows(hazard, server)
         case Kind.TEMPORARY:
             return (await _definition(hazard, server)).startswith("CREATE TEMPORARY")
         case Kind.CASCADE:
@@ -160,6 +164,14 @@ async def lacks_key(table: TableName, server: Server) -> bool:
     if await server.rows(f"SHOW COLUMNS FROM {table.quoted} WHERE `Key` = 'PRI'") != []:
         return False
     return (await _definition(Hazard(Kind.NEEDS_KEY, table), server)).startswith("CREATE TABLE")
+
+
+async def _fills_rows(hazard: Hazard, server: Server) -> bool:
+    """Whether the table is permanent and has rows, and the column does not exist yet."""
+    if await _copied_columns(hazard, "TRUE", server):
+        return False
+    has_rows = await server.rows(f"SELECT 1 FROM {hazard.table.quoted} LIMIT 1")
+    return bool(has_rows) and (await _definition(hazard, server)).startswith("CREATE TABLE")
 
 
 async def _copied_columns(hazard: Hazard, condition: str, server: Server) -> list[list[str]]:
