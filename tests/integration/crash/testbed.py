@@ -136,10 +136,11 @@ class Testbed(Bed):
 
         return run_blocking(read())
 
-    def routed(self, first: str = ""):
+    def routed(self, first: str = "", *, is_bulk: bool = False):
         """Connect as an application does, trying the router of `first` before the others."""
         order = sorted(self.nodes, key=lambda node: node != first)
-        return closing(clients.connect(self.config, [self.config.node(n).rw for n in order]))
+        addresses = [self.config.node(each).rw for each in order]
+        return closing(clients.connect(self.config, addresses, is_bulk=is_bulk))
 
     def direct(self, node: str):
         address = self.config.node(node).database_address

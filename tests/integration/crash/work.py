@@ -252,7 +252,8 @@ class Work:
 
         known = bed.ledger.computed[table] = computed.Known()
         with self._doing(str(change), table):
-            computed.run(change, known, partial(bed.routed, router), on_step)
+            # The reply waits until a replica has applied the bulk work that precedes it.
+            computed.run(change, known, partial(bed.routed, router, is_bulk=True), on_step)
         if change.hold_s:  # The answer does not wait for a repair that a lock delays.
             self.unanswered.add(table)
         until_s = time.monotonic() + self._rng.uniform(0, 2 * COMPUTE_EVERY_S)
