@@ -7,6 +7,9 @@ from tests.integration.mariadb.conftest import A, B
 from tests.integration.mariadb.gates import gated, is_held, statements_wait_for_the_agent
 from tests.polling import eventually
 
+from primacy.errors import OutcomeUnknown
+from primacy.routing.reply_gate import mariadb_barrier
+
 WAITING = "SELECT ID FROM information_schema.PROCESSLIST WHERE STATE LIKE '%semi-sync ACK%'"
 
 
@@ -136,6 +139,23 @@ async def test_barriers_write_only_to_an_open_primary_that_waits_for_replicas(pa
             assert (reply.done(), await markers(node)) == (False, 0)
             await node.sql("SET GLOBAL read_only = 0")
             await reply
+
+
+@pytest.mark.soak
+@pytest.mark.release
+async def test_a_held_client_cannot_block_the_barrier_with_the_global_read_lock(pair, monkeypatch):
+    monkeypatch.setattr(mariadb_barrier, "LOCKED_S", 1)
+    async with pair:
+        node = await prepare(pair)
+        await node.sql("GRANT RELOAD ON *.* TO app@'%'")
+        async with gated(node) as router:
+            holder, other = await router.connect(), await router.connect()
+            await holder.run("FLUSH LOCAL TABLES WITH READ LOCK")
+            await node.sql("FLUSH LOCAL /*M!110500 GLOBAL */ STATUS")
+            with pytest.raises(OutcomeUnknown):
+                await holder.run(f"KILL QUERY {other.id}")
+            await eventually(lambda: not router.gate.problem())
+            await other.run("INSERT INTO shop.t VALUES (1, 0)")
 
 
 @pytest.mark.soak

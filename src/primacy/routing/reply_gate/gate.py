@@ -49,6 +49,10 @@ RETRY_MAX_S = 0.25
 REPORTED_AFTER_S = 1.0
 
 
+class WritesLocked(OSError):
+    """A session's lock blocks the barrier, and that session may be waiting for a held reply."""
+
+
 class _Chunk(NamedTuple):
     server: Side
     data: bytes
@@ -195,6 +199,8 @@ class ReplyGate:
                 is_blind = await self._barrier()
             except OSError as error:
                 self._barrier_error = str(error)
+                if isinstance(error, WritesLocked):
+                    self._disconnect_held()
                 await self._clock.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_MAX_S)
             else:
@@ -208,6 +214,15 @@ class ReplyGate:
             if ended is not None:
                 ended.set()
             self._request_barrier_if_needed()
+
+    def _disconnect_held(self) -> None:
+        """End every connection whose reply is held, since the server does not say whose lock it is.
+
+        Releasing a reply instead could confirm a commit that the replicas lack.
+        """
+        held, self._held = self._held, []
+        for _, chunk in held:
+            chunk.server.abort()
 
     def _release(self) -> None:
         """Deliver the chunks whose doubts are cleared, and drop those of closed connections.

@@ -16,7 +16,8 @@ logs every `KILL` before it takes effect, whatever its route, and that line is t
 `FLUSH STATUS` resets both counters, so a count is compared together with the time of the last
 reset. An acknowledgement since then covers whatever the reset has hidden.
 
-The commit has no timeout, for the reason given in `barrier.py`.
+The commit has no timeout, for the reason given in `barrier.py`. Only its wait for a lock has one,
+since the holder of `FLUSH TABLES WITH READ LOCK` may be a client whose reply the gate keeps.
 """
 
 import re
@@ -26,11 +27,15 @@ from typing import NamedTuple
 import pymysql
 
 from primacy.engines.mariadb.connection import Connection, Session, Target, integer, rows
+from primacy.engines.mariadb.errors import LOCK_WAIT_TIMEOUT, code_of
 from primacy.errors import PrimacyError, Unavailable
+from primacy.routing.reply_gate.gate import WritesLocked
 
 KILLED = re.compile(rb"KILLED")
 """The reason in the line that a kill leaves. The words around it depend on `lc_messages`."""
 UNLIMITED_S = 365 * 86400.0
+LOCKED_S = 10
+"""How long a lock on the server or on the barrier's table may delay a barrier."""
 
 _LOG_KILLS = "SET GLOBAL log_warnings = GREATEST(@@global.log_warnings, 4)"
 _DYING = """
@@ -43,6 +48,10 @@ SHOW GLOBAL STATUS WHERE Variable_name IN ('Uptime', 'Uptime_since_flush_status'
   'Rpl_semi_sync_master_no_tx', 'Rpl_semi_sync_master_yes_tx')
 """
 """From MariaDB 11.5, a session has a time of its own for the last reset."""
+_BEFORE_COMMIT = (
+    "SET SESSION binlog_format = ROW, lock_wait_timeout = %s, innodb_lock_wait_timeout = %s"
+)
+"""The row is locked only by other commits, for as long as they wait for a replica."""
 _COMMIT = "UPDATE primacy.marker SET n = n + 1 WHERE id = 1 AND NOT @@global.read_only"
 """A primary that has disabled writes must not add to its log."""
 _IS_ASYNCHRONOUS = "SELECT NOT (@@global.rpl_semi_sync_master_enabled OR @@global.read_only)"
@@ -111,7 +120,12 @@ def _commit(connection: Connection, before: _Counters) -> None:
     """Have a commit acknowledged, unless the primary confirms writes without replicas anyway."""
     if integer(connection, _IS_ASYNCHRONOUS):
         return
-    rows(connection, "SET SESSION binlog_format = ROW")
-    rows(connection, _COMMIT)
+    rows(connection, _BEFORE_COMMIT, LOCKED_S, int(UNLIMITED_S))
+    try:
+        rows(connection, _COMMIT)
+    except pymysql.OperationalError as error:
+        if code_of(error) == LOCK_WAIT_TIMEOUT:
+            raise WritesLocked("a lock such as FLUSH TABLES WITH READ LOCK blocks writes") from None
+        raise
     if _read_counters(connection).acknowledged <= before.acknowledged:
         raise Unavailable("no replica has acknowledged the router's commit", hint="Try again.")
