@@ -227,22 +227,15 @@ def _marks_of_vote(
     return with_author + [mark(each, side) for each in opponents]
 
 
-async def record_unreplicated(
-    store: Store, clock: Clock, origin: NodeId, detail: str, *, equal: Collection[NodeId] = ()
-) -> None:
-    """Report a change on `origin` that replication does not reproduce on the other nodes.
-
-    The nodes in `equal` do have it. They take the origin's side, unless they are on another.
-    """
-    if (level := await cluster_level(store)) < Level.V5:
+async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail: str) -> None:
+    """Report a change on `origin` that replication does not reproduce on the other nodes."""
+    if await cluster_level(store) < Level.V5:
         return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         earlier = marks.suspects.get(origin)
         details = earlier.detail.split("; ") if earlier and earlier.is_origin else []
         joined = _joined([*details, detail])
-        opposed = {node for node, each in marks.suspects.items() if not each.is_origin}
-        side = {it for it in marks.members if it.node in {origin, *(set(equal) - opposed)}}
         changes = []
         for member in sorted(marks.members, key=str):
             old_mark = marks.suspects.get(member.node)
@@ -250,15 +243,12 @@ async def record_unreplicated(
             is_elsewhere = old_mark is not None and origin not in (old_mark.node, old_mark.seen_on)
             if old_mark and (old_mark.is_wrong or (old_mark.is_origin and is_elsewhere)):
                 continue
-            others = marks.members - side if member in side else side
+            others = [it for it in marks.members - {member} if origin in (it.node, member.node)]
             is_vote = old_mark is not None and old_mark.is_vote
             mark = _mark(
                 member, "disputed", joined, others, clock.wall_s(), seen_on=origin, is_vote=is_vote
             )
-            if member in side and member.node != origin:
-                mark = msgspec.structs.replace(mark, has_seen_data=True)
-            if _is_storable(mark, level):
-                changes.append(_put(mark))
+            changes.append(_put(mark))
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return
     raise _contended()

@@ -53,8 +53,8 @@ class Service:
     then gets a `ServicePort`; otherwise it gets None and is started at once."""
     is_on_demand: bool = True
     """If false, a service with a port starts without waiting for a connection."""
-    keys: tuple[str, ...] = ()
-    """If there are any, the process is not started until one of them exists in the store."""
+    key: str = ""
+    """If set, the process is not started until this key exists in the store."""
     has_large_buffers: bool = False
     """Whether its threads should share one heap, so that each does not keep memory of its own."""
 
@@ -86,7 +86,7 @@ SERVICES: dict[str, Service] = {
         module="primacy.operations.links.service",
         is_enabled=lambda config, node: node in config.data_nodes,
         sections=("conflicts", "durability", "mariadb", "nodes"),
-        keys=(SITE_KEY,),
+        key=SITE_KEY,
     ),
     "notify": Service(
         module="primacy.health.notify.service",
@@ -97,12 +97,12 @@ SERVICES: dict[str, Service] = {
         module="primacy.operations.sharding",
         is_enabled=lambda *_: True,
         sections=("backup",),
-        keys=(MAP_KEY,),
+        key=MAP_KEY,
     ),
     "verify": Service(
         module="primacy.operations.verify.service",
         is_enabled=lambda config, node: node in config.data_nodes,
-        keys=(ACTIVE_KEY,),
+        key=ACTIVE_KEY,
     ),
 }
 

@@ -278,13 +278,6 @@ async def test_copy_of_the_origin_lacks_a_later_unreplicated_change():
     assert await origins(store) == {"a": True, "b": False, "c": False}
 
 
-async def test_copy_that_compared_equal_takes_the_origins_side_until_it_differs():
-    store = await cluster()
-    for equal, is_origin in (([B.node], True), ([], False), ([B.node], False)):
-        await suspects.record_unreplicated(store, SystemClock(), A.node, "t differs", equal=equal)
-        assert await origins(store) == {"a": True, "b": is_origin, "c": False}
-
-
 async def test_unreplicated_change_on_a_second_node_keeps_the_first_in_dispute():
     store = await with_unreplicated_change()
     await suspects.record_unreplicated(store, SystemClock(), B.node, "u was written")

@@ -106,7 +106,6 @@ class ClusterStatus:
     history: tuple[HistoryRecord, ...] = ()
     comparison: Summary | None = None
     """The latest comparison, as far as it applies to the nodes' present data."""
-    """The latest schema change, and whether a comparison of the copies is due after it."""
     # Each node's configured place in the cluster, such as its purpose.
     placements: Mapping[NodeId, Placement] = field(default_factory=dict)
     objectives: Objectives = field(default_factory=Objectives)

@@ -8,7 +8,7 @@ example because its port is taken, is logged and retried; it never stops the age
 A command line ends with the service's name and a digest of its settings and release. A process is
 *current* if it has the digest that this agent would give it, and *outdated* otherwise.
 
-A service with `keys` starts only once the store has one of them. A service *on demand* starts only
+A service with a `key` starts only once the store has that key. A service *on demand* starts only
 when a client connects to its port. A process is *serving* if it still lends its listening socket.
 """
 
@@ -44,7 +44,6 @@ from primacy.runtime.processes import (
 )
 from primacy.runtime.release import RELEASE
 from primacy.runtime.spawn import SOURCES, Launch, launch
-from primacy.runtime.tasks import watched
 from primacy.telemetry import Event
 
 RESTART_MIN_S = 0.25
@@ -64,7 +63,7 @@ BACKGROUND = HangLimits(blocked_checks=60, cpu_s=120.0)
 async def supervise_services(
     parts: Components, store: Store | None = None, kept: dict[str, int] | None = None
 ) -> None:
-    """Supervise all services of this node until cancelled. Those with `keys` need `store`.
+    """Supervise all services of this node until cancelled. Those with a `key` need `store`.
 
     `kept` is given the process ID of each service whose release is too old to hand over its port.
     """
@@ -130,7 +129,7 @@ class _Supervisor:
         node = parts.config.node(parts.node)
         self._is_enabled = service.is_enabled(config, parts.node)
         self._is_on_demand = service.is_on_demand
-        self._keys = service.keys
+        self._key = service.key
         self._address = None
         if self._is_enabled and service.port is not None:
             self._address = Address(node.listen or node.host, service.port(config, parts.node))
@@ -177,10 +176,10 @@ class _Supervisor:
         delay_s = RESTART_MIN_S
         reported = ""
         while self._is_enabled:
-            if self._keys:
+            if self._key:
                 if store is None:
                     return
-                await self._wait_for_any(store, self._keys)
+                await self._wait_for_key(store, self._key)
             began_s = clock.now_s()
             try:
                 await self._attend(await self._start())
@@ -194,10 +193,6 @@ class _Supervisor:
                 delay_s = RESTART_MIN_S
             await clock.sleep(delay_s)
             delay_s = min(2 * delay_s, RESTART_MAX_S)
-
-    async def _wait_for_any(self, store: Store, keys: tuple[str, ...]) -> None:
-        first = self._wait_for_key(store, keys[0])
-        await (watched(first, self._wait_for_any(store, keys[1:])) if keys[1:] else first)
 
     async def _wait_for_key(self, store: Store, key: str) -> None:
         while True:

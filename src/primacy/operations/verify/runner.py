@@ -68,17 +68,6 @@ def saved_progress(run: JobRun, now_s: float) -> Progress:
     return msgspec.convert(run.job.data.get("progress", {"started_at_s": now_s}), Progress)
 
 
-async def objects_table(store: Store) -> TableName:
-    """On MySQL and MariaDB, the best hash of the definitions that the feature level allows."""
-    return EXACT_OBJECTS if await cluster_level(store) >= Level.V9 else OBJECTS
-
-
-def busy_pause_s(took_s: float) -> float:
-    """Return how long to pause after a batch because this host is busy, or 0 if it is not."""
-    is_busy = os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1)
-    return min(took_s / BUSY_SHARE, PAUSE_MAX_S) if is_busy else 0.0
-
-
 def _renamed(cursor: Range, old: TableName, new: TableName) -> Range:
     """Replace the table `old` by `new` in a cursor. The definitions have several such names."""
     return replace(cursor, table=new) if cursor.table == old else cursor
@@ -117,7 +106,8 @@ class Runner:
         try:
             await self._run.progress("listing the tables", None)
             tables = await self._tables()
-            self._objects_table = await objects_table(self._store)
+            if await cluster_level(self._store) >= Level.V9:
+                self._objects_table = EXACT_OBJECTS
             own_version = await self._thread.run(
                 partial(self._own_copy.carry_out, Order(kind="version"))
             )
@@ -325,7 +315,7 @@ class Runner:
         """Return the pause that keeps to the job's rate, and spares a busy host."""
         params = self._run.job.params
         pause_s = batch.size_bytes / (params["mb_s"] * (1 << 20)) - took_s if params["mb_s"] else 0
-        busy_s, nodes = busy_pause_s(took_s), compared_nodes(self._config)
-        if params["is_background"] and busy_s and not await has_new_copy(self._store, nodes):
-            pause_s = max(pause_s, busy_s)
+        is_busy = params["is_background"] and os.getloadavg()[0] > BUSY_LOAD * (os.cpu_count() or 1)
+        if is_busy and not await has_new_copy(self._store, compared_nodes(self._config)):
+            pause_s = max(pause_s, min(took_s / BUSY_SHARE, PAUSE_MAX_S))
         return max(pause_s, 0.0)

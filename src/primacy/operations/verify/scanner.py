@@ -66,7 +66,7 @@ def next_batch(
         if table.obstacle:
             entry = Unchecked(table=str(table.name), reason=table.obstacle, is_lasting=True)
             batch.unchecked.append(entry)
-        elif not add_range(reader, batch, batch.cursor, clock, empty.get(batch.cursor)):
+        elif not _add_table(reader, batch, batch.cursor, clock, empty.get(batch.cursor)):
             return batch
         elif table.name.name and table.name not in ALL_DEFINITIONS and not table.is_system:
             batch.table_count += 1
@@ -78,7 +78,7 @@ def _is_tiny(table: Table) -> bool:
     return table.size_bytes <= TINY_BYTES_MAX and not table.obstacle
 
 
-def add_range(
+def _add_table(
     reader: Reader, batch: Batch, rest: Range, clock: Clock, known: Digest | None = None
 ) -> bool:
     """Add the parts of `rest`, and return whether it has ended before the batch was full.
@@ -94,7 +94,6 @@ def add_range(
         is_late = failure is None and known is None and clock.now_s() >= batch.until_s
         return is_late or batch.room_used >= HASHED_AT_ONCE or batch.size_bytes >= BATCH_BYTES
 
-    end = rest.until
     failure: PrimacyError | None = None
     for _ in range(ATTEMPTS):
         if is_full():
@@ -107,8 +106,8 @@ def add_range(
                 batch.size_bytes += digest.size_bytes
                 is_short = part == Range(part.table) and len(str(part.table)) < SHORT_NAME_MAX
                 batch.room_used += 1 / WHOLE_TABLES_PER_RANGE if is_short else 1
-                batch.cursor = rest = Range(part.table, part.until, end)
-                if part.until != end and is_full():
+                batch.cursor = rest = Range(part.table, part.until)
+                if part.until is not None and is_full():
                     return False
         except TableGone:
             pass  # It has been dropped since the tables were listed.
