@@ -169,6 +169,10 @@ _LOCAL_GRANT_COLUMNS = ("TIMESTAMP", "GRANTOR", "PASSWORD_LAST_CHANGED", "ACCOUN
 
 def names_in(session: Session, within: Range) -> list[Name]:
     """List the objects of a range in order."""
+    # With equal ends, a primary of release 0.8.0 asks for that object, whether or not it exists.
+    if within.until is not None and within.after == within.until:
+        kind, outer, inner = map(str, values_of(within.until))
+        return [(kind, outer, inner)]
     listed = [row for query in _OBJECTS for row in session.rows(query, LOCAL_SCHEMAS)]
     names = {(kind, _text(a), _text(b)) for kind, a, b in (*listed, *session.rows(_ACCOUNTS))}
     after, until = (key and values_of(key) for key in (within.after, within.until))
