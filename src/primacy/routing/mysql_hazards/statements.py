@@ -23,7 +23,7 @@ _VERB = re.compile(
 )
 """The first word of a statement, as opposed to a function or a type of the same name."""
 _DYNAMIC = re.compile(r"(PREPARE \S+ FROM|EXECUTE IMMEDIATE) (\( |_\w+ )*(?=\? (\) )*($|USING ))")
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t"}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "0": "\0"}
 
 
 class Statement(NamedTuple):
@@ -81,7 +81,7 @@ def statements_in(text: str, syntax: lexer.Syntax) -> Iterator[Statement]:
         if not (dynamic := _DYNAMIC.match(words)):
             yield Statement(code, words, is_stored)
         elif (literal := tokens_from(dynamic.end(), words, code)[0]).kind == "string":
-            value, offsets = _unquoted(literal, syntax)
+            value, offsets = unquoted(literal, syntax)
             for each in statements_in(value, syntax):
                 yield Statement(_moved(each.code, offsets), each.words, is_stored or each.is_stored)
 
@@ -100,7 +100,7 @@ def _moved(code: Sequence[Token], offsets: Sequence[int]) -> Sequence[Token]:
     return [Token(each.kind, each.text, offsets[each.start], offsets[each.end]) for each in code]
 
 
-def _unquoted(literal: Token, syntax: lexer.Syntax) -> tuple[str, list[int]]:
+def unquoted(literal: Token, syntax: lexer.Syntax) -> tuple[str, list[int]]:
     """Return a string's value, and the offsets of its characters and of its end."""
     escape = r"\\.|" if re.fullmatch(syntax.string, r"'\''") else ""
     doubled = re.escape(literal.text[0] * 2)

@@ -4,12 +4,14 @@ The router uses them to know which variables a session has set, and whether repe
 on another server would give the same value. Text is decoded as latin-1, which keeps every byte.
 """
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from primacy.routing.mysql_hazards.statements import code_of
 from primacy.sqlwire import lexer
 from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.table_names import split_at_commas
 
 NAMES = b"names"
 """Stands for the variables that `SET NAMES` and `SET CHARACTER SET` assign."""
@@ -64,9 +66,7 @@ def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, 
     `SET TRANSACTION` counts as an assignment, without a value, to the variable of each mode that it
     names.
     """
-    tokens = [
-        each for each in lexer.tokens(statement.decode("latin-1"), syntax) if not each.is_blank
-    ]
+    tokens = code_of(statement.decode("latin-1"), syntax)
     # The padding makes it safe to look at the first two words.
     words = [each.keyword for each in tokens[1:]] + ["", ""]
     if words[0] in _OTHER_STATEMENTS:
@@ -82,29 +82,14 @@ def assignments_of(statement: bytes, syntax: lexer.Syntax) -> tuple[Assignment, 
             Assignment(scope, prefix + mode, b"", is_constant=True) for mode in named_modes
         )
     assignments, scope = [], Scope.SESSION
-    for clause in _clauses(tokens[1:]):
+    for clause in filter(None, split_at_commas(tokens[1:])):
         has_scope = clause[0].keyword in _SCOPES and len(clause) > 1
         scope = _SCOPES[clause[0].keyword] if has_scope else scope
         assignments.append(_assignment(clause[1:] if has_scope else clause, scope))
     return tuple(assignments)
 
 
-def _clauses(tokens: list[Token]) -> Iterator[list[Token]]:
-    """Split at the commas that are outside parentheses."""
-    clause: list[Token] = []
-    depth = 0
-    for token in tokens:
-        depth += (token.text == "(") - (token.text == ")")
-        if token.text != "," or depth:
-            clause.append(token)
-        elif clause:
-            yield clause
-            clause = []
-    if clause:
-        yield clause
-
-
-def _assignment(clause: list[Token], scope: Scope) -> Assignment:
+def _assignment(clause: Sequence[Token], scope: Scope) -> Assignment:
     """Read `NAMES ...`, `@name = ...`, `@@[scope.]name = ...` or `name = ...`.
 
     Only the last form takes `scope`, which comes from the latest keyword such as GLOBAL.
@@ -129,7 +114,7 @@ def _assignment(clause: list[Token], scope: Scope) -> Assignment:
     return _computed(scope, name, value)
 
 
-def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
+def _computed(scope: Scope, name: bytes, value: Sequence[Token]) -> Assignment:
     """Return the assignment of an expression.
 
     It is constant if it uses only literals, CONCAT, REPLACE and the variable's own former value.
@@ -154,7 +139,7 @@ def _computed(scope: Scope, name: bytes, value: list[Token]) -> Assignment:
     return Assignment(scope, name, b" ".join(parts), is_constant, reads_itself)
 
 
-def _is_literal(value: list[Token]) -> bool:
+def _is_literal(value: Sequence[Token]) -> bool:
     """Whether it is one literal. A backslash depends on `sql_mode`, so none may occur."""
     if len(value) == 2 and value[0].text in ("-", "+"):
         return value[1].kind == "number"
@@ -164,5 +149,5 @@ def _is_literal(value: list[Token]) -> bool:
     return is_string or value[0].kind == "number" or value[0].keyword in ("NULL", "TRUE", "FALSE")
 
 
-def _joined(tokens: list[Token]) -> bytes:
+def _joined(tokens: Sequence[Token]) -> bytes:
     return " ".join(token.text for token in tokens).encode("latin-1")

@@ -52,7 +52,6 @@ class Reader:
 
     syntax: lexer.Syntax
     charset: bytes
-    has_escapes: bool
     _code: re.Pattern[bytes]
     _terms: re.Pattern[bytes]
     _pieces: re.Pattern[bytes]
@@ -149,7 +148,6 @@ def reader_for(
     return Reader(
         lexer.syntax(engine, server_version=version, **options),
         charset,
-        has_escapes,
         *(re.compile(each.encode(), re.DOTALL) for each in patterns),
     )
 

@@ -61,7 +61,6 @@ _BEFORE_TARGET = _WRITES | frozenset(
     b" infile".split()
 )
 _AMBIGUOUS = re.compile(rb"[\\\[]")
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "0": "\0"}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -303,19 +302,11 @@ def _string_literal(text: bytes, reader: Reader, *, at: int) -> bytes | None:
     tokens = _tokens(text, reader)[at:]
     if not tokens or tokens[0].kind != "string" or (tokens[1:] and tokens[1].keyword != "USING"):
         return None
-    return _unquoted(tokens[0].text, reader)
+    return _unquoted(tokens[0], reader)
 
 
-def _unquoted(literal: str, reader: Reader) -> bytes:
-    """Return the value of a string literal."""
-    quote = literal[0]
-    # The second pattern never matches, but still provides group 1.
-    escape = r"\\(.)" if reader.has_escapes else r"(?!)()"
-
-    def unescape(match: re.Match[str]) -> str:
-        return _ESCAPES.get(match[1], match[1]) if match[1] else quote
-
-    return re.sub(f"(?s){escape}|{re.escape(quote * 2)}", unescape, literal[1:-1]).encode("latin-1")
+def _unquoted(literal: Token, reader: Reader) -> bytes:
+    return statements.unquoted(literal, reader.syntax)[0].encode("latin-1")
 
 
 def _kill_number(text: bytes, terms: list[Term], reader: Reader) -> re.Match[bytes] | None:
@@ -363,7 +354,7 @@ def _lock_names(text: bytes, reader: Reader) -> tuple[bytes | None, ...]:
         ):
             argument, after = tokens[index + 2 : index + 4]
             is_literal = argument.kind == "string" and after.text == ","
-            names.append(_unquoted(argument.text, reader) if is_literal else None)
+            names.append(_unquoted(argument, reader) if is_literal else None)
     return tuple(names) or (None,)
 
 
