@@ -92,7 +92,8 @@ async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> E
 async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     vitals = list((await read_prefix(store, VITALS_PREFIX, Vitals)).values())
     blocking_code, _ = await read(store, BLOCKING_CODE_KEY, list[BlockingCode])
-    held_replies = (await store.range(HELD_REPLIES_KEY)).items if config.has_reply_gate else ()
+    may_hold = config.cluster.engine != "sqlite"
+    held_replies = (await store.range(HELD_REPLIES_KEY)).items if may_hold else ()
     site_state = await site_status(store, status.read_at_s)
     notifications, notifiers = None, {}
     if config.notify.channels:

@@ -129,6 +129,13 @@ CASES = [
 ]
 
 
+@pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"])
+def test_held_replies_are_reported_on_each_engine_with_a_gate(engine):
+    held = replace(evidence({"cluster": {"engine": engine}}), held_replies="it cannot read the log")
+    (found,) = [each for each in examine(held) if each.name == "retries"]
+    assert found.status == "critical"
+
+
 @pytest.mark.parametrize(("names", "weakness"), CASES)
 def test_a_weakness_triggers_exactly_its_checks(names, weakness):
     found = [each for each in examine(evidence(**weakness)) if each.status != "ok"]

@@ -14,8 +14,6 @@ from primacy.operations.evidence import Evidence
 
 
 def check_retries(evidence: Evidence) -> Iterator[Finding]:
-    if evidence.config.cluster.engine not in ("postgresql", "mariadb"):
-        return
     if evidence.held_replies:
         yield critical(
             "the primary's router holds all replies on the read-write ports, also to reads and"
@@ -26,6 +24,9 @@ def check_retries(evidence: Evidence) -> Iterator[Finding]:
             is_problem=True,
             code=FindingCode.REPLIES_HELD,
         )
+    # MySQL's replies are all held only while the router cannot read the binary log.
+    if evidence.config.cluster.engine not in ("postgresql", "mariadb"):
+        return
     if not evidence.config.has_reply_gate:
         yield warning(
             "the reply gate is off, so a failover can lose a retry that was confirmed after a"
