@@ -1,12 +1,13 @@
 """The position that is read from a crashed primary's log counts every kind of transaction."""
 
 import pytest
+from tests.integration.mariadb.blocking import blocked_applier
 from tests.integration.mariadb.comparing import in_one_session
-from tests.integration.mariadb.conftest import A
+from tests.integration.mariadb.conftest import A, B
 
 from primacy.engines.mysql.gtids import parse_set
 from primacy.engines.mysql.logs import logged_set
-from primacy.model import Epoch
+from primacy.model import Epoch, Position
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
@@ -55,3 +56,15 @@ async def test_a_crashed_primary_seals_with_its_one_phase_commits(trio):
         end = (await trio[A].engine.observe()).received
         await trio[A].engine.kill()
         assert (await trio[A].engine.seal(Epoch(2))).received == end
+
+
+async def test_a_seal_sees_the_epoch_of_a_row_that_is_only_in_the_relay_log(trio):
+    async with trio:
+        await trio.up()
+        await trio.caught_up(A, B)
+        async with blocked_applier(trio[B]):
+            await in_one_session(trio[A], "INSERT INTO t VALUES (1, 0)")
+            first = await trio[A].engine.begin_epoch(Epoch(2), A)
+            await trio[B].until(lambda seen: seen.received.sequence >= first)
+            sealed = await trio[B].engine.seal(Epoch(3))
+            assert (sealed.received, sealed.applied.epoch) == (Position(Epoch(2), first), 1)

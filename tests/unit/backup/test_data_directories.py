@@ -7,8 +7,8 @@ import zlib
 import pytest
 
 from primacy.engines.mariadb.backup.directories import copy_transaction
-from primacy.engines.mariadb.backup.frames import Frame
 from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.frames import Frame
 
 WITH_CHECKSUMS = b"\1...."
 NO_BACKSLASH_ESCAPES, SJIS = 1 << 20, 13

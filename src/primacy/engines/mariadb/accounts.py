@@ -27,8 +27,6 @@ from primacy.runtime.features import FeatureGate, Level
 ADMIN = "primacy_admin"
 MAINTENANCE = "primacy_maintenance"
 REPLICATION_PREFIX = "primacy_repl_"
-ACCOUNT_NAME_MAX = 80
-"""MariaDB's limit for a user name."""
 PASSWORD_VERSIONS = (2, 1)
 """The versions of the replication passwords, newest first. Releases before feature level 5 left
 version 1 in MariaDB's general log and in MySQL's table `slave_master_info`."""

@@ -20,24 +20,21 @@ Each epoch has only one primary, so a transaction can differ from the cluster's 
 wrote on after it was replaced (step 2), or if another node wrote it (step 3).
 """
 
+import asyncio
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.histories import parting
+from primacy.engines.mariadb.binlog.changes import Change, Reading, files_from, read_changes
 from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.parser import Change, Scan
-from primacy.engines.mariadb.binlog.reader import (
-    Reading,
-    files_from,
-    read_logs,
-    save_logs,
-)
+from primacy.engines.mariadb.binlog.reader import save_logs
+from primacy.engines.mariadb.binlog.text import gtids_in
 from primacy.engines.mariadb.errant import Author, errant
-from primacy.engines.mariadb.gtid import Gtid, before
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid, before
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.engines.mariadb.rewind_checks import obstacle
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -81,14 +78,14 @@ def branch_of(row: EpochRow) -> Branch:
     return Branch(epoch=row.epoch, node=row.node, first_sequence=row.sequence)
 
 
-async def log_end(settings: MariaDbSettings) -> Reading:
+async def log_end(settings: MariaDbSettings) -> Reading[Gtid]:
     """Read the newest binary log that has a transaction, without rows. The result may be empty.
 
     Its `is_whole` is false if that file or a later one could not be read to its end.
     """
     is_whole = True
     for path in reversed(binary_logs(settings.layout.data)):
-        reading = await read_logs(settings.installed.binlog, [path], has_rows=False)
+        reading = await asyncio.to_thread(read_changes, [path], 0, _only_gtids)
         is_whole = is_whole and reading.is_whole
         if reading.changes:
             return replace(reading, is_whole=is_whole)
@@ -110,7 +107,7 @@ async def save_diverged(
     4. The log lacks an epoch row. Its whole tail is saved and counted.
     """
     last_file = await log_end(settings)
-    end = last_file.last_sequence
+    end = max((each.sequence for each in last_file.gtids), default=0)
     reached_branches = [each for each in branches if each.first_sequence <= end]
     if not reached_branches:
         return Diverged()
@@ -127,8 +124,7 @@ async def save_diverged(
         return nothing_diverged
 
     divergence = min(candidates, key=lambda each: each.sequence)
-    if errant_start is not None:  # The rows that were read so far may begin after it.
-        reading = await read_from(settings, divergence.sequence)
+    reading = await read_from(settings, divergence.sequence)
     tail = [each for each in reading.changes if each.gtid.sequence >= divergence.sequence]
     if not tail:
         return nothing_diverged
@@ -142,25 +138,28 @@ async def save_diverged(
     return replace(report, is_errant=is_errant)
 
 
-async def _is_written_after_a_restart(settings: MariaDbSettings, tail: list[Change]) -> bool:
+async def _is_written_after_a_restart(settings: MariaDbSettings, tail: list[Change[Gtid]]) -> bool:
     """Whether a client has written rows on this former primary since it came back as a replica.
 
     Those writes were confirmed, although they continue the node's own epoch in its log. Each start
     has its own server ID, and a start in which the node led has written an epoch row.
     """
-    last_shared = await read_from(settings, tail[0].gtid.sequence - 1, has_rows=False)
-    as_primary = [*last_shared.changes[:1], *(each for each in tail if each.is_own and each.rows)]
+    last_shared = await read_from(settings, tail[0].gtid.sequence - 1, _only_gtids)
+    as_primary = [*last_shared.changes[:1], *(it for it in tail if it.is_own and it.tables)]
     server_ids = {each.gtid.server_id for each in as_primary}
     this_node = Author(settings.node, settings.server_id)
     return any(
-        each.rows and this_node.wrote(each.gtid) and each.gtid.server_id not in server_ids
+        each.tables and this_node.wrote(each.gtid) and each.gtid.server_id not in server_ids
         for each in tail
     )
 
 
 async def _find_shared(
-    settings: MariaDbSettings, branches: Sequence[Branch], last_file: Reading, known: Remembered
-) -> tuple[list[Branch], Reading]:
+    settings: MariaDbSettings,
+    branches: Sequence[Branch],
+    last_file: Reading[Gtid],
+    known: Remembered,
+) -> tuple[list[Branch], Reading[Gtid]]:
     """Return the branches whose epoch rows this node has, and the log that was read for that."""
     epoch_rows = [each for each in branches if known.holds(each)]
     last_known_epoch = max((each.epoch for each in epoch_rows), default=Epoch(0))
@@ -173,7 +172,7 @@ async def _find_shared(
 async def _find_errant_start(
     settings: MariaDbSettings,
     shared_branches: Sequence[Branch],
-    last_file: Reading,
+    last_file: Reading[Gtid],
     known: Remembered,
 ) -> _Divergence | None:
     """Return where errant writes made the log diverge within its newest shared epoch, or None.
@@ -198,12 +197,12 @@ async def _find_errant_start(
     def errant_among(gtids: Sequence[Gtid]) -> list[Gtid]:
         return errant(gtids, this_node, branch.node, branch.first_sequence)
 
-    gtids = last_file.transactions
+    gtids = last_file.gtids
     if not errant_among(gtids) and not known.is_written_on:
         return None
     begins_with_errant, ends_with_errant = errant_among(gtids[:1]), errant_among(gtids[-1:])
     if begins_with_errant or not ends_with_errant:
-        gtids = (await read_from(settings, branch.first_sequence, has_rows=False)).transactions
+        gtids = (await read_from(settings, branch.first_sequence, _only_gtids)).gtids
     errant_writes = errant_among(gtids)
     if not errant_writes:
         return None
@@ -213,44 +212,47 @@ async def _find_errant_start(
 
 
 async def read_from(
-    settings: MariaDbSettings, first_sequence: int, *, has_rows: bool = True
-) -> Reading:
-    """Read the binary log from `first_sequence` on."""
-    program = settings.installed.binlog
-    files = await files_from(program, binary_logs(settings.layout.data), first_sequence)
-    start = before(first_sequence)  # For sequence 1 this is "", which reads the files whole.
-    reading = await read_logs(program, files, start=start, has_rows=has_rows)
-    if reading.changes or not start:
-        return reading
-    # The log begins after `start`, as a clone's can, so read all that there is.
-    return await read_logs(program, files, has_rows=has_rows)
+    settings: MariaDbSettings,
+    first_sequence: int,
+    is_examined: Callable[[Gtid], bool] = lambda _: True,
+) -> Reading[Gtid]:
+    """Read the binary log from `first_sequence` on, or from its beginning if that is later."""
+    files = await needed_files(settings, first_sequence)
+    return await asyncio.to_thread(read_changes, files, first_sequence, is_examined)
+
+
+async def needed_files(settings: MariaDbSettings, first_sequence: int) -> list[Path]:
+    return await asyncio.to_thread(files_from, binary_logs(settings.layout.data), first_sequence)
+
+
+def _only_gtids(_: Gtid) -> bool:
+    return False
 
 
 async def _save(
     settings: MariaDbSettings,
     divergence: _Divergence,
-    tail: list[Change],
-    reading: Reading,
+    tail: list[Change[Gtid]],
+    reading: Reading[Gtid],
     *,
-    lost_writes: list[Change],
+    lost_writes: list[Change[Gtid]],
 ) -> Diverged:
     """Save the whole `tail`, and count only the `lost_writes`, which no other node has."""
     program, files = settings.installed.binlog, binary_logs(settings.layout.data)
-    needed = await files_from(program, files, divergence.sequence)
+    needed = await needed_files(settings, divergence.sequence)
     log_begins_later = reading.changes[0].gtid.sequence > divergence.sequence
     start = "" if log_begins_later else before(divergence.sequence)  # "" reads the files whole.
     last, prefix = tail[-1].gtid, f"{settings.node}-{divergence.epoch}-"
     folder = await to_its_end(_folder_of_longer_tail, settings.layout.diverged, prefix, tail)
-    if folder is not None:
-        saved_log = await read_logs(program, needed, start=start)
-    else:
+    if folder is None:
         usual = settings.layout.diverged / f"{prefix}{last.sequence}"
         folder = await to_its_end(make_folder, usual, str(last))
         replayable, readable = folder / SQL_NAME, folder / READABLE_NAME
-        saved_log = await save_logs(
+        is_saved_whole, errors = await save_logs(
             program, needed, start=start, replayable=replayable, readable=readable
         )
-        await to_its_end(keep_files, folder, files, f"{saved_log.error_output}\n")
+        reading.is_whole &= is_saved_whole
+        await to_its_end(keep_files, folder, files, f"{errors}\n")
     return Diverged(
         ident=folder.name,
         epoch=divergence.epoch,
@@ -261,14 +263,14 @@ async def _save(
         last=str(last),
         tables=tuple(sorted({table for each in tail if not each.is_own for table in each.tables})),
         path=str(folder / SQL_NAME),
-        is_certain=saved_log.is_whole,
+        is_certain=reading.is_whole,
         parts_at=divergence.sequence,
         # Why the tail cannot be undone row by row, if it cannot.
-        obstacle=obstacle(tail, saved_log),
+        obstacle=obstacle(tail, reading),
     )
 
 
-def _folder_of_longer_tail(parent: Path, prefix: str, tail: list[Change]) -> Path | None:
+def _folder_of_longer_tail(parent: Path, prefix: str, tail: list[Change[Gtid]]) -> Path | None:
     """Return the folder in which `tail` was saved before a start truncated its end, or None.
 
     The GTIDs are compared, because a write after the truncation takes a saved sequence again. It
@@ -279,12 +281,8 @@ def _folder_of_longer_tail(parent: Path, prefix: str, tail: list[Change]) -> Pat
         saved_end = path.parent.name.removeprefix(prefix).partition("-")[0]
         if not saved_end.isdecimal() or int(saved_end) <= tail[-1].gtid.sequence:
             continue
-        scan = Scan()
-        with path.open("rb") as file:
-            for line in file:
-                scan.feed(line.removesuffix(b"\n"))
         # A later transaction in the file shows that the last one of `tail` is complete there.
-        if gtids < {each.gtid for each in scan.changes}:
+        if gtids < {each for each in gtids_in(path) if each.domain == DOMAIN}:
             return path.parent
     return None
 

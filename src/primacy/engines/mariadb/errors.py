@@ -18,7 +18,6 @@ NO_SUCH_THREAD = 1094
 NO_SUCH_TABLE = 1146
 """Also reported if the table's database is missing."""
 NO_SUCH_DATABASE = 1049
-NOT_A_SLAVE = 1200
 READ_ONLY = 1290
 OUT_OF_ORDER_SEQUENCE = 1950
 

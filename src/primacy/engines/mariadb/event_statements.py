@@ -1,4 +1,4 @@
-"""Follows CREATE EVENT and ALTER EVENT statements in the text of a binary log.
+"""Follows CREATE EVENT and ALTER EVENT statements in a binary log.
 
 A new primary uses this to learn which scheduled events were enabled (`event_states.py`). For
 example, `ALTER EVENT shop.Purge DISABLE` sets `enabled["shop", "purge"]` to False.
@@ -16,8 +16,6 @@ EventName = tuple[str, str]
 """The schema and the lower-case name: event names are case-insensitive."""
 
 HEAD_BYTES_MAX = 1 << 16
-# The delimiter with which those programs end each statement.
-_END = b"/*!*/;"
 _HEAD = re.compile(
     r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
 )
@@ -26,33 +24,20 @@ example."""
 
 
 class EventStatements:
-    """Updates `enabled` from the lines that `mariadb-binlog` or `mysqlbinlog` prints."""
+    """Updates `enabled` from logged statements."""
 
     def __init__(self, enabled: dict[EventName, bool]) -> None:
         self.enabled = enabled
         self._schema = ""
-        self._statement = b""
 
-    def feed(self, line: bytes) -> None:
-        """Take one line of output, and apply the statement that it completes, if any."""
-        # `# at` begins a new log event. Other `#` lines are comments unless inside a statement.
-        if line.startswith(b"# at ") or (line.startswith(b"#") and not self._statement):
-            self._statement = b""
+    def apply(self, text: bytes, schema: str) -> None:
+        """Follow one DROP, CREATE or ALTER EVENT. `schema` is its session's default database."""
+        statement, self._schema = text[:HEAD_BYTES_MAX].decode(errors="replace"), schema
+        if "EVENT" not in statement.upper():
             return
-        if len(self._statement) < HEAD_BYTES_MAX:
-            self._statement += line[:HEAD_BYTES_MAX] + b"\n"
-        if line.endswith(_END):
-            text, self._statement = self._statement, b""
-            if text.startswith(b"use ") or b"EVENT" in text.upper():
-                self._apply(text.decode(errors="replace"))
-
-    def _apply(self, statement: str) -> None:
-        """Follow one USE, or one DROP, CREATE or ALTER EVENT. Anything else is ignored."""
         tokens = list(_tokens(statement))
         # Quoted names and strings become "?", so that they cannot be taken for keywords.
         words = [each.upper() if each[0] not in "`'\"" else "?" for each in tokens]
-        if words[:1] == ["USE"]:
-            self._schema = _unquoted(tokens[1])
         if words[:2] == ["DROP", "EVENT"]:
             self.enabled.pop(self._name(tokens, 4 if words[2] == "IF" else 2)[0], None)
         head = _HEAD.match(" ".join(words))

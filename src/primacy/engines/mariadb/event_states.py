@@ -9,17 +9,19 @@ record. If its time of change is still the same, it has certainly not changed si
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
+from itertools import dropwhile
 
 import msgspec
 
-from primacy.engines.mariadb.binlog.reader import feed_statements
+from primacy.engines.mariadb.binlog.files import binary_logs
+from primacy.engines.mariadb.binlog.statements import logged_statement
+from primacy.engines.mariadb.binlog.tail import Cursor, LogTail
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
 from primacy.engines.mariadb.event_statements import EventName, EventStatements
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import EVENTS_TABLE
-from primacy.errors import PrimacyError
 
 SETTLED_AFTER_S = 2
 """The time of an event's last change has whole seconds, so it can hide a second change."""
@@ -103,13 +105,26 @@ async def previous_states(
     changed = {each.key for each in events if (each.key, each.altered_s) not in settled}
     if not changed:
         return enabled
-    statements = EventStatements(dict(enabled))
-    try:
+    logged: dict[EventName, bool] = {}
+    with suppress(TimeoutError, OSError):
         async with asyncio.timeout(settings.timing.command_s):
-            await feed_statements(settings, known.taken_s - RENEWED_EVERY_S, statements.feed)
-    except (TimeoutError, PrimacyError):
-        statements.enabled.clear()
+            since_s = known.taken_s - RENEWED_EVERY_S
+            logged = await asyncio.to_thread(_follow_log, settings, dict(enabled), since_s)
     return {
         **{key: state for key, state in enabled.items() if key not in changed},
-        **{key: state for key, state in statements.enabled.items() if key in changed},
+        **{key: state for key, state in logged.items() if key in changed},
     }
+
+
+def _follow_log(
+    settings: MariaDbSettings, enabled: dict[EventName, bool], since_s: int
+) -> dict[EventName, bool]:
+    """Update `enabled` with the statements that were logged from a Unix time on, and return it."""
+    data, statements = settings.layout.data, EventStatements(enabled)
+    files = binary_logs(data)
+    recent = [each for each in files[:-1] if each.stat().st_mtime >= since_s] + files[-1:]
+    with closing(LogTail(data, Cursor(recent[0].name if recent else ""))) as tail:
+        for event in dropwhile(lambda it: it.time_s < since_s, tail.read()):
+            statement = logged_statement(event.kind, event.body, settings.dialect.engine)
+            statements.apply(statement.text, statement.schema)
+    return enabled

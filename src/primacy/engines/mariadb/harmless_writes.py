@@ -102,7 +102,7 @@ class HarmlessWrites:
         if status.newest_row is None or any(each.domain != DOMAIN for each in status.written):
             return False
         first_sequence = max(self._clean_sequence, status.newest_row.sequence) + 1
-        reading = await read_from(self._settings, first_sequence, has_rows=False)
+        reading = await read_from(self._settings, first_sequence, status.author.wrote)
         is_idle_by_gtid: dict[Gtid, bool] = {
             each.gtid: each.is_idle
             for each in reading.changes

@@ -196,7 +196,7 @@ class Receiver:
         return _with_epochs(await self._server.status(), epochs)
 
     async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
-        return await self._backlog.epochs(await self._backlog.read(status))
+        return (await self._backlog.read(status)).epochs()
 
     async def drain(self, *, within_s: float) -> None:
         """Apply everything received. Raises `Unavailable` on a timeout or an applier error."""
@@ -261,8 +261,7 @@ class Receiver:
                 _check_continues(status, backlog.first.gtid)
                 await self._apply(backlog.first, backlog.end_text)
         except Unavailable:
-            epochs = await self._backlog.epochs(backlog)
-            self._stuck = (backlog.end_text, epochs) if status.upstream else None
+            self._stuck = (backlog.end_text, backlog.epochs()) if status.upstream else None
             raise
         self._stuck = None
         await self._salvage.end()

@@ -10,14 +10,14 @@ To *rewind* is to undo, row by row, the transactions that a node has and the clu
 
 from collections.abc import Collection, Sequence
 
-from primacy.engines.mariadb.binlog.parser import Change
-from primacy.engines.mariadb.binlog.reader import Reading
+from primacy.engines.mariadb.binlog.changes import Change, Reading
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.gtid import Gtid
 from primacy.errors import Conflict
 
 TRANSACTIONS_MAX = 1000
 ROWS_MAX = 20_000
-TEXT_BYTES_MAX = 256 << 20
+LOG_BYTES_MAX = 100 << 20
 """Above these limits, a clone is as fast and safer. `mariadb-binlog` keeps all rows in memory."""
 
 TABLES_MAX = 50
@@ -45,7 +45,7 @@ _CASCADES = (
 )
 
 
-def obstacle(lost: Sequence[Change], reading: Reading) -> str:
+def obstacle(lost: Sequence[Change[Gtid]], reading: Reading[Gtid]) -> str:
     """Return why the log shows that `lost` cannot be reversed, or an empty string."""
     if not reading.is_whole:
         return "the log could not be read to its end"
@@ -54,8 +54,8 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
     row_count = sum(each.rows for each in lost)
     if row_count > ROWS_MAX:
         return f"{row_count} rows, at most {ROWS_MAX} are reversed"
-    if reading.text_bytes > TEXT_BYTES_MAX:
-        return f"their text is longer than {TEXT_BYTES_MAX >> 20} MB"
+    if sum(each.size_bytes for each in lost) > LOG_BYTES_MAX:
+        return f"their log is longer than {LOG_BYTES_MAX >> 20} MB"
     for each in lost:
         if each.obstacle:
             return f"{each.gtid} is {each.obstacle}"
@@ -71,7 +71,7 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
     return ""
 
 
-def check_tables(connection: Connection, tables: Collection[str], reading: Reading) -> None:
+def check_tables(connection: Connection, tables: Collection[str], reading: Reading[Gtid]) -> None:
     """Raise `Conflict` if the current definitions or sizes of the tables prevent a rewind."""
     total_bytes = 0
     for table in sorted(tables):

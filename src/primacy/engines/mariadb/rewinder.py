@@ -17,11 +17,10 @@ MySQL, the output of `mysqlbinlog` is only read and saved.
 from dataclasses import dataclass
 
 from primacy.engines.api import Diverged
-from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.reader import files_from, undo
+from primacy.engines.mariadb.binlog.reader import undo
 from primacy.engines.mariadb.clone import fetch_checksums
 from primacy.engines.mariadb.connection import Connection, integer
-from primacy.engines.mariadb.diverged import read_from
+from primacy.engines.mariadb.diverged import needed_files, read_from
 from primacy.engines.mariadb.follower import Follower
 from primacy.engines.mariadb.gtid import DOMAIN, before, parse
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
@@ -122,8 +121,8 @@ class Rewinder:
 
         Raises `Unavailable` if `mariadb-binlog` or the client fails.
         """
-        program, logs = self._settings.installed.binlog, binary_logs(self._settings.layout.data)
-        needed = await files_from(program, logs, rewind.first_sequence)  # Older ones may expire.
+        program = self._settings.installed.binlog
+        needed = await needed_files(self._settings, rewind.first_sequence)  # Older ones may expire.
         async with self._receiver.client() as client:
             await undo(program, needed, start=before(rewind.first_sequence), into=client)
 

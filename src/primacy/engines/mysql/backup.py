@@ -14,7 +14,6 @@ transaction in a log file, whose `kind` and `gtid` are the type and the body of 
 import math
 import shutil
 import struct
-import uuid
 from pathlib import Path
 from typing import IO, ClassVar
 
@@ -36,14 +35,19 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.observe import Status, Upstream
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mysql.clone import require_space
-from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, parse_set, sequence_of
+from primacy.engines.mysql.gtids import (
+    UUID_PREFIX,
+    GtidNotes,
+    decode_gtid_set,
+    parse_set,
+    sequence_of,
+)
 from primacy.engines.mysql.server import read_status, read_upstream
 from primacy.engines.mysql.settings import DISABLED_ENGINES
 from primacy.engines.programs import run_blocking
 from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Unavailable
 from primacy.model import ORIGIN
-from primacy.replication.gtid import GtidSet
 
 _TAIL_NAME = "primacy-log-tail"
 _LOCAL_TABLES = (
@@ -60,30 +64,6 @@ _TAGGED_PREFIX = bytes(each << 1 for each in _PREFIX)
 """A tagged GTID event stores each byte of the UUID as a variable-length integer."""
 # A GTID event's commit time has seven bytes, from offset 42. This bit says that another follows.
 _HAS_ORIGINAL_TIME = 1 << 55
-
-
-def decode_gtid_set(body: bytes) -> GtidSet:
-    """Decode the body of a Previous_gtids event.
-
-    It has a count of sources in eight bytes, which also show whether there are tags. Each source
-    has a UUID, perhaps a tag, a count of intervals, and the intervals with exclusive ends.
-    """
-    has_tags = body[7] == 1
-    at = 8
-    by_source = {}
-    for _ in range(int.from_bytes(body[1:7] if has_tags else body[:7], "little")):
-        source = str(uuid.UUID(bytes=body[at : at + 16]))
-        at = at + 16
-        if has_tags:
-            # The tag's length is stored doubled, as a variable-length integer.
-            tag = body[at + 1 : at + 1 + body[at] // 2].decode()
-            source = f"{source}:{tag}".rstrip(":")
-            at = at + 1 + len(tag)
-        size = 16 * int.from_bytes(body[at : at + 8], "little")
-        intervals = struct.iter_unpack("<QQ", body[at + 8 : at + 8 + size])
-        by_source[source] = [(first, end - 1) for first, end in intervals]
-        at = at + 8 + size
-    return GtidSet.of(by_source)
 
 
 class MySqlLogReader(LogReader):

@@ -9,11 +9,14 @@ is *errant* if a replica wrote it, and `parting` finds the epoch at whose start 
 cluster's history.
 """
 
+import asyncio
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.histories import parting
+from primacy.engines.mariadb.binlog.reader import lines_of
 from primacy.engines.mariadb.diverged import (
     READABLE_NAME,
     SQL_NAME,
@@ -24,11 +27,13 @@ from primacy.engines.mariadb.diverged import (
 )
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, sequence_of
-from primacy.engines.mysql.logs import Transaction, logged_set, read_log, read_tail, set_of
+from primacy.engines.mysql.logs import Tail, logged_set, read_tail, set_of
+from primacy.engines.programs import running
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
 
 NO_REWIND = "MySQL cannot reverse transactions"
+_OFFSET = re.compile(rb"# at \d+")
 
 
 async def save_diverged(
@@ -50,14 +55,16 @@ async def save_diverged(
     if not branches or (first_unknown_epoch is None and not errant):
         return Diverged()
     first = end + 1 if first_unknown_epoch is None else first_unknown_epoch.first_sequence
-    tail, files = await read_tail(
-        settings, lambda before: sequence_of(before) < first and not before & errant, "--verbose"
-    )
+
+    def is_enough(before: GtidSet) -> bool:
+        return sequence_of(before) < first and not before & errant
+
+    tail = await asyncio.to_thread(read_tail, settings, is_enough, lambda _: True)
     branch = parting(branches, [*shared_epochs, *map(branch_of, tail.epochs)], end)
     parts_at = end + 1 if branch is None else branch.first_sequence
     lost = []
     sequence = sequence_of(tail.previous - errant)
-    for each in tail.transactions:
+    for each in tail.changes:
         is_errant = each.gtid in errant
         if not is_errant and each.gtid.source.startswith(UUID_PREFIX):
             sequence += 1
@@ -68,7 +75,7 @@ async def save_diverged(
     epoch = max(each.epoch for each in branches) if branch is None else branch.epoch
     usual = settings.layout.diverged / f"{settings.node}-{epoch}-{sequence_of(logged)}"
     folder = await to_its_end(make_folder, usual, str(lost[-1].gtid))
-    await _save(settings, files, set_of(lost), folder, is_whole=tail.is_whole)
+    await _save(settings, tail.files, set_of(lost), folder, is_whole=tail.is_whole)
     return Diverged(
         ident=folder.name,
         epoch=epoch,
@@ -81,22 +88,22 @@ async def save_diverged(
         is_certain=tail.is_whole,
         parts_at=parts_at,
         obstacle=NO_REWIND,
-        is_errant=bool(errant) or (has_led and _is_written_after_a_restart(tail.transactions)),
+        is_errant=bool(errant) or (has_led and _is_written_after_a_restart(tail)),
     )
 
 
-def _is_written_after_a_restart(transactions: list[Transaction]) -> bool:
+def _is_written_after_a_restart(tail: Tail) -> bool:
     """Whether a client has written rows on this former primary since it came back as a replica.
 
     Those writes were confirmed, although they continue the node's own epoch in its log. A primary
     would have written an epoch row after its start.
     """
     is_written = False
-    for each in reversed(transactions):
+    for index, each in reversed(list(enumerate(tail.changes))):
         if each.is_own and each.tables:
             return False
         is_written |= bool(each.tables)
-        if each.follows_start and is_written:
+        if index in tail.starts and is_written:
             return True
     return False
 
@@ -110,6 +117,11 @@ async def _save(
     """
     for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
         options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")
+        argv = [settings.installed.binlog, "--no-defaults", *options, *map(str, files)]
         with (folder / name).open("wb") as copy:
-            await read_log(settings, files, *options, copy=copy, check=is_whole)
+            async with running(argv, has_output=True, owner=settings.owner) as program:
+                async for line in lines_of(program):
+                    if not _OFFSET.fullmatch(line):  # It is printed for skipped events too.
+                        copy.write(line + b"\n")
+                await (program.succeeded() if is_whole else program.exit_code())
     await to_its_end(keep_files, folder, files, "")

@@ -8,6 +8,7 @@ Those UUIDs begin with `UUID_PREFIX`, and each clone gets a new one.
 """
 
 import re
+import struct
 import uuid
 from pathlib import Path
 
@@ -47,6 +48,30 @@ def parse_set(text: object) -> GtidSet:
         else:
             raise Corrupt(f"{part!r} is not part of a GTID set", hint="Check the server's version.")
     return GtidSet.of(found)
+
+
+def decode_gtid_set(body: bytes) -> GtidSet:
+    """Decode the body of a Previous_gtids event.
+
+    It has a count of sources in eight bytes, which also show whether there are tags. Each source
+    has a UUID, perhaps a tag, a count of intervals, and the intervals with exclusive ends.
+    """
+    has_tags = body[7] == 1
+    at = 8
+    by_source = {}
+    for _ in range(int.from_bytes(body[1:7] if has_tags else body[:7], "little")):
+        source = str(uuid.UUID(bytes=body[at : at + 16]))
+        at = at + 16
+        if has_tags:
+            # The tag's length is stored doubled, as a variable-length integer.
+            tag = body[at + 1 : at + 1 + body[at] // 2].decode()
+            source = f"{source}:{tag}".rstrip(":")
+            at = at + 1 + len(tag)
+        size = 16 * int.from_bytes(body[at : at + 8], "little")
+        intervals = struct.iter_unpack("<QQ", body[at + 8 : at + 8 + size])
+        by_source[source] = [(first, end - 1) for first, end in intervals]
+        at = at + 8 + size
+    return GtidSet.of(by_source)
 
 
 def written_by(gtids: GtidSet, prefix: str = UUID_PREFIX) -> GtidSet:

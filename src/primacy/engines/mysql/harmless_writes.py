@@ -5,6 +5,8 @@ is then *errant*, and the node would have to be cloned. The base class decides w
 log. This class supplies MySQL's two steps.
 """
 
+import asyncio
+
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.harmless_writes import HarmlessWrites, end_log_readers
 from primacy.engines.mariadb.observe import Status
@@ -19,10 +21,11 @@ class MySqlHarmlessWrites(HarmlessWrites):
     async def _are_harmless(self, status: Status) -> bool:
         """Whether the log has every errant transaction, and none of them changes data."""
         errant = parse_set(status.errant_text)
-        only = f"--include-gtids={errant}"
         # Read back to a file before which there is no errant GTID.
-        tail, _ = await read_tail(self._settings, lambda before: not before & errant, only)
-        return errant <= set_of([each for each in tail.transactions if each.is_idle])
+        tail = await asyncio.to_thread(
+            read_tail, self._settings, lambda before: not before & errant, lambda it: it in errant
+        )
+        return errant <= set_of(each for each in tail.changes if each.is_idle)
 
     def _restart_log(self, connection: Connection, examined: Status) -> int:
         """Replace the binary log with an empty one whose `gtid_purged` lacks the errant GTIDs.

@@ -13,8 +13,6 @@ An event is *torn* if a crash has left it short or with wrong contents.
 import os
 import struct
 import uuid
-import zlib
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
@@ -28,11 +26,6 @@ from primacy.engines.mysql.gtids import GtidNotes, parse_set
 from primacy.engines.programs import Owner
 from primacy.runtime.files import replace_file
 
-_GTIDS = frozenset({events.MYSQL_GTID, events.MYSQL_TAGGED_GTID})
-_FRAMING = frozenset(
-    {events.FORMAT_DESCRIPTION, events.MYSQL_PREVIOUS_GTIDS, events.ROTATE, events.STOP}
-)
-"""The events that describe the log itself. They can interrupt a transaction."""
 _ROTATION = struct.pack("<Q", len(MAGIC)) + b"binlog.000001"
 _RELAY_LOG_EVENT = 0x40
 """With this flag, the applier ignores the position that a rotation names."""
@@ -134,46 +127,19 @@ def _listed_files(index: Path) -> list[Path]:
 def _scan(path: Path) -> _File:
     """Read a file up to its first torn event, and note where its last transaction begins."""
     file = _File(path)
-    for kind, event in _intact_events(path):
-        start = file.end or len(MAGIC)
-        file.end = start + len(event)
-        if kind in _FRAMING:
-            file.description = file.description or event
-            continue
-        if kind in _GTIDS:
-            file.previous_gtid, file.previous_bytes = file.last_gtid, file.tail_bytes
-            file.last_gtid, file.tail_bytes = event, 0
-        if not file.tail_bytes:
-            file.tail_start = start
-        file.tail_bytes += len(event)
+    with suppress(FileNotFoundError), path.open("rb") as stream:
+        for event, content in events.intact_events(stream):
+            file.end = event.end
+            if event.kind in events.FRAMING:
+                file.description = file.description or content
+                continue
+            if event.kind in events.GTIDS:
+                file.previous_gtid, file.previous_bytes = file.last_gtid, file.tail_bytes
+                file.last_gtid, file.tail_bytes = content, 0
+            if not file.tail_bytes:
+                file.tail_start = event.start
+            file.tail_bytes += len(content)
     return file
-
-
-def _intact_events(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the bytes of each event, up to the first damaged one.
-
-    After a power failure, an event can be short, or have its full size without its contents.
-    """
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        left_bytes = os.fstat(file.fileno()).st_size - len(file.read(len(MAGIC)))
-        has_checksums = None
-        while left_bytes >= HEADER.size:
-            header = file.read(HEADER.size)
-            _, kind, _, size, _, _ = HEADER.unpack(header)
-            if not HEADER.size <= size <= left_bytes:
-                return
-            left_bytes -= size
-            event = header + file.read(size - HEADER.size)
-            if kind == events.FORMAT_DESCRIPTION:
-                event = events.as_closed(event)
-                has_checksums = bool(events.checksum_bytes(event))
-            if has_checksums is None or (has_checksums and not _matches_checksum(event)):
-                return
-            yield kind, event
-
-
-def _matches_checksum(event: bytes) -> bool:
-    return zlib.crc32(memoryview(event)[:-4]) == int.from_bytes(event[-4:], "little")
 
 
 def _truncate(path: Path, size: int) -> None:

@@ -29,7 +29,7 @@ from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, availabl
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
-from primacy.engines.mysql.logs import read_log
+from primacy.engines.mysql.logs import relayed_epochs
 from primacy.engines.mysql.server import read_logged, read_upstream
 from primacy.engines.mysql.settings import replica_format
 from primacy.errors import Conflict, Unavailable
@@ -96,12 +96,8 @@ class MySqlReceiver(Receiver):
         return status
 
     async def _unapplied_epochs(self, status: Status) -> tuple[EpochRow, ...]:
-        """Find the epoch rows in the relay log. The applier may delete files meanwhile."""
-        epochs = []
-        skipped = f"--exclude-gtids={status.logged_text}"
-        for path in relay_logs(self._settings.layout.data):
-            epochs += (await read_log(self._settings, [path], "--verbose", skipped)).epochs
-        return tuple(epochs)
+        files = relay_logs(self._settings.layout.data)
+        return await asyncio.to_thread(relayed_epochs, files, parse_set(status.logged_text))
 
     async def salvage(self) -> None:
         """Start the applier on the relay log, and wait for a limited time.

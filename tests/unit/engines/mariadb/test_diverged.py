@@ -1,18 +1,12 @@
-"""Finding diverged transactions in binary log text, and their reversibility and readable form."""
-
-from collections.abc import Sequence
+"""The point at which a log diverges, and the readable form of its transactions."""
 
 import pytest
 
 from primacy.engines.api import Branch
 from primacy.engines.histories import parting
-from primacy.engines.mariadb.binlog.parser import Change, Scan
-from primacy.engines.mariadb.binlog.reader import Reading
 from primacy.engines.mariadb.binlog.text import BinlogText
-from primacy.engines.mariadb.gtid import Gtid, before
-from primacy.engines.mariadb.observe import EpochRow
-from primacy.engines.mariadb.rewind_checks import ROWS_MAX, TRANSACTIONS_MAX, obstacle, parts_of
-from primacy.errors import Corrupt
+from primacy.engines.mariadb.gtid import before
+from primacy.engines.mariadb.rewind_checks import parts_of
 from primacy.model import Epoch, NodeId
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
@@ -46,108 +40,6 @@ def insert(table: str, *values: str) -> list[bytes]:
         *[f"###   @{place}={text}".encode() for place, text in enumerate(values, 1)],
         b"# Number of rows: 1",
     ]
-
-
-def update(table: str, was: Sequence[str], now: Sequence[str]) -> list[bytes]:
-    return [
-        event("Update_rows: table id 18 flags: STMT_END_F"),
-        f"### UPDATE {table}".encode(),
-        b"### WHERE",
-        *[f"###   @{place}={text}".encode() for place, text in enumerate(was, 1)],
-        b"### SET",
-        *[f"###   @{place}={text}".encode() for place, text in enumerate(now, 1)],
-    ]
-
-
-def scanned(*lines: bytes) -> Scan:
-    scan = Scan()
-    for line in (*lines, b"DELIMITER ;"):
-        scan.feed(line)
-    return scan
-
-
-def read(scan: Scan) -> Reading:
-    return Reading(tuple(scan.changes), tuple(scan.epochs), columns=scan.columns)
-
-
-BEATS = update("`primacy`.`heartbeat`", ["1", "4"], ["1", "5"])
-
-
-def test_a_transaction_is_read_with_its_tables_and_rows() -> None:
-    scan = scanned(
-        *transaction(7, *insert("`shop`.`t`", "1", "'x'"), *insert("`shop`.`u`", "2")),
-        *transaction(8, *BEATS),
-    )
-    assert scan.changes == [
-        Change(Gtid(0, 30000001, 7), frozenset({"`shop`.`t`", "`shop`.`u`"}), 2),
-        Change(Gtid(0, 30000001, 8), frozenset({"`primacy`.`heartbeat`"}), 1),
-    ]
-    assert scan.columns == {"`shop`.`t`": 2, "`shop`.`u`": 1, "`primacy`.`heartbeat`": 2}
-    assert [each.is_own for each in scan.changes] == [False, True]
-    assert obstacle(scan.changes, read(scan)) == ""
-
-
-def test_a_transaction_without_its_end_is_not_reported() -> None:
-    lines = transaction(7, *insert("`shop`.`t`", "1"))
-    assert scanned(*lines[:-2]).changes == []
-
-
-def test_an_epoch_row_is_read_and_a_changed_table_is_not_guessed() -> None:
-    scan = scanned(*transaction(7, *insert("`primacy`.`epochs`", "3", "'b'", "7")))
-    assert scan.epochs == [EpochRow(Epoch(3), B, 7)]
-    with pytest.raises(Corrupt, match="epoch row"):
-        scanned(*transaction(7, *insert("`primacy`.`epochs`", "x", "'b'", "7")))
-
-
-ddl = [
-    event("GTID 0-1-9 ddl"),
-    event("Query\tthread_id=23\texec_time=0"),
-    b"CREATE TABLE x (a INT)",
-]
-
-NOT_REVERSIBLE = {
-    "definitions": (ddl, "DDL"),
-    "a statement among rows": (
-        transaction(9, event("Query\tthread_id=23\texec_time=0"), *insert("`shop`.`t`", "1")),
-        "kind Query",
-    ),
-    "a table outside of transactions": (
-        transaction(9, *insert("`shop`.`t`", "1"), flags=""),
-        "outside of transactions",
-    ),
-    "a transaction that shows no row": (transaction(9), "no row"),
-    "images of different width": (
-        transaction(9, *insert("`shop`.`t`", "1", "2"), *insert("`shop`.`t`", "1")),
-        "lacks some columns",
-    ),
-    "an image with a gap": (
-        transaction(
-            9,
-            event("Write_rows: table id 18"),
-            b"### INSERT INTO `shop`.`t`",
-            b"### SET",
-            b"###   @1=1",
-            b"###   @3=1",
-        ),
-        "lacks some columns",
-    ),
-}
-
-
-@pytest.mark.parametrize(("lines", "why"), NOT_REVERSIBLE.values(), ids=NOT_REVERSIBLE)
-def test_irreversible_transaction_is_reported_with_reason(lines: list[bytes], why: str) -> None:
-    scan = scanned(*lines)
-    assert len(scan.changes) == 1
-    assert why in obstacle(scan.changes, read(scan))
-
-
-def test_rewind_is_limited_in_transactions_and_rows() -> None:
-    tables, reading = frozenset({"`s`.`t`"}), Reading(columns={"`s`.`t`": 1})
-    many = [Change(Gtid(0, 1, n), tables, 1) for n in range(TRANSACTIONS_MAX + 1)]
-    assert "at most 1000" in obstacle(many, reading)
-    assert obstacle(many[:-1], reading) == ""
-    assert "rows" in obstacle([Change(Gtid(0, 1, 1), tables, ROWS_MAX + 1)], reading)
-    assert "end" in obstacle(many[:1], Reading(is_whole=False, columns=reading.columns))
 
 
 # ---- the point of divergence

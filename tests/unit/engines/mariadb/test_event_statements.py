@@ -9,8 +9,7 @@ from primacy.engines.mariadb.event_statements import EventStatements
 
 def after(statement):
     found = EventStatements({("s", "e"): False})
-    for line in f"# at 4\n#261225 Query\nuse `s`/*!*/;\n{statement}\n/*!*/;".encode().split(b"\n"):
-        found.feed(line)
+    found.apply(statement.encode(), "s")
     return {".".join(name): state for name, state in found.enabled.items()}
 
 

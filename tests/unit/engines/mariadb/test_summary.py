@@ -8,8 +8,8 @@ import pytest
 import zstandard
 
 from primacy.engines.mariadb.backup import summary
-from primacy.engines.mariadb.backup.frames import Frame
 from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.frames import Frame
 
 
 def event(kind, body, checksum=b""):

@@ -19,18 +19,15 @@ import struct
 import zlib
 from typing import IO
 
-from primacy.engines.mariadb.backup.frames import Frame
 from primacy.engines.mariadb.binlog import events
+from primacy.engines.mariadb.binlog.frames import Frame
 from primacy.engines.mariadb.binlog.statements import (
     EVENT_BYTES_MAX,
-    QUERIES,
     LoggedStatement,
     logged_statement,
 )
 from primacy.sqlwire.lexer import tokens
 
-_IS_DDL = 0x20
-"""A flag of MariaDB's GTID event."""
 _TABLES = ("TABLE", "SEQUENCE")
 _PROGRAMS = ("PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE", "VIEW")
 _NEEDS_ARIA = re.compile(rb"CREATE (OR REPLACE )?TABLE (IF NOT EXISTS )?`?(event|proc)\b")
@@ -59,7 +56,7 @@ def copy_transaction(
     checksum_bytes = events.checksum_bytes(description)
     if kind == events.MARIADB_GTID:
         # `rest[0]` has the GTID event's flags. If they mark DDL, examine all the remaining events.
-        while rest[0] & _IS_DDL and frame.remaining:
+        while rest[0] & events.DDL and frame.remaining:
             statements.append(_copy_event(frame, "mariadb", checksum_bytes, out))
     elif frame.remaining:  # MySQL logs a definition after its GTID, or a copied table after BEGIN.
         statements.append(_copy_event(frame, "mysql", checksum_bytes, out))
@@ -75,7 +72,7 @@ def _copy_event(
     """Copy the next event, rewritten if necessary. Return its original statement, if any."""
     header = frame.read(events.HEADER.size)
     time, kind, server, size, end, flags = events.HEADER.unpack(header)
-    if kind not in QUERIES or size > EVENT_BYTES_MAX:
+    if kind not in events.QUERIES or size > EVENT_BYTES_MAX:
         out.write(header)
         frame.copy(out, size - len(header))
         return None

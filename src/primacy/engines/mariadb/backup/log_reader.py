@@ -4,8 +4,8 @@ The archiver asks for the transactions after a sequence, whichever files they ar
 begins with the GTIDs that precede it, which shows where to start and whether a file is missing. The
 reader remembers where it stopped, so the next call need not search.
 
-The output is one *frame* (`frames.py`) for each transaction, and one with sequence 0 for each
-file's format description. A *foreign* transaction is one outside the cluster's own GTID domain.
+The output is one *frame* (`binlog/frames.py`) for each transaction, and one with sequence 0 for
+each file's format description. A *foreign* transaction is outside the cluster's own GTID domain.
 
 MySQL shares this code through the subclass `MySqlLogReader`, which overrides how sequences and
 commit times are found. Its GTIDs do not state a sequence, so it counts the transactions.
@@ -19,7 +19,6 @@ from typing import IO, NamedTuple
 
 from primacy.engines.archiving import LogPurged
 from primacy.engines.mariadb.backup.commit_times import commit_times
-from primacy.engines.mariadb.backup.frames import Frame
 from primacy.engines.mariadb.binlog.events import (
     MAGIC,
     MARIADB_GTID,
@@ -27,6 +26,7 @@ from primacy.engines.mariadb.binlog.events import (
     listed_sequence,
 )
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
+from primacy.engines.mariadb.binlog.frames import Frame
 from primacy.engines.mariadb.binlog.spans import BinlogFile, Span
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import DOMAIN

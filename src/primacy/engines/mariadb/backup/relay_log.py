@@ -15,8 +15,8 @@ from typing import IO, NamedTuple
 
 from primacy.engines.archiving import BaseInfo, Chunk, LogPoint, Target
 from primacy.engines.mariadb.backup.directories import copy_transaction
-from primacy.engines.mariadb.backup.frames import Frame, read_frames
 from primacy.engines.mariadb.binlog.events import HEADER, MARIADB_GTID, MARIADB_GTID_BODY
+from primacy.engines.mariadb.binlog.frames import Frame, read_frames
 from primacy.engines.mariadb.binlog.statements import LoggedStatement
 from primacy.engines.mariadb.binlog.tail import transaction_id
 from primacy.engines.mariadb.gtid import DOMAIN, parse_list

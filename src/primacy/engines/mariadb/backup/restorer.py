@@ -45,11 +45,11 @@ from primacy.engines.installations import program_version, short_version
 from primacy.engines.lending import lent, proof_owner
 from primacy.engines.mariadb import variables
 from primacy.engines.mariadb.backup import checks, summary
-from primacy.engines.mariadb.backup.frames import read_frames
 from primacy.engines.mariadb.backup.mbstream import unpack_mbstream
 from primacy.engines.mariadb.backup.relay_log import RelayLog
 from primacy.engines.mariadb.backup.scratch import Running, ScratchServer
 from primacy.engines.mariadb.binlog.events import MAGIC
+from primacy.engines.mariadb.binlog.frames import read_frames
 from primacy.engines.mariadb.clone import backup_position
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.directory import FORMAT_VARIABLES

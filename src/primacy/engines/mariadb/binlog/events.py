@@ -1,7 +1,10 @@
 """The binary format of log events: their header, their types and a few fields of their bodies."""
 
+import os
 import struct
 import zlib
+from collections.abc import Iterator
+from typing import IO, NamedTuple
 
 MAGIC = b"\xfebin"
 """The first bytes of a log file. The first event follows them."""
@@ -37,6 +40,17 @@ MARIADB_GTID = 162
 GTID_LIST = 163
 COMPRESSED_QUERY = 165
 
+GTIDS = (MARIADB_GTID, MYSQL_GTID, MYSQL_TAGGED_GTID)
+QUERIES = (QUERY, COMPRESSED_QUERY)
+FRAMING = (FORMAT_DESCRIPTION, ROTATE, STOP, CHECKPOINT, GTID_LIST, MYSQL_PREVIOUS_GTIDS)
+"""The events that describe the log itself. In a relay log, they can interrupt a transaction."""
+ROW_VERBS = {
+    **dict.fromkeys((23, 30, 166, 169), "INSERT INTO"),
+    **dict.fromkeys((24, 31, 39, 167, 170), "UPDATE"),
+    **dict.fromkeys((25, 32, 168, 171), "DELETE FROM"),
+}
+"""The types of row events, in their plain, partial and compressed forms."""
+
 MARIADB_GTID_BODY = struct.Struct("<QI")
 """The sequence and domain at the start of the body of MariaDB's GTID event."""
 MARIADB_GTID_FLAGS_OFFSET = 12
@@ -51,6 +65,55 @@ DDL = 0x20
 
 QUERY_BYTES_MAX = 1 << 16
 """How much of a statement's event is read."""
+
+
+class Event(NamedTuple):
+    """An event's byte range in its file, and the fields of its header."""
+
+    start: int
+    end: int
+    kind: int
+    server_id: int
+    time_s: int
+
+    def read(self, file: IO[bytes]) -> bytes:
+        file.seek(self.start)
+        return file.read(self.end - self.start)
+
+
+def events_in(file: IO[bytes], offset: int = len(MAGIC)) -> Iterator[Event]:
+    """Yield the events from `offset` on that have their full size, with the file at their body."""
+    file_size = file.seek(0, os.SEEK_END)
+    file.seek(offset)
+    while len(header := file.read(HEADER.size)) == HEADER.size:
+        time_s, kind, server_id, size, _, _ = HEADER.unpack(header)
+        if not HEADER.size <= size <= file_size - offset:
+            return
+        yield Event(offset, offset + size, kind, server_id, time_s)
+        offset = file.seek(offset + size)
+
+
+def intact_events(
+    file: IO[bytes], offset: int = len(MAGIC), description: bytes = b""
+) -> Iterator[tuple[Event, bytes]]:
+    """Yield the events with their bytes, up to the first that is not intact."""
+    for event in events_in(file, offset):
+        content = event.read(file)
+        if event.kind == FORMAT_DESCRIPTION:
+            content = description = as_closed(content)
+        if not is_intact(content, description):
+            return
+        yield event, content
+
+
+def is_intact(event: bytes, description: bytes) -> bool:
+    """Whether an event passes the checksum that the format description before it calls for.
+
+    After a power failure, an event can have its full size without its contents.
+    """
+    if not description or not checksum_bytes(description):
+        return bool(description)
+    return zlib.crc32(memoryview(event)[:-4]) == int.from_bytes(event[-4:], "little")
 
 
 def as_closed(description: bytes) -> bytes:
@@ -89,3 +152,22 @@ def query_text(body: bytes) -> bytes:
     # The text follows 13 fixed bytes, the status variables, and the database's name with a zero.
     schema_size, status_size = struct.unpack_from("<8xB2xH", body)
     return body[13 + status_size + schema_size + 1 :]
+
+
+def statement_text(kind: int, body: bytes, bytes_max: int = 0) -> bytes:
+    """Return the statement of one of the `QUERIES`. `bytes_max` limits a compressed one."""
+    text = query_text(body)
+    return uncompressed(text, bytes_max) if kind == COMPRESSED_QUERY else text
+
+
+def uncompressed(data: bytes, bytes_max: int = 0) -> bytes:
+    """Expand a statement or rows that MariaDB has compressed, as far as `data` has them."""
+    # Skip the plain length, whose own size is in the first byte.
+    return zlib.decompressobj().decompress(data[1 + (data[0] & 7) :], bytes_max)
+
+
+def mapped_table(body: bytes) -> tuple[bytes, bytes]:
+    """Return the database and the table that the body of a `TABLE_MAP` event names."""
+    # They follow a table ID of six bytes and two of flags. Each has its length before it.
+    schema, table, _ = body[8:].split(b"\0", 2)
+    return schema[1:], table[1:]

@@ -5,9 +5,15 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import IO, NoReturn
 
-from primacy.engines.mariadb.binlog.events import FILE_IN_USE, FLAGS_OFFSET, HEADER, MAGIC
+from primacy.engines.mariadb.binlog.events import (
+    FILE_IN_USE,
+    FLAGS_OFFSET,
+    HEADER,
+    MAGIC,
+    intact_events,
+)
 from primacy.errors import Unavailable
 
 TEMPORARY_TABLESPACE = "ibtmp1"
@@ -89,10 +95,24 @@ def has_crashed(data: Path, *, last_files: int = 2) -> bool:
     """
     for path in binary_logs(data)[-last_files:]:
         with path.open("rb") as file:
-            header = file.read(len(MAGIC) + HEADER.size)[len(MAGIC) :]
-        if len(header) < HEADER.size or header[FLAGS_OFFSET] & FILE_IN_USE:
-            return True
+            if _is_open(file):
+                return True
     return False
+
+
+def is_whole(file: IO[bytes]) -> bool:
+    """Whether a log file is intact to its end. One that was not closed may end in any way."""
+    file.seek(0)
+    if file.read(len(MAGIC)) != MAGIC:
+        return False
+    ends = (event.end for event, _ in intact_events(file))
+    return _is_open(file) or max(ends, default=0) == file.seek(0, os.SEEK_END)
+
+
+def _is_open(file: IO[bytes]) -> bool:
+    file.seek(len(MAGIC))
+    header = file.read(HEADER.size)
+    return len(header) < HEADER.size or bool(header[FLAGS_OFFSET] & FILE_IN_USE)
 
 
 def mark_as_crashed(path: Path) -> None:

@@ -1,11 +1,11 @@
 """Finds the transactions in a binary log file of MariaDB or MySQL.
 
 The servers' own tools print a log as text, but cannot cut it into binary pieces. Only the framing
-is read here: rows are never decoded, and the server verifies the checksums during a restore.
+is read here: rows are not decoded, and the server verifies the checksums during a restore.
 """
 
-import os
 from collections.abc import Iterator
+from itertools import islice
 from typing import IO, NamedTuple
 
 from primacy.engines.mariadb.binlog import events
@@ -18,7 +18,6 @@ from primacy.engines.mariadb.binlog.events import (
 )
 from primacy.errors import Corrupt
 
-_GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
 _ENDINGS = (events.XID, events.INCIDENT, events.XA_PREPARE, events.COMPRESSED_TRANSACTION)
 
 
@@ -31,6 +30,7 @@ class Span(NamedTuple):
     start: int
     end: int
     kind: int
+    server_id: int
     time_s: int
     gtid: bytes
 
@@ -43,48 +43,40 @@ class BinlogFile:
         self._file = file
         if self._read(len(MAGIC)) != MAGIC:
             raise Corrupt(f"{file.name} is not a binary log", hint="Turn log encryption off.")
-        self.description = events.as_closed(self._event())
+        first = [each.read(file) for each in islice(events.events_in(file), 2)]
+        if len(first) < 2:
+            raise EOFError
+        self.description = events.as_closed(first[0])
         self._checksum_bytes = checksum_bytes(self.description)
-        self.previous = self._event()[HEADER.size :]
+        self.previous = first[1][HEADER.size :]
         """The body of the event that lists the GTIDs of earlier files."""
 
     def spans(self, offset: int = len(MAGIC)) -> Iterator[Span]:
         """Yield the transactions from `offset` on. An incomplete one at the end is left out."""
-        file = self._file
         opened = None
         # A group has a closing event. Any other transaction is a single statement, such as DDL.
         is_group = False
-        file_size = file.seek(0, os.SEEK_END)
-        while offset + HEADER.size <= file_size:
-            file.seek(start := offset)
-            time_s, kind, _, size, _, _ = HEADER.unpack(self._read(HEADER.size))
-            if size < HEADER.size or (offset := start + size) > file_size:
-                return
-            body_size = size - HEADER.size - self._checksum_bytes
+        for start, end, kind, server_id, time_s in events.events_in(self._file, offset):
+            body_size = end - start - HEADER.size - self._checksum_bytes
             is_last = kind in _ENDINGS
-            if kind in _GTIDS:
+            if kind in events.GTIDS:
                 if opened is not None:
                     raise Corrupt(
-                        f"the transaction at byte {opened.start} of {file.name} has no end",
+                        f"the transaction at byte {opened.start} of {self._file.name} has no end",
                         hint="Switch over to another node.",
                     )
-                opened = Span(start, 0, kind, time_s, self._read(body_size))
+                opened = Span(start, 0, kind, server_id, time_s, self._read(body_size))
                 is_group = (
                     kind == events.MARIADB_GTID
                     and not opened.gtid[events.MARIADB_GTID_FLAGS_OFFSET] & events.STANDALONE
                 )
-            elif kind in (events.QUERY, events.COMPRESSED_QUERY):
+            elif kind in events.QUERIES:
                 text = query_text(self._read(min(body_size, QUERY_BYTES_MAX)))
                 is_group = is_group or text == b"BEGIN" or text.startswith(b"XA START")
                 is_last = not is_group or text in (b"COMMIT", b"ROLLBACK")
             if is_last and opened is not None:
-                yield Span(opened.start, offset, opened.kind, opened.time_s, opened.gtid)
+                yield Span(opened.start, end, *opened[2:])
                 opened = None
-
-    def _event(self) -> bytes:
-        header = self._read(HEADER.size)
-        _, _, _, size, _, _ = HEADER.unpack(header)
-        return header + self._read(size - HEADER.size)
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(max(size, 0))

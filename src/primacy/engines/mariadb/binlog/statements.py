@@ -8,7 +8,6 @@ learn which objects a statement changes.
 
 import re
 import struct
-import zlib
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -26,7 +25,6 @@ from primacy.sqlwire.schema_changes import (
 )
 from primacy.sqlwire.table_names import TableName
 
-QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 EVENT_BYTES_MAX = 16 << 20
 """A longer event is not examined."""
 HEAD_BYTES = 16 << 10
@@ -131,12 +129,9 @@ def _spelled(named: Named, *, folds_case: bool) -> Named:
 
 
 def logged_statement(kind: int, body: bytes, engine: str) -> LoggedStatement:
-    """Decode the body of an event of one of the kinds `QUERIES`, without its checksum."""
-    text = events.query_text(body)
-    prefix = body[: len(body) - len(text)]
-    if kind == events.COMPRESSED_QUERY:
-        # Skip the length of the plain text, whose own size is in the first byte.
-        text = zlib.decompress(text[1 + (text[0] & 7) :])
+    """Decode the body of an event of one of the kinds `events.QUERIES`, without its checksum."""
+    prefix = body[: len(body) - len(events.query_text(body))]
+    text = events.statement_text(kind, body)
     status = _STATUS.match(prefix)
     mode, collation = (int.from_bytes((status and status[n]) or b"", "little") for n in (1, 2))
     rules = syntax(

@@ -13,15 +13,13 @@ from typing import NamedTuple
 import msgspec
 
 from primacy.engines.mariadb.binlog import events
-from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
+from primacy.engines.mariadb.binlog.events import GTIDS, HEADER, MAGIC, QUERIES
 from primacy.engines.mariadb.binlog.files import binary_logs, log_number
 
 CHUNK_BYTES = 64 << 10
 STATEMENT_BYTES_MAX = 1 << 20
 """The rest of a longer statement is not read."""
 
-_GTIDS = (events.MARIADB_GTID, events.MYSQL_GTID, events.MYSQL_TAGGED_GTID)
-_QUERIES = (events.QUERY, events.COMPRESSED_QUERY)
 _ENDS_OF_FILE = (events.STOP, events.ROTATE)
 _TRANSACTION_CONTROL = (b"BEGIN", b"COMMIT", b"ROLLBACK", b"SAVEPOINT ", b"XA ")
 _IDENTITY_BYTES = len(MAGIC) + events.FLAGS_OFFSET
@@ -178,11 +176,11 @@ class LogTail:
             time_s, kind, server_id, size, _, flags = HEADER.unpack_from(chunk, at)
             if size < HEADER.size or offset + size > file_size:
                 break
-            if kind in _GTIDS or kind in _QUERIES:
+            if kind in GTIDS or kind in QUERIES:
                 wanted = min(size - self._checksum_bytes, STATEMENT_BYTES_MAX)
                 event = chunk[at : at + wanted]
                 event = event if len(event) == wanted else os.pread(fd, wanted, offset)
-                if kind in _GTIDS:
+                if kind in GTIDS:
                     gtid_event, is_own = event, server_id == self._server_id
                 elif not events.query_text(body := event[HEADER.size :]).startswith(
                     _TRANSACTION_CONTROL

@@ -5,6 +5,9 @@ output is therefore not safe to execute; `transactions.sql` is the file to repla
 """
 
 import re
+from pathlib import Path
+
+from primacy.engines.mariadb.gtid import Gtid, parse
 
 _GTID = re.compile(
     rb"^#(\d{2})(\d{2})(\d{2}) +(\d+:\d+:\d+) server id (\d+) .*\tGTID (\d+-\d+-\d+)"
@@ -54,6 +57,12 @@ class BinlogText:
         elif self._is_query and _is_statement_text(line):
             return [b"%b\n" % line]
         return []
+
+
+def gtids_in(saved: Path) -> set[Gtid]:
+    """Return the transactions that begin in a file with the output of `mariadb-binlog`. Blocks."""
+    with saved.open("rb") as file:
+        return {parse(match[6].decode()) for match in map(_GTID.match, file) if match}
 
 
 def _is_statement_text(line: bytes) -> bool:

@@ -8,32 +8,24 @@ is a place where events may be missing, such as the torn end of a file after a c
 """
 
 import os
-import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from primacy.engines.mariadb.binlog import events
-from primacy.engines.mariadb.binlog.events import HEADER, MAGIC
+from primacy.engines.mariadb.binlog.events import FRAMING, HEADER, MAGIC, QUERIES, events_in
 from primacy.engines.mariadb.binlog.files import binary_logs
-from primacy.engines.mariadb.binlog.statements import QUERIES, LoggedStatement, logged_statement
+from primacy.engines.mariadb.binlog.statements import LoggedStatement, logged_statement
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid
 from primacy.errors import Unavailable
 
 COPY_BYTES = 1 << 20
 
-_FRAMING = frozenset(
-    {events.FORMAT_DESCRIPTION, events.ROTATE, events.STOP, events.CHECKPOINT, events.GTID_LIST}
-)
-"""The events that describe the log itself. They can interrupt a transaction."""
 _ENDINGS = frozenset({events.XID, events.XA_PREPARE})
 _EXAMINED = frozenset({events.TABLE_MAP, *QUERIES, *_ENDINGS})
-_EPOCH_TABLE = b"\x07primacy\0\x06epochs\0"
-"""`primacy.epochs` as a table map event names it, with a length before each part."""
-# In a table map event, the names follow a table ID of six bytes and two bytes of flags.
-_TABLE_NAME_OFFSET = 8
 _TRANSACTION_CONTROL = (b"XA END ", b"SAVEPOINT ", b"ROLLBACK TO ")
 
 
@@ -75,7 +67,6 @@ class Transaction:
     """The tables whose rows it changes, each as `schema.table` in lower case."""
     xid: int = 0
     """The ID in its closing XID event, or 0 if it has none."""
-    has_epoch_row: bool = False
     is_complete: bool = False
     is_rolled_back: bool = False
 
@@ -174,25 +165,20 @@ class _Scanner:
         directly. `has_rotated` then stays false, so the caller notes a gap.
         """
         self.has_rotated = False
-        file_size = os.fstat(file.fileno()).st_size
-        end, kind = len(MAGIC), 0
-        while (start := file.seek(end)) + HEADER.size <= file_size:
-            header = file.read(HEADER.size)
-            _, kind, server_id, size, _, _ = HEADER.unpack(header)
-            end = start + size
-            if size < HEADER.size or end > file_size:
-                return
+        end, kind = 0, 0
+        # The events that describe the file come first, and apply to those after `skip_to` too.
+        framing = takewhile(lambda it: it.kind in FRAMING and it.end <= skip_to, events_in(file))
+        for event in chain(framing, events_in(file, max(skip_to, len(MAGIC)))):
+            start, end, kind, server_id, _ = event
             if kind == events.FORMAT_DESCRIPTION:
-                self._description = events.as_closed(header + file.read(size - HEADER.size))
-            if kind in _FRAMING:
+                self._description = events.as_closed(event.read(file))
+            if kind in FRAMING:
                 continue
-            if start < skip_to:
-                end = skip_to
-                continue
-            is_examined = kind == events.MARIADB_GTID or (self.current and kind in _EXAMINED)
-            body = self._intact_body(header, file.read(size - HEADER.size)) if is_examined else b""
-            if body is None:
-                return
+            body = b""
+            if kind == events.MARIADB_GTID or (self.current and kind in _EXAMINED):
+                if not events.is_intact(content := event.read(file), self._description):
+                    return
+                body = content[HEADER.size : end - start - events.checksum_bytes(self._description)]
             if kind == events.MARIADB_GTID and not self._begin(server_id, body):
                 return
             if (current := self.current) is not None:
@@ -201,19 +187,7 @@ class _Scanner:
                     self.current = None
                     self._after[current.gtid.domain] = current.gtid.sequence
                     yield current
-        self.has_rotated = kind == events.ROTATE and end == file_size
-
-    def _intact_body(self, header: bytes, rest: bytes) -> bytes | None:
-        """Return an event's body, or None unless it passes the checksum that its file calls for.
-
-        After a power failure, an event can have its full size without its contents.
-        """
-        if not self._description:
-            return None
-        if not (size := events.checksum_bytes(self._description)):
-            return rest
-        body, checksum = rest[:-size], int.from_bytes(rest[-size:], "little")
-        return body if zlib.crc32(body, zlib.crc32(header)) == checksum else None
+        self.has_rotated = kind == events.ROTATE and end == file.seek(0, os.SEEK_END)
 
     def _begin(self, server_id: int, body: bytes) -> bool:
         """Take a GTID event, which begins a transaction unless that is to be skipped.
@@ -244,9 +218,7 @@ def _add_event(transaction: Transaction, piece: Piece, kind: int, body: bytes) -
         transaction.is_complete = True
         transaction.xid = int.from_bytes(body[:8], "little") if kind == events.XID else 0
     elif kind == events.TABLE_MAP:
-        transaction.has_epoch_row |= body.startswith(_EPOCH_TABLE, _TABLE_NAME_OFFSET)
-        schema, table, _ = body[_TABLE_NAME_OFFSET:].split(b"\0", 2)
-        transaction.tables.add(b".".join((schema[1:], table[1:])).lower())
+        transaction.tables.add(b".".join(events.mapped_table(body)).lower())
     elif kind in QUERIES:
         statement = logged_statement(kind, body, "mariadb")
         transaction.is_rolled_back = statement.text == b"ROLLBACK"

@@ -7,17 +7,13 @@ position an epoch, and its transactions for `salvage.py`.
 
 import asyncio
 import io
-import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from pathlib import Path
 
-from primacy.engines.mariadb.binlog.events import MAGIC
+from primacy.engines.mariadb.binlog.changes import Reading
 from primacy.engines.mariadb.binlog.files import relay_logs
-from primacy.engines.mariadb.binlog.reader import read_logs
 from primacy.engines.mariadb.binlog.transactions import Place, Transaction, transactions
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse_list
 from primacy.engines.mariadb.observe import EpochRow, Status
@@ -35,8 +31,14 @@ class Backlog:
     incomplete: Transaction | None = None
     last: dict[int, Gtid] = field(default_factory=dict)
     """The last complete transaction of each GTID domain that has one."""
-    epoch_events: io.BytesIO = field(default_factory=io.BytesIO)
-    """The transactions that write epoch rows."""
+    epoch_writes: list[tuple[Transaction, bytes]] = field(default_factory=list)
+    """The transactions that write to the table of epochs, with their events."""
+
+    def epochs(self) -> tuple[EpochRow, ...]:
+        reading = Reading[Gtid]()
+        for each, content in self.epoch_writes:
+            reading.add(each.gtid, io.BytesIO(content), 0, len(content), each.description)
+        return tuple(reading.epochs)
 
     @property
     def end_text(self) -> str:
@@ -55,17 +57,6 @@ class BacklogReader:
     async def read(self, status: Status, count_max: int | None = None) -> Backlog:
         """Summarise the backlog, or only its first `count_max` transactions."""
         return await asyncio.to_thread(_summarise, islice(self.unapplied(status), count_max))
-
-    async def epochs(self, backlog: Backlog) -> tuple[EpochRow, ...]:
-        """Decode the backlog's epoch rows, by passing their events to `mariadb-binlog`."""
-        if not (content := backlog.epoch_events.getvalue()):
-            return ()
-        with tempfile.NamedTemporaryFile(dir=self._settings.layout.temporary) as file:
-            file.write(MAGIC + content)
-            file.flush()
-            if owner := self._settings.owner:
-                os.fchown(file.fileno(), *owner)
-            return (await read_logs(self._settings.installed.binlog, [Path(file.name)])).epochs
 
     def unapplied(self, status: Status) -> Iterator[Transaction]:
         """Yield the transactions that are not applied yet. The last may be incomplete. Blocks.
@@ -104,9 +95,9 @@ def _summarise(unapplied: Iterator[Transaction]) -> Backlog:
             backlog.incomplete = each
             break
         backlog.last[each.gtid.domain] = each.gtid
-        if each.has_epoch_row and each.size_bytes <= EPOCH_ROW_BYTES_MAX:
+        if b"primacy.epochs" in each.tables and each.size_bytes <= EPOCH_ROW_BYTES_MAX:
             with suppress(FileNotFoundError):  # The row has been applied meanwhile.
-                backlog.epoch_events.write(each.description + each.read())
+                backlog.epoch_writes.append((each, each.read()))
     return backlog
 
 

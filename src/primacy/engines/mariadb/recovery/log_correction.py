@@ -69,8 +69,6 @@ from primacy.runtime.files import replace_file
 
 TAIL_BYTES = 1024
 """The last event of a file's last transaction lies within this distance of the end."""
-FRAMING_BYTES_MAX = 1 << 20
-"""The limit for an event between two transactions. A larger size means a torn header."""
 TORN_EVENT_BYTES_MAX = 64
 """A GTID event or a checkpoint is shorter than this, and a whole transaction is longer."""
 
@@ -133,7 +131,7 @@ def cut_torn_transaction(data: Path) -> None:
         if last is None or last.is_complete:
             # No transaction is unfinished, but a torn event or zeros may follow the intact events.
             cut_at = _torn_end(file, last.pieces[-1].end if last else len(events.MAGIC))
-        elif _has_transaction_from(file, last.pieces[-1].end):
+        elif any(it.kind in events.GTIDS for it in events.events_in(file, last.pieces[-1].end)):
             cut_at = None  # The log goes on, so this is damage and not a torn end. Nothing is cut.
         else:
             cut_at = last.place.offset
@@ -158,33 +156,13 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
         description = BinlogFile(file).description
     except (EOFError, Corrupt):
         return None
-    checksum_bytes = events.checksum_bytes(description)
-    while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
-        _, kind, _, size, _, _ = HEADER.unpack(header)
-        if not HEADER.size + checksum_bytes <= size <= FRAMING_BYTES_MAX:
-            break
-        event = os.pread(file.fileno(), size, offset)
-        is_intact = event == events.with_checksum(event[: size - checksum_bytes], description)
-        if not is_intact and kind != events.FORMAT_DESCRIPTION:  # Its flag changes in place.
-            break
-        offset += size
+    intact = events.intact_events(file, offset, description)
+    offset = max((event.end for event, _ in intact), default=offset)
     # The intact events end at `offset`. The next `TORN_EVENT_BYTES_MAX` bytes may hold anything, as
     # no whole transaction fits into them. They are a remnant only if nothing but zeros follows.
     file.seek(offset + TORN_EVENT_BYTES_MAX)
     has_more = any(chunk.strip(b"\0") for chunk in iter(partial(file.read, 1 << 20), b""))
     return None if has_more or offset >= os.fstat(file.fileno()).st_size else offset
-
-
-def _has_transaction_from(file: IO[bytes], offset: int) -> bool:
-    """Whether a transaction begins at or after `offset`."""
-    while len(header := os.pread(file.fileno(), HEADER.size, offset)) == HEADER.size:
-        _, kind, _, size, _, _ = HEADER.unpack(header)
-        if size < HEADER.size:
-            break
-        if kind == events.MARIADB_GTID:
-            return True
-        offset += size
-    return False
 
 
 def dropped_by_recovery(data: Path) -> str:

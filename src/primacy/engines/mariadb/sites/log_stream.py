@@ -19,6 +19,7 @@ import pymysql
 from pymysql.constants.COMMAND import COM_BINLOG_DUMP
 
 from primacy.engines.archiving import LogPurged
+from primacy.engines.mariadb.binlog import row_events
 from primacy.engines.mariadb.binlog.events import (
     FORMAT_DESCRIPTION,
     HEADER,
@@ -29,13 +30,12 @@ from primacy.engines.mariadb.binlog.events import (
     TABLE_MAP,
     checksum_bytes,
 )
+from primacy.engines.mariadb.binlog.row_events import RowEvent, RowWriter, Table
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.errors import LOG_REFUSED, code_of
 from primacy.engines.mariadb.gtid import DOMAIN, NEVER, Gtid
-from primacy.engines.mariadb.sites import row_events
 from primacy.engines.mariadb.sites.catalog import positions
 from primacy.engines.mariadb.sites.identity import position_text
-from primacy.engines.mariadb.sites.row_events import RowEvent, RowWriter, Table
 from primacy.runtime.temporary import large_files_directory
 
 IN_MEMORY_BYTES_MAX = 4 << 20

@@ -22,11 +22,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
 
+from primacy.engines.mariadb.binlog.row_events import DELETE, WRITE, Image, Table
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.sites import catalog, channels, conflicts
 from primacy.engines.mariadb.sites.conflicts import RowConflict
 from primacy.engines.mariadb.sites.log_stream import Place, Server, Transaction
-from primacy.engines.mariadb.sites.row_events import DELETE, WRITE, Image, Table
 from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
 from primacy.errors import Conflict
 

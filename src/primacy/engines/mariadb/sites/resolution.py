@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from pymysql.constants import ER
 
+from primacy.engines.mariadb.binlog.row_events import DELETE, DISPLACING, WRITE
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.errors import DEADLOCK, LOCK_WAIT_TIMEOUT
 from primacy.engines.mariadb.gtid import Gtid
@@ -26,7 +27,6 @@ from primacy.engines.mariadb.sites.conflicts import RowConflict
 from primacy.engines.mariadb.sites.identity import position_text
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
 from primacy.engines.mariadb.sites.repair import repair
-from primacy.engines.mariadb.sites.row_events import DELETE, DISPLACING, WRITE
 from primacy.engines.mariadb.sites.versions import row_versions
 from primacy.errors import Conflict, Unavailable
 

@@ -15,10 +15,16 @@ import msgspec
 import pymysql
 
 from primacy.engines.mariadb.base_tables import held_table
+from primacy.engines.mariadb.binlog.row_events import (
+    WRITE,
+    Image,
+    RowWriter,
+    Table,
+    length_prefixes,
+)
 from primacy.engines.mariadb.connection import Connection, Row, quoted, rows, value
 from primacy.engines.mariadb.sites.catalog import DATABASE
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
-from primacy.engines.mariadb.sites.row_events import WRITE, Image, RowWriter, Table, length_prefixes
 
 _COLUMNS = (
     "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual,"

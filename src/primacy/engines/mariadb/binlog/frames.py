@@ -7,14 +7,20 @@ and its `time_s` is the number of the log file from which they came.
 
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import IO
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+from typing import IO, cast
 
+import zstandard
+
+from primacy.engines.mariadb.binlog.events import COMPRESSED_TRANSACTION, HEADER, QUERY_BYTES_MAX
 from primacy.errors import Corrupt
 
 FRAME = struct.Struct("<QdQ?")
 """The sequence, the Unix time of the commit, the size of the events, and `is_estimate`."""
 PIECE_BYTES = 1 << 20
+# Two field numbers in MySQL's compressed transaction, and the value that stands for zstd.
+_ALGORITHM, _PLAIN_SIZE, _ZSTD = 2, 3, 0
 
 
 @dataclass(slots=True)
@@ -43,6 +49,22 @@ class Frame:
         out.write(FRAME.pack(self.sequence, self.time_s, self.remaining, self.is_estimate))
         self.copy(out, self.remaining)
 
+    def events(self, checksum_bytes: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the type and body of each event. A long body is cut off."""
+        while self.remaining:
+            _, kind, _, size, _, _ = HEADER.unpack(self.read(HEADER.size))
+            size -= HEADER.size
+            if kind == COMPRESSED_TRANSACTION:
+                payload = replace(self, remaining=size - checksum_bytes)
+                yield from _decompressed(payload).events(checksum_bytes=0)
+                # `payload` has read from the same stream. Account for that, and skip the rest.
+                self.remaining -= size - checksum_bytes - payload.remaining
+                self.copy(None, payload.remaining + checksum_bytes)
+                continue
+            body = self.read(min(size - checksum_bytes, QUERY_BYTES_MAX))
+            self.copy(None, size - len(body))
+            yield kind, body
+
 
 def read_frames(stream: IO[bytes], last_sequence: int) -> Iterator[Frame]:
     """Yield the frames up to `last_sequence`. What the caller leaves unread of one is skipped."""
@@ -53,6 +75,26 @@ def read_frames(stream: IO[bytes], last_sequence: int) -> Iterator[Frame]:
         if sequence <= last_sequence:
             yield frame
         frame.copy(None, frame.remaining)
+
+
+def _decompressed(payload: Frame) -> Frame:
+    """Return the events that MySQL has compressed into one. Numbered fields precede them."""
+    fields = {}
+    while number := _packed_integer(payload):
+        _packed_integer(payload)  # The size of the value.
+        fields[number] = _packed_integer(payload)
+    if fields.get(_ALGORITHM) != _ZSTD:
+        return payload
+    source = SimpleNamespace(read=lambda size: payload.read(min(size, payload.remaining)))
+    plain = zstandard.ZstdDecompressor().stream_reader(cast(IO[bytes], source))
+    return replace(payload, remaining=fields[_PLAIN_SIZE], stream=plain)
+
+
+def _packed_integer(frame: Frame) -> int:
+    """Read a length-encoded integer, whose first byte is its value or stands for its size."""
+    first = frame.read(1)[0]
+    size = {252: 2, 253: 3, 254: 8}.get(first)
+    return int.from_bytes(frame.read(size), "little") if size else first
 
 
 def _exactly(stream: IO[bytes], size: int) -> bytes:

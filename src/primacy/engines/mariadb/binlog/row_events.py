@@ -19,7 +19,7 @@ import pymysql
 from pymysql.constants import ER
 from pymysql.constants import FIELD_TYPE as TYPE
 
-from primacy.engines.mariadb.binlog.events import HEADER, TABLE_MAP, checksum_bytes
+from primacy.engines.mariadb.binlog.events import HEADER, TABLE_MAP, checksum_bytes, uncompressed
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Conflict
@@ -89,8 +89,7 @@ class RowEvent(NamedTuple):
                 return None
         images = data.read()
         if kind in COMPRESSED:
-            # The first byte says in how many further bytes the plain length is given.
-            images = zlib.decompress(images[1 + (images[0] & 7) :])
+            images = uncompressed(images)
         return cls(table, plain_kind, int.from_bytes(body[6:8], "little"), images)
 
     @property
