@@ -70,7 +70,10 @@ LOADS_CODE = frozenset(
 _LOADS_CODE_TOO = re.compile(r"plugin|load_|wsrep|init_replica", re.I)
 """Server variables that load or run code. They must be edited on each host."""
 
-_DECIDE_GENERATED = ("block_encryption_mode", "default_week_format", "div_precision_increment")
+_DECIDE_GENERATED = (
+    *("block_encryption_mode", "default_week_format", "div_precision_increment"),
+    *("default_time_zone", "lc_time_names"),
+)
 """MySQL's replicas compute generated columns with their own values of these variables."""
 ALL_AT_ONCE = (
     "the nodes could store different values in generated columns during a rolling restart. Stop"

@@ -79,6 +79,8 @@ HISTORY = "SELECT id, row_start, row_end FROM t FOR SYSTEM_TIME ALL"
 PRICES = "CREATE TABLE t (id int PRIMARY KEY, price decimal(30, 15) AS (100 / id) STORED)"
 SECRETS = "CREATE TABLE t (id int PRIMARY KEY, secret blob AS (AES_ENCRYPT(id, 'key')) STORED)"
 PRECISION = "SET div_precision_increment = {}"
+DAYS = "CREATE TABLE t (id int PRIMARY KEY, at timestamp NULL, day date AS (DATE(at)) STORED)"
+VISIT = "INSERT INTO t (id, at) VALUES (1, '2024-01-01 03:00:00')"
 THIRDS = "INSERT INTO t (id) VALUES (3)"
 BULK_LOAD = [
     "SET @off = 0",
@@ -295,6 +297,20 @@ REFUSED = {
         [THIRDS.replace("INTO", "/*+ SET_VAR(div_precision_increment = 15) */ INTO")],
         "Leave this",
         [THIRDS],
+        only_on="mysql",
+    ),
+    "generated-day": Case(
+        [DAYS, "SET @usual = @@time_zone", "SET time_zone = @usual"],
+        ["SET time_zone = '+09:17'", VISIT],
+        "value of time_zone",
+        [VISIT],
+        only_on="mysql",
+    ),
+    "generated-month": Case(
+        ["CREATE TABLE t (id int PRIMARY KEY, at date, month text AS (MONTHNAME(at)) STORED)"],
+        ["SET lc_time_names = 'de_DE'", VISIT],
+        "value of lc_time_names",
+        [VISIT],
         only_on="mysql",
     ),
     "generated-cipher": Case(

@@ -112,6 +112,8 @@ class Server:
     async def rows(self, sql):
         return next((rows for part, rows in self._answers.items() if part in sql), [])
 
+    recent_rows = rows
+
     async def assigning_code(self, _variable):
         return self._answers.get("code", "")
 
@@ -225,6 +227,21 @@ async def test_a_setting_and_a_generated_column_that_it_affects_exclude_each_oth
     assert "this session" in await Server("mysql", **own).refusal(table)
     assert "the event a.e" in await Server("mysql", **usual, code="the event a.e").refusal(table)
     assert not await Server("mysql", **own).refusal("CREATE VIEW v AS (SELECT 1 / n FROM t)")
+
+
+@pytest.mark.parametrize(
+    ("text", "uses_zone"),
+    [
+        ("CREATE TABLE t (`At` timestamp NULL, d date AS (DATE(at)) STORED)", True),
+        ("CREATE TABLE t (id int, at timestamp(6), UNIQUE (id, (CAST(`at` AS date))))", True),
+        ("ALTER TABLE t ADD at datetime AS (FROM_UNIXTIME(n))", True),
+        ("CREATE TABLE t (at timestamp, n int, m int AS (n + 1), KEY (at), KEY (n, at))", False),
+        ("CREATE TABLE t (at datetime, made timestamp, d date AS (DATE(at)))", False),
+    ],
+)
+def test_a_definition_that_depends_on_the_time_zone_is_found(text, uses_zone):
+    hazards = hazards_in(text.encode(), lexer.syntax("mysql"))
+    assert any(each.variable == "time_zone" for each in hazards) == uses_zone
 
 
 @pytest.mark.parametrize(("text", "sent"), CHECKS.items())

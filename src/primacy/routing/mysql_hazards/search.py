@@ -59,8 +59,14 @@ class Hazard(NamedTuple):
     that are added only if they do not exist."""
 
 
-GENERATING = {"div_precision_increment": " / ", "block_encryption_mode": "AES_(EN|DE)CRYPT ?[(]"}
-"""The variables that MySQL's replicas lack when they compute a generated column, and their uses."""
+GENERATING = {
+    "div_precision_increment": " / ",
+    "block_encryption_mode": "AES_(EN|DE)CRYPT ?[(]",
+    "lc_time_names": "(DATE_FORMAT|DAYNAME|MONTHNAME|FROM_UNIXTIME) ?[(]",
+    "time_zone": "(UNIX_TIMESTAMP|FROM_UNIXTIME) ?[(]",
+}
+"""The variables that MySQL's replicas may lack when they compute a generated column, and their
+uses. Reading a TIMESTAMP column is a use of the time zone too."""
 _STOP_WORDS = {
     "innodb_ft_enable_stopword": " FULLTEXT ",
     "innodb_ft_user_stopword_table": " FULLTEXT ",
@@ -83,7 +89,9 @@ WORDS = re.compile(
     % "|".join([*_STOP_WORDS, *GENERATING]).encode()
 )
 """A text has no hazard unless it has a `HINT`, or one of these outside strings and comments."""
-HINT = re.compile(rb"(?i)/\*\+[^/]{0,999}?SET_VAR\s*\(\s*(div_precision_increment)\s*=\s*(\d*)")
+HINT = re.compile(
+    rb"(?i)/\*\+[^/]{0,999}?SET_VAR\s*\(\s*(div_precision_increment|time_zone)\s*=[\s'\"]*([\w/+:-]*)"
+)
 
 _ONLY_ON_MARIADB = {
     Kind.NEEDS_KEY,
@@ -151,7 +159,8 @@ class _Search:
         if statement.words.startswith(("CREATE ", "ALTER ", "GRANT ")):
             uses = _USES_ON_MYSQL if self._engine == "mysql" else _USES_ON_MARIADB
             for name, use in uses.items():
-                if re.search(use, statement.words):
+                is_read = name == "time_zone" and _reads_timestamp(statement.code)
+                if is_read or re.search(use, statement.words):
                     yield Hazard(Kind.SETTING, variable=name, value=self._assigned.get(name))
         for name, code in session_assignments(statement):
             value = self._assigned[name] = "".join(each.text for each in code).strip("'\"`")
@@ -235,6 +244,21 @@ def _kinds_of_change(statement: Statement) -> Iterator[Kind]:
     is_run = words.startswith("ALTER ") and not statement.is_stored
     if is_run and any(each.may_change_rows for each in named_objects(statement.code, "any")):
         yield Kind.UNCHECKED
+
+
+def _reads_timestamp(code: Sequence[Token]) -> bool:
+    """Whether a generated column or a functional index names a TIMESTAMP that the text defines."""
+    names = [leading_name([each]).name.lower() for each in code]
+    columns = {name for name, it in zip(names, code[1:], strict=False) if it.keyword == "TIMESTAMP"}
+    within: list[bool] = []  # For each open parenthesis, whether it is part of such an expression.
+    for (before, token), name in zip(pairwise(code), names[1:], strict=True):
+        if token.text == "(":
+            within.append(any(within) or before.text.upper() in ("AS", "(", ","))
+        elif token.text == ")":
+            within = within[:-1]
+        elif any(within) and name in columns and token.kind != "string":
+            return True
+    return False
 
 
 def _has_volatile_column(words: str) -> bool:

@@ -63,11 +63,18 @@ _SWITCHES = {"on": "1", "true": "1", "off": "0", "false": "0", "null": ""}
 """The words that SET accepts, with the values that the server then shows."""
 _DESCRIPTION = "CONCAT_WS('', `Field`, `Type`, `Default`, `Comment`)"
 _GENERATED = """SELECT CAST(CONCAT(table_schema, '.', table_name) AS BINARY) FROM (
-  SELECT table_schema, table_name, generation_expression AS e FROM information_schema.columns
+  SELECT table_schema, table_name, generation_expression AS e, data_type AS t
+  FROM information_schema.columns
   WHERE table_schema NOT IN ('information_schema', 'performance_schema', 'sys', 'mysql')
-  AND generation_expression <> '' UNION ALL SELECT table_schema, table_name, expression
-  FROM information_schema.statistics WHERE expression <> '') AS generated_columns
-WHERE UPPER(CONVERT(e USING utf8mb4)) REGEXP _utf8mb4'{}' LIMIT 1"""
+  AND generation_expression <> '' UNION ALL SELECT table_schema, table_name, expression, NULL
+  FROM information_schema.statistics WHERE expression <> '') AS found
+WHERE UPPER(CONVERT(e USING utf8mb4)) REGEXP _utf8mb4'{}' {} LIMIT 1"""
+_OR_HAS_TIMESTAMP = """OR t = 'timestamp' OR EXISTS (
+  SELECT 1 FROM information_schema.columns AS c WHERE c.table_schema = found.table_schema
+  AND c.table_name = found.table_name AND c.data_type = 'timestamp'
+  AND LOCATE(CAST(CONCAT('`', c.column_name, '`') AS BINARY), CAST(e AS BINARY)))"""
+_DAYS = [f"{year}-{month}-15" for year in (1985, 2012, 2030) for month in (1, 7)]
+"""Two time zones count as one if they agree on these days, as `SYSTEM` and `+00:00` often do."""
 
 
 class Server(Protocol):
@@ -77,6 +84,9 @@ class Server(Protocol):
 
     async def rows(self, sql: str) -> list[list[str]] | None:
         """Return None if the statement fails. NULL is returned as an empty string."""
+
+    async def recent_rows(self, sql: str) -> list[list[str]] | None:
+        """The same, but no rows if the account has just had that answer."""
 
     async def writing_code(self, names: frozenset[str]) -> str:
         """Name stored code that writes, and that a query with these names may run, if any."""
@@ -131,7 +141,12 @@ async def _cause_of_setting(hazard: Hazard, server: Server) -> str:
     A computed value counts as different.
     """
     name, value = hazard.variable, hazard.value and hazard.value.lower()
-    usual, own = await _values(server, f"@@global.{name}", f"@@session.{name}") or ("", "")
+    asked = [f"@@global.{name}", f"@@session.{name}"]
+    if is_zone := name == "time_zone":
+        if value is not None and re.fullmatch(r"@\w+|(?!default$)[\w/+:-]+", value, re.ASCII):
+            asked[1], value = value if value[0] == "@" else f"'{value}'", None
+        asked = [_offsets_of(each) for each in asked]
+    usual, own = await _values(server, *asked) or ("", "")
     usual, own = usual.lower(), own.lower() if value is None else value
     if own in ("default", f"@@global.{name}") or _SWITCHES.get(own, own) == _SWITCHES.get(
         usual, usual
@@ -142,8 +157,15 @@ async def _cause_of_setting(hazard: Hazard, server: Server) -> str:
         return "this session"
     # A session that merely reads such a table leaves its value in the server's table cache, where
     # it affects the writes of others. So the assignment itself is refused, and not a write.
-    tables = await server.rows(_GENERATED.format(GENERATING[name]))
+    query = _GENERATED.format(GENERATING[name], _OR_HAS_TIMESTAMP if is_zone else "")
+    # Some applications set their zone on every connection.
+    tables = await (server.recent_rows if is_zone else server.rows)(query)
     return tables[0][0] if tables else ""
+
+
+def _offsets_of(zone: str) -> str:
+    listed = ", ".join(f"CONVERT_TZ('{day}', {zone}, '+00:00')" for day in _DAYS)
+    return f"CONCAT({listed})"
 
 
 async def _values(server: Server, *expressions: str) -> list[str]:

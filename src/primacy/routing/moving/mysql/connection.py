@@ -19,6 +19,7 @@ import asyncio
 import re
 import secrets
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -93,6 +94,8 @@ class ConnectionMode(SessionMode, ABC):
         """For each user, the password hashes that SHOW CREATE USER has last shown."""
         self.logins: WeakValueDictionary[bytes, Login] = WeakValueDictionary()
         """For each user, the latest login, for as long as its session is open."""
+        self.unanswered_s: dict[bytes, dict[str, float]] = defaultdict(dict)
+        """For each user, when certain questions of a review last had no rows as their answer."""
         self.inventories: SharedReadings[Inventory] = SharedReadings()
         self.login_names: SharedReadings[bytes] = SharedReadings()
         self.readings = asyncio.Semaphore(READINGS_AT_ONCE)

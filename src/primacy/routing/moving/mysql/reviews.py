@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from primacy.routing.moving.mysql import catalog, packets, questions, state, unreplicated
 from primacy.routing.moving.mysql.channel import TIMED_OUT, Channel, ServerError, query
@@ -51,6 +52,9 @@ class _Questions:
     facts: Facts
     syntax: lexer.Syntax
     inventory: Callable[[], Awaitable[Inventory]]
+    unanswered_s: dict[str, float]
+    """When each question of `recent_rows` last gave the account no rows."""
+    now_s: float
 
     async def rows(self, sql: str) -> list[list[str]] | None:
         try:
@@ -62,6 +66,13 @@ class _Questions:
         # The server counts the router's table, which must not be taken for the client's.
         self.facts.explained[b"create_temporary_table"] += sql.startswith("CREATE TEMPORARY")
         return [[(each or b"").decode("latin-1") for each in row] for row in result.rows]
+
+    async def recent_rows(self, sql: str) -> list[list[str]] | None:
+        if self.now_s - self.unanswered_s.get(sql, -inf) < RECENT_S:
+            return []
+        if (found := await self.rows(sql)) == []:
+            self.unanswered_s[sql] = self.now_s
+        return found
 
     async def writing_code(self, names: frozenset[str]) -> str:
         used = {folded(each.encode("latin-1")) for each in names}
@@ -138,7 +149,8 @@ class ReviewingConnection(Connection):
         if not (hazards or has_xa):
             return ""
         inventory = partial(self._recent_inventory, age_s=0.0)
-        server = _Questions(self._channel, facts, facts.reader(status).syntax, inventory)
+        syntax, unanswered = facts.reader(status).syntax, self._mode.unanswered_s[self._login.user]
+        server = _Questions(self._channel, facts, syntax, inventory, unanswered, self._now_s())
         # After an error, the router only assumes that a transaction is open. A ping tells.
         if not status & packets.AUTOCOMMIT:
             status = (await self._channel.run_all([bytes([Command.PING])]))[0].status
