@@ -72,11 +72,9 @@ def test_a_single_node_takes_a_backup_after_what_it_cannot_repair(server, tmp_pa
         assert client(cluster, "ALTER TABLE t MODIFY id bigint", query) != seen
 
 
-# The remaining tests share a cluster, which lasts until the end of the module.
-
-
-@pytest.fixture(scope="module", params=["mariadb", "mysql"])
+@pytest.fixture(params=["mariadb", "mysql"])
 def cluster(request, tmp_path_factory):
+    """Each test has its own, since every automatic backup delays the next."""
     archive = tmp_path_factory.mktemp("archive")
     with mysql_cluster(request.param, backup=archive, sections=SECTIONS) as made:
         until(lambda: backups(made))
@@ -97,8 +95,11 @@ def test_a_restore_is_repaired_and_takes_an_ordinary_migration(cluster, tmp_path
         "ALTER TABLE checked ADD INDEX (n)",
         query := "SELECT * FROM app.people ORDER BY name",
     )
-    assert restored(cluster, tmp_path / "copy", query) == ([], [seen])
-    assert backups(cluster) == before
+    assert restored(cluster, tmp_path / "copy", query, options=("--backup", *before)) == (
+        [],
+        [seen],
+    )
+    until(lambda: backups(cluster) != before, "a backup follows the numbering", within_s=120)
 
 
 def test_a_target_between_a_statement_and_its_check_is_refused(cluster, tmp_path):
@@ -154,11 +155,16 @@ def test_another_definition_is_refused_until_a_backup_has_followed(cluster, tmp_
     assert restored(cluster, tmp_path / "latest", query) == ([], [(("📁",),)])
 
 
+@pytest.mark.parametrize("cluster", ["mariadb"], indirect=True)
 def test_a_backup_follows_if_the_replicas_have_stopped_before_the_check(cluster, tmp_path):
     before = backups(cluster)
-    client(cluster, *NUMBERED, table="stopped")
-    change = ("LOCK TABLES {0} WRITE", WIDEN, "DELETE FROM {0} WHERE name = 'c'")
-    query = "SELECT * FROM app.stopped ORDER BY name"
-    seen = client(cluster, *change, query, table="stopped")
+    seen = client(
+        cluster,
+        "CREATE TABLE t SELECT seq AS n FROM seq_1_to_3",
+        "LOCK TABLES t WRITE",
+        "ALTER TABLE t ADD token char(36) DEFAULT (UUID()) PRIMARY KEY",
+        "DELETE FROM t WHERE n = 2",
+        query := "SELECT * FROM app.t ORDER BY n",
+    )
     until(lambda: backups(cluster) != before, "a backup follows", within_s=240)
     assert restored(cluster, tmp_path / "copy", query) == ([], [seen])

@@ -45,7 +45,7 @@ def judge(
                 if entry.subject.kind != ROWS and state != "waiting":
                     entry.state = "lasting"
                     if _may_have_changed(session, entry, log[at + 1 :]):
-                        what = f"a later statement hides whether {entry.subject} is the primary's"
+                        what = f"a later statement hides any difference in {entry.subject}"
                         doubts.append(Doubt(what, log[at].before, is_refused=False))
                         continue
                 elif state in ("waiting", "inconclusive") and _has_no_rows(session, entry):

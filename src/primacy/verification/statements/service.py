@@ -236,8 +236,11 @@ class CheckService:
     async def _ask_for_backup(self) -> None:
         """Ask if this replica differs for good, or no replica could show that a restore would.
 
-        A replica that is cloned may have stopped before it got to a check.
+        A replica that is cloned may have stopped before it got to a check. A restore stores rows
+        in an order of its own, so it may number them differently even if no replica does.
         """
+        if self._watch.has_numbered:
+            self._needs_backup, self._watch.has_numbered = True, False
         pending, is_cloned = self._watch.pending, self._has_new_copy and self._primary is not None
         self._has_new_copy = False
         if pending.has_bound and (is_cloned or len(self._settings.peers) == 1):

@@ -26,6 +26,7 @@ from primacy.model import Incarnation
 from primacy.verification.statements.pending import (
     ALL,
     CRASH,
+    ROWS,
     Entry,
     Pending,
     State,
@@ -40,6 +41,7 @@ SAVE_AFTER_S, SAVE_IDLE_AFTER_S = 2.0, 60.0
 CONNECTIONS_MAX = 10_000
 
 _ANNOUNCEMENT = re.compile(rb"ALTER TABLE primacy\.checks COMMENT 'check ([0-9a-f]+)'")
+_MAY_NUMBER_ROWS = re.compile(rb"\b(AUTO_INCREMENT|SERIAL|IGNORE)\b", re.I)
 _MAY_CHANGE_SCHEMA = re.compile(rb"(CREATE|ALTER|DROP|RENAME|OPTIMIZE|GRANT|REVOKE)\b", re.I)
 
 
@@ -86,6 +88,8 @@ class Watch:
         self.lock = threading.RLock()
         self.logged_count = 0
         """The number of own statements of the kinds that `failed_changes.py` counts."""
+        self.has_numbered = False
+        """Set by an own statement whose result may depend on the order in which rows are stored."""
         self.changed_at_s = self.table_dropped_at_s = self._saved_at_s = float("-inf")
         self._saved = self._read_note()
         self._begin(msgspec.json.decode(msgspec.json.encode(self._saved), type=_Note))
@@ -144,6 +148,8 @@ class Watch:
             self.changed_at_s = self._clock.now_s()
         subjects = enter_statement(self.pending, statement, shared, folds_case=self._folds_case)
         if subjects and event.is_own:
+            is_computing = any(each.kind == ROWS for each in subjects)
+            self.has_numbered |= is_computing and bool(_MAY_NUMBER_ROWS.search(statement.text))
             connection_id = event.connection_id
             self.unsettled[connection_id] = self.unsettled.get(connection_id, set()) | subjects
             if len(self.unsettled) > CONNECTIONS_MAX:  # A direct client's reply is never held.
