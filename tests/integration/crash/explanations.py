@@ -69,7 +69,9 @@ class Explanations:
     def check_elections(self) -> None:
         handovers = {it.node for it in self._decisions if it.action == "AskSwitchover"}
         doubted = {it.node for it in self._decisions if UNSAFE_MOMENT.search(it.reason)}
-        assert len(self._elected) <= self._permitted + len(handovers & doubted & self._crashed), (
+        deadlocks = [it for it in self._decisions if it.code == ReasonCode.CLONE_DEADLOCK]
+        others = len(handovers & doubted & self._crashed) + self._causes.may_differ * len(deadlocks)
+        assert len(self._elected) <= self._permitted + others, (
             f"the faults explain {self._permitted} election(s), but {self._elected} were elected"
         )
 

@@ -248,7 +248,8 @@ class Work:
             if step == "early-read":
                 self.is_read_early.set()
             elif change.needs_clone:
-                bed.logs.may_differ = True
+                # With both replicas stopped, the primary restarts so that it can be copied.
+                bed.logs.may_differ = self.expects_errors = True
 
         known = bed.ledger.computed[table] = computed.Known()
         with self._doing(str(change), table):
