@@ -198,8 +198,7 @@ class Publisher:
 
 def status_of(view: View, activity: Activity) -> NodeStatus:
     """Build the status. Its revisions are those on which the node has acted, from `activity`."""
-    engine = view.engine
-    undismissed = _undismissed(view)
+    engine, undismissed = view.engine, _undismissed(view)
     members = view.store.durability.members if view.store.durability else ()
     # Under load, some commit is always waiting briefly for its acknowledgement.
     waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0

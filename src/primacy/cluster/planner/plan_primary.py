@@ -64,6 +64,7 @@ HAND_OVER_FIRST_S = 3.0
 HOLD_SEEN_S = 0.25
 """The time that the routers get to learn of that handover. Only in session mode do they report."""
 
+LAST_CHECK_S = 2.0
 OFFERS_MAX = 3
 """Failed attempts to offer a handover before the switchover is abandoned.
 
@@ -223,12 +224,15 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
 def _hold_if_unchecked(
     view: View, policy: Policy, request: SwitchoverRequest, target: NodeId
 ) -> Plan | None:
-    """Wait for a check of the target, and then give up. The target would not accept the offer."""
+    """Wait for a check of the target, and then give up. The target would not accept the offer.
+
+    Once the switchover has begun, the routers hold new statements, so the last check is near.
+    """
     if not (unchecked := view.store.nodes[target].unchecked):
         return None
-    left_s = policy.handover_catch_up_s - view.store.switchover_for_s
-    if left_s > 0 and not request.is_begun:
-        return wait(f"on {target}, {unchecked}: writes continue meanwhile", look_again_s=left_s)
+    within_s = policy.drain_s + LAST_CHECK_S if request.is_begun else policy.handover_catch_up_s
+    if (left_s := within_s - view.store.switchover_for_s) > 0:
+        return wait(f"on {target}, {unchecked}: the switchover waits", look_again_s=left_s)
     why = f"on {target}, {unchecked}. Try again when `primacy status` no longer says so"
     return _end_switchover(view, request, why)
 

@@ -68,8 +68,8 @@ def offered(checks):
     return replace(view, engine=replace(view.engine, checks=checks))
 
 
-def asked(target, unchecked, for_s=0.0):
-    request = SwitchoverRequest(request_id="r", target=target, is_forced=True)
+def asked(target, unchecked, for_s=0.0, *, is_begun=False):
+    request = SwitchoverRequest(request_id="r", target=target, is_forced=True, is_begun=is_begun)
     fields = {"primary": record(), "switchover": request, "switchover_for_s": for_s}
     return primary(store=known(unchecked, **fields))
 
@@ -137,6 +137,8 @@ STEPS = {
     "an unchecked target declines": (offered(UNCHECKED), NONE),
     "even a forced switchover waits for the check": (asked(B, [B]), NONE),
     "and is then refused": (asked(B, [B], POLICY.handover_catch_up_s), do.EndRequest),
+    "a statement during the drain is awaited too": (asked(B, [B], 1.0, is_begun=True), NONE),
+    "but only briefly": (asked(B, [B], POLICY.drain_s + 2.0, is_begun=True), do.EndRequest),
     "a wrong primary keeps its role while no replica is checked": (
         primary(store=known([B, C], primary=record(), suspects=marked(A, "damaged"))),
         NONE,
