@@ -2,6 +2,7 @@
 
 import re
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,6 +12,7 @@ from tests.integration.sessions.mysql_support import as_root, mysql_cluster, ope
 from tests.polling import until
 
 from primacy.operations.backup.engines import backup_adapter
+from primacy.verification.statements.service import QUIET_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak, pytest.mark.release]
 
@@ -86,6 +88,8 @@ def test_a_restore_is_repaired_and_takes_an_ordinary_migration(cluster, tmp_path
     client(cluster, *NUMBERED, WIDEN, table="names")
     if cluster.config.cluster.engine == "mariadb":
         client(cluster, "ALTER TABLE names ADD token char(36) DEFAULT (UUID())")
+        client(cluster, "CREATE SEQUENCE s", "RENAME TABLE s TO q", "ALTER SEQUENCE q CYCLE")
+        time.sleep(QUIET_S + 3)  # Its check replaces that of the renaming.
     seen = client(
         cluster,
         "CREATE TABLE copied SELECT name FROM names",
@@ -95,10 +99,8 @@ def test_a_restore_is_repaired_and_takes_an_ordinary_migration(cluster, tmp_path
         "ALTER TABLE checked ADD INDEX (n)",
         query := "SELECT * FROM app.people ORDER BY name",
     )
-    assert restored(cluster, tmp_path / "copy", query, options=("--backup", *before)) == (
-        [],
-        [seen],
-    )
+    options = ("--backup", *before)
+    assert restored(cluster, tmp_path / "copy", query, options=options) == ([], [seen])
     until(lambda: backups(cluster) != before, "a backup follows the numbering", within_s=120)
 
 

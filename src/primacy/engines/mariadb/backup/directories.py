@@ -55,8 +55,8 @@ def copy_transaction(
     out.write(rest := frame.read(size - len(start)))
     checksum_bytes = events.checksum_bytes(description)
     if kind == events.MARIADB_GTID:
-        # `rest[0]` has the GTID event's flags. If they mark DDL, examine all the remaining events.
-        while rest[0] & events.DDL and frame.remaining:
+        # `rest[0]` has the GTID event's flags. ALTER SEQUENCE stands alone, but is not marked DDL.
+        while rest[0] & (events.DDL | events.STANDALONE) and frame.remaining:
             statements.append(_copy_event(frame, "mariadb", checksum_bytes, out))
     elif frame.remaining:  # MySQL logs a definition after its GTID, or a copied table after BEGIN.
         statements.append(_copy_event(frame, "mysql", checksum_bytes, out))
