@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pymysql
 import pytest
@@ -287,6 +287,16 @@ def test_a_reply_waits_until_a_replica_has_the_primarys_rows(clean):
         assert seen in [on(clean, each, NAMES) for each in clean.replicas]
     clean.switchover()
     assert (await_equal(clean, NAMES), copies(clean)) == (seen, before)
+
+
+def test_a_reply_does_not_wait_for_the_replicas_to_alter_an_empty_table(clean):
+    as_root(clean, "CREATE TABLE app.names (name char(3))")
+    await_equal(clean, NAMES)
+    with ExitStack() as stack:
+        for node in clean.replicas:
+            rows(stack.enter_context(root_of(clean, node)), "LOCK TABLES app.names READ")
+        rows(stack.enter_context(opened(clean, clean.url, read_timeout=10)), ADD_KEY)
+    assert_no_alarm(clean, "INSERT names (name) VALUES ('ann')")
 
 
 def test_a_reply_does_not_wait_for_the_sessions_own_locks(clean):

@@ -136,6 +136,8 @@ class PrimaryChecks:
         elif checker.check_range(entry, scan := self._scans.setdefault(entry.ident, Scan())):
             del self._scans[entry.ident]
             self._note_logged(checker, [entry])
+            if not scan.size_bytes:
+                checker.watch.release(entry)
             goes_on = scan.may_repair and self.repairs_unasked()
             checker.watch.conclude(entry, "differs" if goes_on else None)
 

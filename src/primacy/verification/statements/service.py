@@ -385,7 +385,9 @@ class CheckService:
             changed, primary, entries = self._changed, self._primary, self._watch.pending.entries
             if router.at_eof():
                 raise ConnectionResetError("the router has stopped waiting")
-            owed = [it for it in subjects if (entry := entries.get(it)) and entry.bars_copy]
+            if not (left := subjects.copy()):
+                return
+            owed = [it for it in left if (entry := entries.get(it)) and entry.bars_copy]
             if primary is not None and checked_at is None:
                 if owed and all(primary.is_blocked(it, connection_id, asked_s) for it in owed):
                     return
@@ -395,7 +397,7 @@ class CheckService:
                     ask_at_s = self._clock.now_s() + ASKED_EVERY_S
                     await reports.ask_for_reports(self._store, checked_at)
                 record, _ = await read(self._store, DURABILITY_KEY, DurabilityRecord)
-                if record is not None and is_safe(subjects, checked_at, record, self._reports):
+                if record is not None and is_safe(left, checked_at, record, self._reports):
                     return
             with suppress(TimeoutError):
                 async with asyncio.timeout(EVERY_S):

@@ -164,6 +164,12 @@ class Watch:
         with self.lock:
             self.pending.conclude(entry, state, self._clock.wall_s())
 
+    def release(self, entry: Entry) -> None:
+        """Hold no reply for an empty table whose check is committed, since every replica passes."""
+        with self.lock:
+            for subjects in self.unsettled.values() if self.pending.has(entry) else ():
+                subjects.discard(entry.subject)
+
     def forget(self, connection_id: int, subjects: set[Subject]) -> None:
         """Note that a connection's reply has passed, unless it has logged more since."""
         with self.lock:
@@ -183,7 +189,8 @@ class Watch:
             if waited_s < SAVE_AFTER_S or self.incarnation is None:
                 return
             entries, count = tuple(self.entries()), self.pending.doubt_count
-            note = _Note(self.incarnation, self.tail.cursor, entries, count, dict(self.unsettled))
+            unsettled = {key: set(each) for key, each in self.unsettled.items() if each}
+            note = _Note(self.incarnation, self.tail.cursor, entries, count, unsettled)
         is_urgent = (entries, count) != (self._saved.entries, self._saved.doubt_count)
         if is_urgent or (waited_s >= SAVE_IDLE_AFTER_S and note != self._saved):
             self._saved_at_s = self._clock.now_s()
