@@ -2,6 +2,8 @@
 
 import getpass
 import json
+import os
+import signal
 import socket
 import threading
 import time
@@ -297,6 +299,21 @@ def test_a_reply_does_not_wait_for_the_replicas_to_alter_an_empty_table(clean):
             rows(stack.enter_context(root_of(clean, node)), "LOCK TABLES app.names READ")
         rows(stack.enter_context(opened(clean, clean.url, read_timeout=10)), ADD_KEY)
     assert_no_alarm(clean, "INSERT names (name) VALUES ('ann')")
+
+
+def test_a_definition_whose_commit_waits_for_the_replicas_raises_no_alarm(clean):
+    before = copies(clean)
+    servers = [clean.processes.pids(each)["database"] for each in clean.replicas]
+    with ThreadPoolExecutor() as pool, ExitStack() as frozen:
+        for pid in servers:
+            os.kill(pid, signal.SIGSTOP)
+            frozen.callback(os.kill, pid, signal.SIGCONT)
+        creation = pool.submit(as_root, clean, "CREATE TABLE app.slow (n int CHECK (n > 0))")
+        time.sleep(4 * service.EVERY_S)
+        assert not creation.done()
+    creation.result()
+    assert_no_alarm(clean)
+    assert copies(clean) == before
 
 
 def test_a_reply_does_not_wait_for_the_sessions_own_locks(clean):

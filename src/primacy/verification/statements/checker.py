@@ -42,6 +42,9 @@ FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"""
 _EXPRESSIONS = """
 SELECT GENERATION_EXPRESSION FROM information_schema.COLUMNS
 WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND EXTRA LIKE '%%STORED%%'"""
+_AWAIT_LOGGED = """
+SELECT WAIT_FOR_EXECUTED_GTID_SET(REGEXP_REPLACE(@@global.gtid_owned, '#[0-9]+', ''), 30)"""
+"""MySQL shows the former definition while a logged change waits for its acknowledgement."""
 _READS_SETTINGS = re.compile(r"/|week\(|aes_|regexp|rlike", re.IGNORECASE)
 """What a rebuild computes under variables of the session that the log lacks."""
 
@@ -111,6 +114,8 @@ class Checker:
 
     def check_definitions(self, entries: Sequence[Entry]) -> None:
         session, now_s = self.session, int(self._clock.wall_s())
+        if not session.is_mariadb and session.value(_AWAIT_LOGGED):
+            raise Unavailable("a logged transaction has not been committed", hint="Try again.")
         hashed = fingerprints(session, [each.subject for each in entries])
         for entry in entries:
             if entry.subject.kind == "table" and self._may_have_recomputed(entry.subject):
