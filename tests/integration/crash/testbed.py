@@ -34,6 +34,7 @@ from primacy.node.adapter import adapter_for
 from primacy.node.store.access import store_of
 
 WITHIN_S = 150.0
+MIGRATION_S = 120
 POLL_S = 0.2
 INTERNAL_ERROR = 70
 
@@ -136,11 +137,15 @@ class Testbed(Bed):
 
         return run_blocking(read())
 
-    def routed(self, first: str = "", *, is_bulk: bool = False):
-        """Connect as an application does, trying the router of `first` before the others."""
+    def routed(self, first: str = "", *, migrates: bool = False):
+        """Connect as an application does, trying the router of `first` before the others.
+
+        On MariaDB and MySQL, the reply to a migration waits until a replica has applied the bulk
+        work that precedes it, so such a client needs a longer timeout.
+        """
         order = sorted(self.nodes, key=lambda node: node != first)
         addresses = [self.config.node(each).rw for each in order]
-        return closing(clients.connect(self.config, addresses, is_bulk=is_bulk))
+        return closing(clients.connect(self.config, addresses, read_s=migrates * MIGRATION_S))
 
     def direct(self, node: str):
         address = self.config.node(node).database_address

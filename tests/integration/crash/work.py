@@ -253,8 +253,7 @@ class Work:
 
         known = bed.ledger.computed[table] = computed.Known()
         with self._doing(str(change), table):
-            # The reply waits until a replica has applied the bulk work that precedes it.
-            computed.run(change, known, partial(bed.routed, router, is_bulk=True), on_step)
+            computed.run(change, known, partial(bed.routed, router, migrates=True), on_step)
         if change.hold_s:  # The answer does not wait for a repair that a lock delays.
             self.unanswered.add(table)
         until_s = time.monotonic() + self._rng.uniform(0, 2 * COMPUTE_EVERY_S)
@@ -265,7 +264,7 @@ class Work:
         bed = self._bed
         if not self._may_begin():
             return
-        with bed.routed(router) as connection:
+        with bed.routed(router, migrates=True) as connection:
             job = self._new_job(next(self._names), connection)
             is_partitioned = "partition" in self._kinds and job.rng.random() < 0.5
             left_out = OWN_CLIENTS if is_partitioned else [*OWN_CLIENTS, "partition"]

@@ -29,9 +29,17 @@ _row_ids = itertools.count(1)
 
 
 def connect(
-    config: Config, addresses: Sequence[Address], *, is_direct: bool = False, is_bulk: bool = False
+    config: Config,
+    addresses: Sequence[Address],
+    *,
+    is_direct: bool = False,
+    is_bulk: bool = False,
+    read_s: int = 0,
 ):
-    """Connect with the printed URL, in which only the password and the hosts are replaced."""
+    """Connect with the printed URL, in which only the password and the hosts are replaced.
+
+    `read_s` replaces PyMySQL's `read_timeout` too.
+    """
     server = server_of(config)
     printed = (server.bulk_url if is_bulk else server.url)(config, USER)
     parts = urlsplit(
@@ -46,7 +54,7 @@ def connect(
     if parts.scheme == "postgresql":
         return psycopg.connect(url, autocommit=True)
 
-    options = dict(parse_qsl(parts.query))
+    options = dict(parse_qsl(parts.query)) | ({"read_timeout": read_s} if read_s else {})
     ca_file = options.pop("ssl_ca")
 
     def connect_to(address: Address) -> pymysql.Connection:
