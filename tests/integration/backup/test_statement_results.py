@@ -104,6 +104,15 @@ def test_a_restore_is_repaired_and_takes_an_ordinary_migration(cluster, tmp_path
     until(lambda: backups(cluster) != before, "a backup follows the numbering", within_s=120)
 
 
+def test_waiting_for_the_archive_includes_the_check_of_a_direct_statement(cluster, tmp_path):
+    doubling = ["INSERT large SELECT * FROM large"] * 18
+    client(cluster, "CREATE TABLE large (n int)", "INSERT large SET n = 1", *doubling)
+    as_root(cluster, "CREATE TABLE app.copied SELECT n + 1 AS n FROM app.large")
+    cluster.wait_until_archived()
+    cluster.close()
+    assert run(cluster, "restore", "--output", tmp_path / "copy")["warnings"] == []
+
+
 def test_a_target_between_a_statement_and_its_check_is_refused(cluster, tmp_path):
     client(cluster, *NUMBERED, table="early")
     with root_of(cluster, database="app") as connection:

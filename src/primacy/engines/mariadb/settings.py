@@ -114,7 +114,7 @@ class Layout(engine_layout.Layout):
         """Where the router asks the agent to check the results of a connection's statements.
 
         It sends the connection's ID in four bytes, lowest first, and gets one byte once the reply
-        may pass.
+        may pass. The ID 0 stands for all connections.
         """
         return self.root / "checks.sock"
 

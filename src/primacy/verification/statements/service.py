@@ -373,6 +373,9 @@ class CheckService:
                 if subjects := self._watch.unsettled.get(connection_id):
                     await self._settle(connection_id, subjects, reader)
                     await asyncio.to_thread(self._watch.forget, connection_id, subjects)
+                elif connection_id == 0:
+                    entries = await asyncio.to_thread(self._watch.entries)
+                    await self._settle(0, {it.subject for it in entries if it.is_binding}, reader)
                 writer.write(b"\1")
 
     async def _settle(
