@@ -49,6 +49,7 @@ from primacy.driver.exceptions import (
 from primacy.driver.handshake import Connector
 from primacy.driver.scope import current_scope
 from primacy.driver.target import Target, Wanted
+from primacy.driver.unread import UnreadResults
 from primacy.errors import Rejected
 from primacy.sqlwire.commands import is_repeatable_pragma
 from primacy.sqlwire.protocol import (
@@ -117,6 +118,7 @@ class RunRequest(msgspec.Struct, frozen=True, gc=False):
 class Core:
     """A client's session with the cluster. It handles one call at a time."""
 
+    _last_number = 0
     has_lost_temporary = False
     """A statement has failed because a temporary table or view was lost."""
 
@@ -133,7 +135,6 @@ class Core:
         self.callbacks = Callbacks(now_s)
         self.outstanding = 0
         """The number of the request that is awaiting its response, or 0."""
-        self._last_number = 0
         self.generation = 0
         """Increases with each new connection. A cursor is valid only in its own generation."""
         self.is_in_transaction = False
@@ -167,6 +168,7 @@ class Core:
         """`token` may be outdated, because the last request failed or was rolled back."""
         self.update_token: Callable[[], None] | None = None
         """Set by a local read, which finds out how far it has read only when that matters."""
+        self.unread = UnreadResults()
 
     def newest_token(self) -> str:
         """Return `token`, after bringing it up to date with any local read."""
@@ -438,6 +440,7 @@ class Core:
             callbacks.begin(asked.functions, reports_progress=is_visible)
         self._last_number += 1
         left_s = deadline_s - self._now_s()
+        is_in_transaction = self.is_in_transaction or self.is_deferred
         run = Run(
             self._last_number,
             list(asked.statements),
@@ -452,6 +455,7 @@ class Core:
             asked.is_deferred,
             self._declarations(asked) if asked.functions else (),
             self.target.is_patient,
+            None if asked.is_read else self.unread.read_at(is_in_transaction=is_in_transaction),
         )
         excess = excess_of(run)
         if excess is not None:
@@ -504,6 +508,7 @@ class Core:
             self._state_generation = self.generation
         if isinstance(answer, Done):
             self.token = later(self.token, answer.token)
+            self.unread.note(answer)
             self.is_beyond_token = type(request) is End and not request.is_commit
             if answer.state is None and answer.rows_affected > 0:  # A server of release 0.1.0.
                 rowid = answer.last_rowid or self.state.last_rowid

@@ -25,6 +25,8 @@ class Results:
     """Why the remaining rows will not arrive. Every further fetch raises it."""
     resumable: tuple[RunRequest, ReceivedRows] | None = None
     """The query and its rows so far, if it may run again when the server's cursor is lost."""
+    snapshot: tuple[str, int] | None = None
+    """For `UnreadResults`: the token of what the query saw, and the number of its transaction."""
 
     def __init__(self) -> None:
         self.rows: deque[Row] = deque()
@@ -36,7 +38,7 @@ class Results:
         return tuple((each, None, None, None, None, None, None) for each in self.columns)
 
     def reset(self) -> None:
-        self.columns = None
+        self.columns = self.snapshot = None
         self.rowcount = -1
         self.cursor = 0
         self.deferred_error = None

@@ -12,6 +12,7 @@ Two things differ from a local file:
 
 - The server keeps one cursor for each connection. Before another statement runs,
   `_drain_previous_cursor` fetches the remaining rows of the previous one into memory.
+  `UnreadResults` stands in for the snapshot that a file would keep.
 - A failover can abort a transaction. The transaction belongs to the `with` block in which it began,
   and entering or leaving an inner block does not clear the abort. Otherwise the rest of the outer
   block could commit alone.
@@ -183,6 +184,8 @@ class Session:
         parameters = parameters_of(given, sql)
         if not local.read(results, text_to_send(sql, parameters), parameters):
             return False
+        if len(results.rows) > 1 and reads_data(sql):
+            core.unread.add(results, core.token)
         if core.trace is not None:
             core.trace([Statement(sql, [parameters])])
         results.lastrowid = core.state.last_rowid
@@ -385,6 +388,7 @@ class Session:
             yield from self.core.run(RunRequest(statements=(), begin=access))
 
     def _note_begin(self, *, is_implicit: bool) -> None:
+        self.core.unread.transaction += 1
         self._savepoints = []
         self._is_begun_by_savepoint = False
         self._is_implicit = is_implicit
@@ -406,6 +410,8 @@ class Session:
         except Unavailable:
             if is_commit:
                 raise
+        if self.core.is_aborted or (self.deferred is not None and self.deferred.is_outdated):
+            self.core.unread.forget_transaction()
         transaction = self.deferred or self.core
         self._sender.deferred = None
         yield from transaction.end(is_commit=is_commit)
@@ -464,6 +470,10 @@ class Session:
         """
         results.take(done, generation=self.core.generation)
         self._open = None
+        # A file's cursor gives up its snapshot as soon as its only row is fetched.
+        is_unfinished = done.cursor or len(done.rows) > 1
+        if is_unfinished and request is not None and reads_data(request.statements[0].sql):
+            self.core.unread.add(results, done.token)
         if not done.cursor:
             return
         self._open = self._close_cursor_when_collected(results, done.cursor)

@@ -295,6 +295,8 @@ class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """The client's functions that these statements may call."""
     wants_progress: bool = False
     """Send `Progress` for this request, and for each `End` and `Fetch` that follows it."""
+    read_at: int | None = None
+    """The log index of an unfinished query. A write is refused if later records change data."""
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
@@ -387,6 +389,8 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="done"):
     description: Description | None = None
     commit_count: int | None = None
     """For a deferred request, a lower bound on how many of this server's commits it sees."""
+    has_written: bool = False
+    """`token` names this client's own commit of changed data."""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):

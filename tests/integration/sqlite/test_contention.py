@@ -1,10 +1,8 @@
 """Clients that contend for the single writer and the few readers."""
 
 import asyncio
-import sqlite3
 import time
-from contextlib import closing, suppress
-from functools import partial
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -47,35 +45,6 @@ def test_writer_timeout_reports_that_nothing_was_executed(
 
 
 MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000) SELECT i FROM n"
-
-
-@pytest.mark.parametrize(("first", "stored"), [("SELECT 1", 1), ("BEGIN", 10)])
-def test_a_loop_overwrites_another_change_unless_it_begins_a_transaction(tmp_path, first, stored):
-    with Served(tmp_path) as server:
-        assert value_after_loop(server.connect, first, row_count=5) == stored
-
-
-@pytest.mark.parametrize(("row_count", "stored"), [(1, 1), (5, 10)])
-def test_a_file_protects_a_loop_only_while_it_has_rows_to_read(tmp_path, row_count, stored):
-    connect = partial(sqlite3.connect, tmp_path / "plain.db")
-    assert value_after_loop(connect, "PRAGMA journal_mode = wal", row_count) == stored
-
-
-def value_after_loop(connect, first, row_count):
-    """Another client adds 10 to the first row, after the loop has read it in order to add 1."""
-    with (
-        closing(connect(isolation_level=None)) as looping,
-        closing(connect(isolation_level=None)) as other,
-    ):
-        other.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, n)")
-        other.executemany("INSERT INTO t (n) VALUES (?)", [(0,)] * row_count)
-        looping.execute(first).fetchall()
-        with suppress(db.OperationalError, sqlite3.OperationalError):
-            for key, n in looping.execute("SELECT id, n FROM t"):
-                other.execute("UPDATE t SET n = n + 10 WHERE id = ?", (key,))
-                looping.execute("UPDATE t SET n = ? WHERE id = ?", (n + 1, key))
-        looping.commit()
-        return other.execute("SELECT n FROM t WHERE id = 1").fetchone()[0]
 
 
 def test_dropped_cursor_releases_its_reader(tmp_path: Path) -> None:

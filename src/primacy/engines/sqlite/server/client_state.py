@@ -68,6 +68,8 @@ class ClientState:
         # COMMIT, ROLLBACK and the directives of sharding run none of the client's SQL.
         if type(job.request) is not Run or job.directive:
             return
+        if (read_at := job.request.read_at) is not None:
+            job.is_outdated = lambda: self._server.data_index > read_at
         # A job is *private* if it needs the client's functions or temporary tables.
         if self.calls is not None or self.temporary is not EMPTY:
             job.calls, job.temporary, job.is_private = self.calls, self.temporary, True
@@ -84,7 +86,7 @@ class ClientState:
         """Take over the results of a job."""
         if job is not None:
             if job.has_written:
-                self._server.data_commits += 1
+                self._server.count_commit()
                 self._commits_seen += 1  # A client's own commit does not change its `data_version`.
             if job.new_temporary is not None and type(answer) is Done:
                 self.temporary = job.new_temporary

@@ -16,18 +16,20 @@ class DeferredSnapshot:
     def __init__(self, cursor: Cursor, readers: Readers, state: ServerState) -> None:
         self.commit_count = 0
         """The transaction sees at least this many of the server's commits."""
+        self.token = ""
+        """It sees at least this transaction."""
         self._cursor = cursor
         self._readers = readers
         self._state = state
-        self._kept: tuple[Reader, int] | None = None
-        """The reader whose snapshot was set aside, and its `commit_count`."""
+        self._kept: tuple[Reader, int, str] | None = None
+        """The reader whose snapshot was set aside, with its `commit_count` and `token`."""
 
     def count_commits(self) -> None:
-        """Set `commit_count` to the server's present count.
+        """Set `commit_count` and `token` to the server's present values.
 
         Call this before a snapshot is opened, or while the transaction holds the writer.
         """
-        self.commit_count = self._state.data_commits
+        self.commit_count, self.token = self._state.data_commits, self._state.token()
 
     def open(self) -> None:
         """Open a snapshot at once. No commit may be in progress."""
@@ -38,14 +40,14 @@ class DeferredSnapshot:
     def keep(self) -> None:
         """Set the snapshot aside while the driver checks its reads on the writer."""
         if self._cursor.reader is not None:
-            self._kept = self._cursor.reader, self.commit_count
+            self._kept = self._cursor.reader, self.commit_count, self.token
             self._cursor.reader = None
 
     def restore(self) -> bool:
         """Return to the snapshot that was set aside. Returns False if there is none."""
         if self._kept is None:
             return False
-        self._cursor.reader, self.commit_count = self._kept
+        self._cursor.reader, self.commit_count, self.token = self._kept
         self._kept = None
         return True
 

@@ -8,7 +8,7 @@ without running again.
 
 from msgspec.structs import replace
 
-from primacy.engines.sqlite.server.failures import failure_of, timed_out
+from primacy.engines.sqlite.server.failures import SnapshotOutdated, failure_of, timed_out
 from primacy.engines.sqlite.server.idempotency import IdempotencyTable, StoredAnswer
 from primacy.engines.sqlite.server.jobs import Job
 from primacy.engines.sqlite.storage.pragmas import FLAGS
@@ -83,7 +83,7 @@ def enter_client(writer: Writer, job: Job, *, is_in_transaction: bool) -> None:
 
 
 def run_alone(
-    writer: Writer, run: Run, kept: IdempotencyTable
+    writer: Writer, run: Run, kept: IdempotencyTable, *, is_outdated: bool = False
 ) -> tuple[StoredAnswer, Change | None]:
     """Run a request as its own transaction, which any error undoes.
 
@@ -91,12 +91,12 @@ def run_alone(
     to log.
     """
     execution = _single_execution(run)
-    if execution is not None and not run.key:
+    if execution is not None and not (run.key or is_outdated):
         result = writer.run(*execution)
         return _answer(result), writer.change()
     with writer.transaction():
         stored = kept.answer_to(writer, run) if run.key else None
-        answer = stored or run_inside(writer, run)
+        answer = stored or run_inside(writer, run, is_outdated=is_outdated)
         if run.key and stored is None:
             kept.keep(writer, run, answer)
     # A retry did not run, so give the client the counters of its first attempt.
@@ -108,13 +108,18 @@ def run_alone(
     return answer, writer.change()
 
 
-def run_inside(writer: Writer, run: Run) -> StoredAnswer:
-    """Run all of a request's statements in the open transaction."""
+def run_inside(writer: Writer, run: Run, *, is_outdated: bool) -> StoredAnswer:
+    """Run all of a request's statements in the open transaction.
+
+    With `is_outdated`, the client is still reading rows that predate another client's commit.
+    """
     last_result: Result | None = None
     affected = 0
     for statement in run.statements:
         affected = 0
         for parameters in statement.rows:
+            if is_outdated and writer.changes_database(statement.sql, parameters):
+                raise SnapshotOutdated
             last_result = writer.execute(statement.sql, parameters)
             affected += max(0, last_result.rows_affected)
     if last_result is None:
@@ -122,12 +127,13 @@ def run_inside(writer: Writer, run: Run) -> StoredAnswer:
     return _answer(last_result, affected=affected)
 
 
-def run_undoably(writer: Writer, run: Run) -> StoredAnswer:
+def run_undoably(writer: Writer, run: Run, *, is_outdated: bool) -> StoredAnswer:
     """Run a request in an interactive transaction. A failure undoes only this request."""
     if _single_execution(run) is not None or not run.statements:
-        return run_inside(writer, run)  # The writer undoes a single statement by itself.
+        # The writer undoes a single statement by itself.
+        return run_inside(writer, run, is_outdated=is_outdated)
     with writer.request():
-        return run_inside(writer, run)
+        return run_inside(writer, run, is_outdated=is_outdated)
 
 
 def done_of(

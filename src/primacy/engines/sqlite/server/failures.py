@@ -54,6 +54,7 @@ def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = F
             return _sqlite_failure(error, number, is_in_transaction=is_in_transaction)
         case PrimacyError():
             code = apsw.SQLITE_CONSTRAINT_FOREIGNKEY if isinstance(error, KeysViolated) else 0
+            code = apsw.SQLITE_BUSY_SNAPSHOT if isinstance(error, SnapshotOutdated) else code
             return Failure(
                 number,
                 _branch_of(error),
@@ -85,6 +86,18 @@ class SlowClient(Conflict):
             SLOW_FUNCTION,
             hint="Nothing was applied. Change fewer rows at a time, raise the limit with PRAGMA"
             " time_limit_s, or move the functions to the server with sqlite.functions.",
+        )
+
+
+class SnapshotOutdated(Conflict):
+    """A file refuses such a write too, since it may be computed from rows that have changed."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "database is locked",
+            hint="Nothing was applied. A cursor of this connection has unread rows, and another"
+            " connection has committed since its query. Run the query and the writes in one"
+            " transaction, after BEGIN, or close the cursor first.",
         )
 
 

@@ -15,6 +15,7 @@ from primacy.engines.sqlite.server.failures import failure_of
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job
 from primacy.engines.sqlite.storage.recorder import Change
 from primacy.errors import PrimacyError
+from primacy.replication.log.record import Kind
 from primacy.runtime.files import DiskFull
 from primacy.sqlwire.protocol import Branch, Done, End, Failure
 
@@ -67,12 +68,20 @@ class Group:
         self.is_open = True
         self.opened_s = self._committer.clock.now_s()
 
+    def outdates(self, job: Job) -> bool:
+        """Whether another transaction has changed data since the job's unfinished query."""
+        return job.is_outdated is not None and (
+            job.is_outdated() or any(each.has_written for each, _, _ in self.answers)
+        )
+
     def add(self, job: Job, answer: Answer, change: Change | None) -> None:
         """Add a job that has run, with its answer and the change to log, if it has made one."""
         if change is not None:
             self.changes.append(change)
             self.size_bytes += len(change.payload)
             job.has_written = True
+            if change.kind is not Kind.CHECKPOINT:
+                force_setattr(answer, "has_written", True)  # noqa: FBT003 - it has no keywords.
             if change.parts is not None:
                 self.size_bytes += change.parts.size_bytes
         job.new_temporary = self._committer.writer.saved_temporary

@@ -194,7 +194,7 @@ class InteractiveTransaction:
         writer = self._writer
         try:
             enter_client(writer, job, is_in_transaction=True)
-            result = run_undoably(writer, run)
+            result = run_undoably(writer, run, is_outdated=self._group.outdates(job))
             done = done_of(
                 result, run.number, writer.client.state, token="", is_in_transaction=True
             )

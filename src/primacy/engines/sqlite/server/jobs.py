@@ -46,6 +46,8 @@ class Job(msgspec.Struct, eq=False):
     state: ConnectionState = ConnectionState()
     data_version: Callable[[], int] = int
     """Returns the client's value of `PRAGMA data_version`. The default returns 0."""
+    is_outdated: Callable[[], bool] | None = None
+    """If the client has an unfinished query, returns whether data has been committed since."""
     has_written: bool = False
     """Its transaction changed the database. Set before the answer."""
     has_timed_out: bool = False

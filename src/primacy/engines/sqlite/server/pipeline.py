@@ -352,7 +352,8 @@ class Pipeline:
                 result = participant.resolve(writer, job, self.committer.clock.wall_s())
                 change = writer.change()
             else:
-                result, change = run_alone(writer, run, self._kept)
+                is_outdated = self._group.outdates(job)
+                result, change = run_alone(writer, run, self._kept, is_outdated=is_outdated)
         except ERRORS as error:
             if isinstance(error, GroupLost) or is_damage(error):
                 raise

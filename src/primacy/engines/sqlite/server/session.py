@@ -538,7 +538,8 @@ class Session:
             self._pipeline = None
         if isinstance(answer, Done) and answer.rows:
             rows = self._cursor.first_page_of(answer.rows)
-            answer = replace(answer, rows=rows, cursor=self._cursor.number)
+            token = answer.token or self._context.state.token()
+            answer = replace(answer, rows=rows, cursor=self._cursor.number, token=token)
         self._answer(answer)
 
     # Reads
@@ -568,7 +569,7 @@ class Session:
             state.check_fresh(run.fresh_ms)
             await state.wait_for(run.after, deadline_s=deadline_s)
         reader = self._cursor.take_reader()
-        token = state.token()
+        token = self._deferred.token if self._deferred and self._is_in is _READ else state.token()
         own = self._own
         version = own.data_version(is_on_snapshot=self._is_in is _READ)
         self._queue.check_wanted(number)

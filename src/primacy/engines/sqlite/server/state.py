@@ -47,6 +47,8 @@ class ServerState:
         self.applied = applied
         self.data_commits = 0
         """Grows when the data changes, but not with heartbeats."""
+        self.data_index = applied.index
+        """No applied record after this one changes data."""
         self.staleness_s: Callable[[], float | None] | None = None
         """Returns an upper bound on the age of the readable data, or None if it is unknown."""
         self.heartbeat = 0
@@ -93,13 +95,18 @@ class ServerState:
 
         The primary passes `has_data=False`, because its sessions count their own commits.
         """
-        self.data_commits += has_data and point != self.applied
-        self.applied = point
+        before, self.applied = self.applied, point
+        if has_data and point != before:
+            self.count_commit()
         self.after_applying()
         if self._waiting:
             for future, index in list(self._waiting.items()):
                 if index <= point.index and not future.done():
                     future.set_result(None)
+
+    def count_commit(self) -> None:
+        self.data_commits += 1
+        self.data_index = self.applied.index
 
     def on_heartbeat(self, number: int) -> None:
         """Record that a heartbeat has been applied."""

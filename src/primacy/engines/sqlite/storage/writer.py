@@ -360,6 +360,14 @@ class Writer:
             self._check_in_group(capture.problem)
         return result
 
+    def changes_database(self, sql: str, params: Params) -> bool:
+        """Whether SQLite would take the file's write lock for a statement."""
+        plan = self._runner.plan(sql, params)
+        if plan.form is Form.DEFINE:  # It may be CREATE TABLE IF NOT EXISTS.
+            program = self.execute(f"EXPLAIN {sql}", params).rows
+            return any(row[1] == "Transaction" and row[3] for row in program)
+        return not (plan.writes_temporary or plan.form in (Form.READ, Form.PRAGMA, Form.SAVEPOINT))
+
     def describe(self, sql: str) -> Description:
         """Describe a statement against the schema of the open transaction."""
         return describe(self._connection, self._rules, sql)

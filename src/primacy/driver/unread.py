@@ -1,0 +1,52 @@
+"""Tracks the results that an application is still reading, so that it cannot lose an update.
+
+On a file, such a cursor keeps its snapshot, and its connection cannot write once another one has
+committed. Here each write names the oldest of these snapshots, and the server refuses it likewise.
+"""
+
+from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+from primacy.sqlwire.protocol import Done
+from primacy.sqlwire.tokens import token_in
+
+if TYPE_CHECKING:
+    from primacy.driver.results import Results
+
+
+class UnreadResults:
+    def __init__(self) -> None:
+        self.transaction = 0
+        """The number of the connection's latest transaction."""
+        self._written_token = ""
+        """Its last commit that changed data. Every snapshot advances to that, as on a file."""
+        self._results: WeakSet[Results] = WeakSet()
+
+    def add(self, results: "Results", token: str) -> None:
+        results.snapshot = token, self.transaction
+        self._results.add(results)
+
+    def note(self, done: Done) -> None:
+        if done.has_written:
+            self._written_token = done.token
+
+    def read_at(self, *, is_in_transaction: bool) -> int | None:
+        """Return the log index of the oldest snapshot, if there is one.
+
+        A query of the open transaction does not count, since that holds the lock or repeats it.
+        """
+        if not self._results:
+            return None
+        places = []
+        for each in list(self._results):
+            if each.snapshot is None or not (each.rows or each.cursor):
+                self._results.discard(each)
+            elif not (is_in_transaction and each.snapshot[1] == self.transaction):
+                places.append(token_in(each.snapshot[0]).place)
+        return max(min(places), token_in(self._written_token).place) if places else None
+
+    def forget_transaction(self) -> None:
+        """Keep the cursors of a lost transaction from hindering its next attempt."""
+        for each in self._results:
+            if each.snapshot is not None and each.snapshot[1] == self.transaction:
+                each.snapshot = None
