@@ -125,7 +125,7 @@ class ChangeFeed:
         """Hold one change back, until it is known whether its transaction has another."""
         previous: Change | None = None
         # `delivered` is the N of a position inside a piece: that many changes are skipped.
-        skip = 0 if self.position == OLDEST else parse_position(self.position).delivered
+        skip = 0 if self.position in ("", OLDEST) else parse_position(self.position).delivered
         for page in self._pages():
             for piece in page.pieces:
                 for change in self._wanted(piece, skip):
@@ -155,8 +155,9 @@ class ChangeFeed:
         """Fetch pages for ever or, without `follow`, up to where the log ended at the start."""
         after, end = self.position, 0
         while True:
+            request = Request(after or OLDEST, WAIT_S if self._follow else 0.0, needs_all=not after)
             try:
-                page = read_page(self._connection, Request(after, WAIT_S if self._follow else 0.0))
+                page = read_page(self._connection, request)
             except Unavailable:
                 if not self._follow:
                     raise
@@ -181,15 +182,15 @@ def changes(
 ) -> ChangeFeed:
     """Iterate over the acknowledged changes of a SQLite cluster, in commit order.
 
-    `after` is the position of a change, a connection's token, or "now"; by default the feed starts
-    at the oldest change in the log. It stops at the present, unless `follow` is set: then it waits
-    for more, also while the cluster has no primary. `tables` limits the row changes to those
-    tables. Other options are those of `connect`.
+    `after` is the position of a change, a connection's token, "now", or "oldest" for whatever the
+    log still has. Without it, the feed has every change since the database was empty. It stops at
+    the present, unless `follow` is set: then it waits for more, also while the cluster has no
+    primary. `tables` limits the row changes to those tables. Other options are those of `connect`.
 
-    Iterating raises `PositionPurged` or `PositionLost` if the feed cannot continue from `after`.
+    Iterating raises `PositionPurged` or `PositionLost` if the log lacks any of these changes.
     """
-    after = (after or "").strip() or OLDEST
-    if after not in (OLDEST, NOW):
+    after = (after or "").strip()
+    if after not in ("", OLDEST, NOW):
         try:
             parse_position(after)
         except Rejected as error:
@@ -226,6 +227,9 @@ def ask_feed(connection: Connection, request: Request) -> Page | Batch | Blocked
     if not isinstance(page, Gap):
         return page
     again = "Copy the data again and continue from the position of the copy."
+    if request.needs_all:
+        hint = "Start at `now` and copy the data, or at `oldest` for what the log still has."
+        raise PositionPurged(page.what, hint=hint)
     if page.is_purged:
         raise PositionPurged(page.what, hint=f"{again} To keep more, raise sqlite.log_keep_mb.")
     raise PositionLost(

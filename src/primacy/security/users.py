@@ -47,6 +47,9 @@ async def change_sql_user(
         entry = None
         if user is not None:
             entry = UserEntry(str(user.verifier), user.is_read_only, str(user.old_verifier or ""))
+            if entry.feed_right != user.feed:
+                await require_level(records.store, Level.V10, "a user with these rights")
+                entry = msgspec.structs.replace(entry, feed=user.feed)
         after = UserChanges(before.version + 1, {**before.users, name: entry})
         if len(after.users) > USERS_MAX:
             raise Rejected(f"{USERS_MAX} user names have been used", hint="Reuse one of them.")

@@ -59,6 +59,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
     An *origin* is one site's unbroken history of writes.
     """
+    needs_all: bool = False
+    """Answer with a `Gap` unless the log goes back to an empty database."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -45,7 +45,7 @@ def start():
 
 
 def reader_url(site, ca_copy):
-    password = command(site, "user", "add", "link", "--read-only")["password"]
+    password = command(site, "user", "add", "link", "--read-only", "--feed")["password"]
     shutil.copy(site.config.admin_tls().ca_file, ca_copy)
     return f"primacy://link:{password}@{site.config.node('a').rw}/db?tls_ca={ca_copy}"
 
@@ -63,6 +63,9 @@ def test_site_joins_from_a_copy_over_tls_and_leaves(start, tmp_path):
 
     command(west, "link", "add", "north", url, code=2)
     command(west, "link", "add", "east", url.replace("link:", "link:wrong"), code=2)
+    command(east, "user", "set", "link", "--no-feed")
+    command(west, "link", "add", "east", url, code=2)
+    command(east, "user", "set", "link", "--feed")
     assert "link:" not in str(command(west, "link", "add", "east", url))
     command(east, "link", "add", "west", reader_url(west, tmp_path / "west.crt"))
     (tmp_path / "east.crt").unlink()  # As on a node that never had the file.

@@ -145,6 +145,23 @@ def test_large_values_pass_through_two_routers_with_both_drivers(cluster):
         assert db.execute("SELECT ?", (value,)).fetchone()[0] == asyncio.run(echo()) == value
 
 
+def test_the_change_feed_is_a_right_of_its_own(cluster):
+    url = url_of(cluster, "bob", cli(cluster, "user", "add", "bob")["password"])
+
+    def values():
+        with primacy.changes(url, tables=["t"]) as feed:
+            return [each.new for each in feed if each.op == "insert"]
+
+    with pytest.raises(PrimacyError, match="may not read the change feed"):
+        values()
+    cli(cluster, "user", "set", "bob", "--feed")
+    assert "private" in values()[0].values()
+    cli(cluster, "user", "set", "bob", "--read-only")
+    with pytest.raises(PrimacyError, match="may not read the change feed"):
+        values()
+    cli(cluster, "user", "remove", "bob")
+
+
 def test_sql_users_change_while_the_cluster_runs(cluster, tmp_path):
     url = url_of(cluster, "ann", cli(cluster, "user", "add", "ann", "--read-only")["password"])
     cli(cluster, "user", "add", "ann", code=2)
@@ -170,7 +187,7 @@ def test_sql_users_change_while_the_cluster_runs(cluster, tmp_path):
     with pytest.raises(PrimacyError, match="wrong user or password"):
         query(url, "SELECT 1")
     assert cli(cluster, "user", "list")["sql"] == [
-        {"name": "ann", "is_read_only": False, "has_old_password": False}
+        {"name": "ann", "is_read_only": False, "feed": "none", "has_old_password": False}
     ]
     url = url_of(cluster, "ann", "cafe\u0301")
     with closing(primacy.connect(url, isolation_level=None)) as db:

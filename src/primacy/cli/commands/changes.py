@@ -13,7 +13,6 @@ from primacy.driver import feed
 from primacy.driver.dump import literal
 from primacy.errors import Rejected
 from primacy.node.adapter import adapter_for
-from primacy.sqlwire.feed import OLDEST
 from primacy.sqlwire.protocol import Value
 from primacy.textfile import read_first_line
 
@@ -27,9 +26,12 @@ def changes(  # noqa: PLR0913 - one parameter per option.
     after: Annotated[
         str,
         typer.Option(
-            "--from", metavar="POSITION", help="Continue after this position, or `oldest` or `now`."
+            "--from",
+            metavar="POSITION",
+            help="Continue after this position, or `oldest` or `now`.",
+            show_default="the empty database",
         ),
-    ] = OLDEST,
+    ] = "",
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep waiting for new changes.")
     ] = False,

@@ -32,6 +32,8 @@ app = typer.Typer(help="Manage SQL users and store users.", no_args_is_help=True
 
 NameArgument = Annotated[str, typer.Argument(help="The user's name.")]
 PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line is the password.")]
+FEED_HELP = "Allow reading the change feed, which also has deleted rows."
+_FEED_RIGHTS = {"all": ", change feed", "links": ", change feed for links", "none": ""}
 
 
 @app.command("list")
@@ -45,6 +47,7 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
             {
                 "name": name,
                 "is_read_only": user.is_read_only,
+                "feed": user.feed,
                 "has_old_password": bool(user.old_verifier),
             }
             for name, user in sql
@@ -56,7 +59,7 @@ def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> N
         [
             name,
             "SQL, two passwords" if user.old_verifier else "SQL",
-            "read-only" if user.is_read_only else "read-write",
+            ("read-only" if user.is_read_only else "read-write") + _FEED_RIGHTS[user.feed],
         ]
         for name, user in sql
     ]
@@ -69,6 +72,7 @@ def add(
     name: NameArgument,
     *,
     read_only: Annotated[bool, typer.Option("--read-only", help="Allow only queries.")] = False,
+    feed: Annotated[bool, typer.Option("--feed", help=FEED_HELP)] = False,
     password_file: PasswordOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -80,7 +84,7 @@ def add(
     def change(user: User | None) -> User:
         if user is not None:
             raise Rejected(f"user {name} already exists", hint="Change it with `primacy user set`.")
-        return User(verifier, read_only)
+        return User(verifier, read_only, feed="all" if feed else "none")
 
     _change_sql(config, checked_user(name), change, "Added", password=generated, as_json=as_json)
 
@@ -92,6 +96,7 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
     read_only: Annotated[
         bool | None, typer.Option("--read-only/--read-write", help="The user's new rights.")
     ] = None,
+    feed: Annotated[bool | None, typer.Option("--feed/--no-feed", help=FEED_HELP)] = None,
     password_file: PasswordOption = None,
     keep_old: Annotated[
         bool, typer.Option("--keep-old", help="Let the present password work beside the new one.")
@@ -106,10 +111,10 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
 
     Connections are closed if their rights change or their password no longer works.
     """
-    if read_only is None and password_file is None and not drop_old:
+    if read_only is None and feed is None and password_file is None and not drop_old:
         raise Rejected(
             "nothing to change",
-            hint="Use --password-file, --read-only, --read-write or --drop-old.",
+            hint="Use --password-file, --read-only, --read-write, --feed or --drop-old.",
         )
     if keep_old and (drop_old or password_file is None):
         raise Rejected("--keep-old needs a new password", hint="Use it with only --password-file.")
@@ -118,12 +123,17 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
 
     def change(user: User | None) -> User:
         was = _existing(name, user)
-        rights = was.is_read_only if read_only is None else read_only
+        if read_only and not was.is_read_only:  # "Only queries" ends every other right.
+            was = was._replace(feed="none")
+        if read_only is not None:
+            was = was._replace(is_read_only=read_only)
+        if feed is not None:
+            was = was._replace(feed="all" if feed else "none")
         if keep_old:
-            return _with_second_password(name, was, password)._replace(is_read_only=rights)
+            return _with_second_password(name, was, password)
         # A new password without --keep-old also ends any older one.
         old = None if verifier or drop_old else was.old_verifier
-        return User(verifier or was.verifier, rights, old)
+        return was._replace(verifier=verifier or was.verifier, old_verifier=old)
 
     _change_sql(config, name, change, "Changed", as_json=as_json)
 
@@ -252,7 +262,7 @@ def _with_second_password(name: str, user: User, password: str) -> User:
             f"user {name} already has two passwords",
             hint=f"When no client uses the older one, run `primacy user set {name} --drop-old`.",
         )
-    return User(new, user.is_read_only, user.verifier)
+    return user._replace(verifier=new, old_verifier=user.verifier)
 
 
 def _described(grants: Grants) -> str:

@@ -6,7 +6,7 @@ They come from the users file, which is read at startup, and from the changes ma
 
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -22,13 +22,22 @@ OUTDATED_FILE = "users-outdated"
 It exists from the agent's start until the agent has read the users from the store.
 """
 
+FeedRight = Literal["all", "links", "none"]
+"""Which requests of the change feed a user may make. The log has deleted rows too."""
 
-class UserEntry(msgspec.Struct, frozen=True):
+
+class UserEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A user as the file of changes has it, with the SCRAM verifiers as text."""
 
     verifier: str
     is_read_only: bool = False
     old_verifier: str = ""
+    feed: FeedRight | None = None
+    """Entries before feature level 10 lack it. Links then had read-only users, which keep them."""
+
+    @property
+    def feed_right(self) -> FeedRight:
+        return self.feed or ("links" if self.is_read_only else "all")
 
 
 class UserChanges(msgspec.Struct, frozen=True):
@@ -43,6 +52,7 @@ class User(NamedTuple):
     is_read_only: bool = False
     old_verifier: Verifier | None = None
     """A previous password that still works. It has the same salt, so one challenge serves both."""
+    feed: FeedRight = "all"
 
     @property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -77,7 +87,8 @@ def merged(from_file: dict[str, Verifier], changes: UserChanges) -> dict[str, Us
     users = {name: User(each) for name, each in from_file.items() if name not in changes.users}
     for name, entry in changes.users.items():
         if entry is not None and (verifier := parse_verifier(entry.verifier)):
-            users[name] = User(verifier, entry.is_read_only, parse_verifier(entry.old_verifier))
+            old = parse_verifier(entry.old_verifier)
+            users[name] = User(verifier, entry.is_read_only, old, entry.feed_right)
     return users
 
 

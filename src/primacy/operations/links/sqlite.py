@@ -14,6 +14,7 @@ from typing import Any
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.driver.connection import Connection, connect
+from primacy.driver.feed import read_page
 from primacy.engines.api import ProgressSink
 from primacy.engines.sqlite.export import check_target, export_database
 from primacy.errors import Rejected
@@ -25,7 +26,7 @@ from primacy.multiprimary.site import Site
 from primacy.node.adapter import adapter_for
 from primacy.node.adapters.sqlite import export_settings
 from primacy.runtime.files import replace_file
-from primacy.sqlwire.feed import BLOCKED_FILE, LINEAGE_FILE
+from primacy.sqlwire.feed import BLOCKED_FILE, LINEAGE_FILE, NOW, Request
 
 RECENT_CONFLICTS = 10
 PEER_TIMEOUTS_S = {"connect_timeout_s": 4.0, "timeout_s": 8.0}
@@ -58,8 +59,9 @@ class SqliteSite:
             site.disable()
 
     def check_peer(self, name: str, url: str) -> None:
-        with _site(self.url) as own, _site(url) as peer:
-            if (state := peer.state()) is not None:
+        with _site(self.url) as own, _connection(url) as peer:
+            read_page(peer, Request(NOW))  # Its user needs that right.
+            if (state := Site(peer).state()) is not None:
                 check_peer_state(state_of(own), state, name)
 
     def forget_peer(self, name: str) -> None:

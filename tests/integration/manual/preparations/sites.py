@@ -34,7 +34,7 @@ def multi_primary(reader):
         reader.sh(f"""
             cd ../{site}
             (umask 077; openssl rand -hex 16 >../{other}/{site}.pw)
-            primacy user add link --read-only --password-file ../{other}/{site}.pw
+            primacy user add link --read-only --feed --password-file ../{other}/{site}.pw
             cp tls/ca.crt ../{other}/{site}-ca.crt
         """)
         reader.replace(f"# at {site}", f"cd ../{site}")

@@ -27,7 +27,8 @@ from primacy.clock import Clock
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.engines.sqlite.storage import images
 from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
-from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.sqlite.storage.schema import OWN, Schema
+from primacy.engines.sqlite.users import FeedRight
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.log.reader import LogReader, Purged
 from primacy.replication.log.record import DATA, PART_PREFIX, Header, Kind
@@ -53,6 +54,7 @@ PAGE_BYTES = 256 << 10
 
 BATCH_BYTES = 512 << 10
 
+_EMPTY = Schema().hash
 _OWN_BYTES = OWN.encode()
 _PUBLISHED_TAG = images.Published.__struct_config__.tag
 """Identifies a step with messages for linked sites.
@@ -78,8 +80,13 @@ class FeedServer:
         self._clock = clock
         self._state_dir = state_dir
 
-    async def answer(self, run: Run) -> bytes:
+    async def answer(self, run: Run, right: FeedRight) -> bytes:
         request = _request_in(run)
+        if right == "none" or (right == "links" and not request.site and request.after != NOW):
+            raise Rejected(
+                "this user may not read the change feed",
+                hint="Links and shard moves need it too. Allow it: `primacy user set NAME --feed`.",
+            )
         state = self._state
         epoch, until = state.epoch, state.applied.index
         # A reader that has everything waits for the next record.
@@ -102,6 +109,9 @@ class FeedServer:
 def read_page(log: LogReader, request: Request, until: int) -> Page | Batch | Gap:
     """The changes after the request's position, up to the record with index `until`."""
     try:
+        if request.needs_all and (log.first.index or record_at(log, 1)[0].schema_hash != _EMPTY):
+            what = "the log lacks the first changes, which were purged, imported or restored"
+            return Gap(is_purged=True, what=what)
         after = _start(log, request.after, until)
         if after is None:
             what = f"position {request.after} is not in the history of this cluster"

@@ -338,7 +338,7 @@ class Connection(asyncio.Protocol):
         user = self._listener.users.get(self._login.user)
         if (
             user is None
-            or user.is_read_only != at_login.is_read_only
+            or (user.is_read_only, user.feed) != (at_login.is_read_only, at_login.feed)
             or at_login.verifier not in user.verifiers
         ):
             self.cut(f"user {self._login.user} was changed or removed")
@@ -400,7 +400,7 @@ class Connection(asyncio.Protocol):
         # A user has two verifiers while a previous password still works.
         for each in user.verifiers if user else ():
             if user and (matched := signature_for(each, proof.proof, transcript=transcript)):
-                signature, self._user = matched, User(each, user.is_read_only)
+                signature, self._user = matched, user._replace(verifier=each)
         if signature is None and not login.user:
             raise Rejected(
                 "this server requires a user name",
@@ -417,12 +417,10 @@ class Connection(asyncio.Protocol):
         """Begin the session. `signature` is the server's own proof, or empty without a password."""
         if self._login_timer is not None:
             self._login_timer.cancel()
-        is_read_only = self._user is not None and self._user.is_read_only
         version = self._login.version if self._login else VERSIONS.oldest
         nonce = self._greeting.nonce if self._greeting else b""
-        self._session = Session(
-            self, self._listener.context, nonce, is_read_only=is_read_only, version=version
-        )
+        context = self._listener.context
+        self._session = Session(self, context, nonce, user=self._user, version=version)
         if self._is_routed:
             self._ticket = self._listener.new_ticket(self)
         # With a ticket, the client also gets the address for its direct connection.

@@ -55,6 +55,7 @@ from primacy.engines.sqlite.server.requests import (
 )
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.server.state import ServerState
+from primacy.engines.sqlite.users import FeedRight, User
 from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.sqlwire import shards
 from primacy.sqlwire.gate import DIRECTIVES, LOCK, SNAPSHOT, UNLOCK
@@ -121,10 +122,11 @@ class Session:
         context: SessionContext,
         nonce: bytes,
         *,
-        is_read_only: bool = False,
+        user: User | None = None,
         version: int = PROTOCOL_VERSION,
     ) -> None:
-        self._is_read_only = is_read_only
+        self._is_read_only = user is not None and user.is_read_only
+        self._feed_right: FeedRight = user.feed if user else "all"
         self.client = client
         self._context = context
         self._queue = RequestQueue()
@@ -597,7 +599,7 @@ class Session:
         if self._context.state.pipeline is None:
             self._answer(not_primary(self._context.state, run.number))
             return
-        page = await feed.answer(run)
+        page = await feed.answer(run, self._feed_right)
         self._send_page(run.number, Page([(page,)], columns=["page"]), "")
 
     def _end_read(self, number: int) -> None:

@@ -1,13 +1,20 @@
 """Pages of the change feed, read from a real log."""
 
-from contextlib import closing
+import asyncio
+from contextlib import closing, suppress
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
-from primacy.engines.sqlite.server.feed import read_page
+from primacy.engines.sqlite.server.feed import FeedServer, read_page
+from primacy.engines.sqlite.storage.schema import Schema
+from primacy.engines.sqlite.users import UserEntry
+from primacy.errors import Rejected
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import PART_PREFIX, Entry, Kind, epoch_entry
-from primacy.sqlwire.feed import NOW, OLDEST, Request, parse_position
+from primacy.sqlwire.feed import NOW, OLDEST, READ, Request, parse_position
+from primacy.sqlwire.protocol import Run, Statement
 
 
 @pytest.fixture
@@ -47,3 +54,40 @@ def test_purge_is_reported_and_never_yields_half_a_transaction(log):
     assert log.first.index == 2
     assert read_page(log, Request(start), 4).is_purged
     assert payloads(read_page(log, Request(OLDEST), 4)) == [b"whole"]
+
+
+@pytest.mark.parametrize("cause", ["", "import", "purge"])
+def test_a_reader_of_everything_is_told_if_the_log_lacks_the_beginning(tmp_path, cause):
+    limits, schema_hash = LogLimits(file_bytes=1), 7 if cause == "import" else Schema().hash
+    with closing(Log.open(tmp_path / "log", limits=limits, events=lambda _: None)) as log:
+        first = epoch_entry("a", schema_hash=schema_hash, commit_time_us=0)
+        log.append([first], epoch=1, source="a")
+        append(log, Kind.ROWS, b"first")
+        append(log, Kind.ROWS, b"second")
+        if cause == "purge":
+            log.purge(keep_bytes=0, before_index=3)
+        page = read_page(log, Request(OLDEST, needs_all=True), 3)
+    assert page.is_purged if cause else payloads(page) == [b"first", b"second"]
+
+
+@pytest.mark.parametrize(
+    ("entry", "allowed"),
+    [
+        ({}, {"rows", "position", "link"}),
+        ({"is_read_only": True}, {"position", "link"}),
+        ({"is_read_only": True, "feed": "all"}, {"rows", "position", "link"}),
+        ({"feed": "none"}, set()),
+    ],
+)
+def test_a_stored_user_makes_only_the_requests_of_its_right(log, entry, allowed):
+    state = SimpleNamespace(epoch=1, applied=log.end)
+    server, right = FeedServer(log, state, None, None), UserEntry("", **entry).feed_right
+    requests = {"rows": Request(OLDEST), "position": Request(NOW), "link": Request(OLDEST, 0, "b")}
+    log.sync()
+    answered = set()
+    for name, request in requests.items():
+        with suppress(Rejected):
+            run = Run(1, [Statement(READ, [[msgspec.msgpack.encode(request)]])])
+            asyncio.run(server.answer(run, right))
+            answered.add(name)
+    assert answered == allowed
