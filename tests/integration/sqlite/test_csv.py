@@ -4,15 +4,18 @@ import csv
 import io
 import os
 import random
+import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from tests.integration.sqlite.serving import Served, drop_everything
 
 from primacy.cli.commands import csv_import
 from primacy.cli.commands.csv_reader import CsvReader
+from primacy.cli.commands.sql_script import ScriptRunner
+from primacy.cli.commands.sql_shell import Shell
 from primacy.cli.main import exit_code_of
 
 pytestmark = pytest.mark.integration
@@ -48,6 +51,9 @@ def shell(server, *commands):
         ('name;note\nJosé;a, b\nZoë;"say ""hi"""'.encode(), "--csv"),
         ('sep=\t\nname\tnote\nJosé\ta, b\nZoë\tsay "hi"\n'.encode(), ""),
         (SAMPLE.replace("\n", ",,\n\n,,,\n").encode(), ""),
+        (SAMPLE.replace("\n", "\r\n,\r\n").encode(), ""),
+        (SAMPLE.replace("\n", "\n,\n").encode(), "--empty-rows skip"),
+        ('name, note\nJosé , "a, b"\nZoë,   "say ""hi"""\n'.encode(), ""),
         (f"Report,\n\n{SAMPLE}".encode(), "--skip 1"),
     ],
 )
@@ -70,12 +76,16 @@ def test_files_as_spreadsheets_save_them_are_loaded(server, db, tmp_path, conten
         (b"1,a\n2,b\n3,c\n4\n", "line 4 has 1 value(s) for 2 column(s)"),
         (b'1,a\n2,"b\nb"\n3,c\n1,d\n', "line 5: UNIQUE constraint failed"),
         (b"1;a\n2,5;b\n", "line 2: the column n would store '2,5' as text"),
+        ("\uff11\uff0e\uff15,a\n".encode(), "line 1: the column n would store"),
         (b"1;a\n2.500;b\n", "line 2: the column n gets '2.500', whose point may separate"),
         (b"1;a,b\n2;c,d\n", "may be separated by ',' or by ';'"),
         (b"Report,\n\nn,name\n1,a\n", "lines before it with --skip 2"),
         (b"Report\nn;name\n1;a\n", "lines before it with --skip 1"),
         (b"n,nmae\n1,a\n", "'nmae' is repeated or is no column"),
         (b"\n\n", "has no rows"),
+        (b"1,a\n,\n2,b\n", "line 2 is empty, which may be a gap or a row of NULLs"),
+        (b"1,a\n2,\\N\n", "line 2: the column name gets \\N, which may mean NULL"),
+        (b"1,a\nNULL,b\n", "line 2: the column n gets NULL, which may mean NULL"),
     ],
 )
 def test_bad_file_names_its_cause_and_loads_nothing(
@@ -93,7 +103,7 @@ def test_numeric_columns_get_null_for_an_empty_value(server, db, tmp_path, capsy
     (tmp_path / "in.csv").write_text(f";a, b;\n;;\n;c, d;1.234\n7;;n/a\n8;e;-\n9;f;{'1' * 20}\n")
     db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT, n NUMERIC)")
     assert shell(server, ".import --decimal-point in.csv t") == 0
-    rows = [(1, "a, b", None), (2, "c, d", 1.234), (7, "", "n/a"), (8, "e", "-")]
+    rows = [(1, "a, b", None), (2, "c, d", 1.234), (7, None, "n/a"), (8, "e", "-")]
     assert db.execute("SELECT * FROM t WHERE id < 9").fetchall() == rows
     notes = capsys.readouterr().err
     assert "line 4: the column n stores 'n/a' as text" in notes
@@ -121,6 +131,104 @@ def test_output_of_once_is_imported_again_by_a_script(server, db, tmp_path, caps
     assert "nested more than" in capsys.readouterr().err
 
 
+TYPES = [
+    "",
+    "TEXT",
+    "VARCHAR(9)",
+    "INTEGER",
+    "REAL",
+    "NUMERIC",
+    "BLOB",
+    "DATETIME",
+    "BOOLEAN",
+    "ANY",
+]
+NUMBERS = [0, 5, -(1 << 63), 0.1 + 0.2, 1.234, 5.0, 1e-300, 1e22, float("inf")]
+OTHER_VALUES = [
+    *(None, None, "", "", b"", b"\0\xff", "x''", "x'00ff'", "X'00'", "x'0'", "\\N", "NULL", "-"),
+    *(" ", " a", "a ", "a, b", "a;b", "a:b", "a|b", "\t", '"', '""', "a\r\nb", "\n", "\ufeffé"),
+    *("5", "007", "1.50", "inf", "word"),
+]
+
+
+def typed(rows):
+    return [[(type(value), value) for value in row] for row in rows]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_exported_values_come_back_unchanged(db, seed):
+    generator = random.Random(seed)
+    for number in range(15):
+        is_strict, is_created = number % 5 == 3, number % 5 == 4
+        choices = ["ANY", "TEXT", "BLOB", "INT", "REAL"] if is_strict else TYPES
+        types = generator.choices(
+            ["TEXT"] if is_created else choices, k=generator.choice([1, 2, 6])
+        )
+        types = [each + generator.choice(["", "", " NOT NULL"]) for each in types]
+        shape = f"({', '.join(f'c{n} {each}' for n, each in enumerate(types))})"
+        drop_everything(db)
+        for table in ["source"] if is_created else ["source", "copy"]:
+            db.execute(f"CREATE TABLE {table} {shape} {'STRICT' if is_strict else ''}")
+        with closing(sqlite3.connect(":memory:")) as plain:  # It knows what each type accepts.
+            plain.execute(f"CREATE TABLE source {shape} {'STRICT' if is_strict else ''}")
+            insert = f"INSERT INTO source VALUES ({', '.join('?' * len(types))})"
+            while plain.total_changes < 30:
+                with suppress(sqlite3.IntegrityError):
+                    plain.execute(insert, generator.choices(NUMBERS + OTHER_VALUES, k=len(types)))
+            db.executemany(insert, plain.execute("SELECT * FROM source").fetchall())
+        settings = [
+            ".mode csv",
+            f".headers {'on' if is_created else generator.choice(['on', 'off'])}",
+            *generator.choice([[], [], [".separator :"], [".separator \\t"]]),
+            *generator.choice([[], [], [".nullvalue \\N"], [".nullvalue -"], [".nullvalue NULL"]]),
+        ]
+        steps = [".once out.csv", "SELECT * FROM source;", ".import --empty-rows keep out.csv copy"]
+        ScriptRunner(Shell(db, is_json=False)).run("\n".join(settings + steps))
+        copied, original = (typed(db.execute(f"SELECT * FROM {t}")) for t in ("copy", "source"))
+        assert copied == original, (shape, settings)
+
+
+@pytest.mark.parametrize(
+    ("content", "command", "row"),
+    [
+        (",,,,x'00'\n", ".import", (None, "", None, None, b"\0")),
+        ('"","","","","x"\n', ".import", ("", "", None, None, "x")),
+        ('"","","1","",""\n', ".import", ("", "", 1, None, "")),
+        ('\\N,"\\N",\\N,\\N,\n', ".nullvalue \\N\n.import", (None, "\\N", None, None, "")),
+        ("\\N,,1,,\n", ".nullvalue ''\n.import", ("\\N", "", 1, None, None)),
+        ('"note","name","n"\n"","","1"\n', ".import", (None, "", 1, None, None)),
+        ('a b, " c", 1, , 007\n', ".import", ("a b", " c", 1, None, "007")),
+        ("a, b,1,2027-01-10,7\n", ".import", ("a", " b", 1, "2027-01-10", 7)),
+        (
+            "1,5;b;-1.234,50;10.01.2027;2,5\n",
+            ".import --decimal-comma",
+            ("1,5", "b", -1234.5, "10.01.2027", 2.5),
+        ),
+        ('a,b,"0,125",,1.234\n', ".import --decimal-comma", ("a", "b", 0.125, None, 1234)),
+    ],
+)
+def test_files_of_other_programs_are_read_as_meant(server, db, tmp_path, content, command, row):
+    (tmp_path / "in.csv").write_text(content)
+    db.execute("CREATE TABLE t (note TEXT, name TEXT NOT NULL, n NUMERIC, day DATE, untyped)")
+    assert shell(server, f"{command} in.csv t") == 0
+    assert typed(db.execute("SELECT * FROM t")) == typed([row])
+
+
+def test_decimal_comma_is_refused_where_it_cannot_apply(server, db, tmp_path, capsys):
+    (tmp_path / "in.csv").write_text("n;m\n1,5;2.5\n")
+    assert shell(server, ".import --decimal-comma in.csv t") == 2
+    assert "needs a numeric column" in capsys.readouterr().err
+    db.execute("CREATE TABLE t (n REAL, m REAL)")
+    assert shell(server, ".import --decimal-comma in.csv t") == 2
+    assert "line 2: the column m gets '2.5', which has a decimal point" in capsys.readouterr().err
+
+
+def test_blob_near_the_limit_of_a_row_comes_back(server, db):
+    db.executescript("CREATE TABLE t (b BLOB); INSERT INTO t VALUES (randomblob(7000000))")
+    assert shell(server, ".mode csv", ".once out.csv", "SELECT b FROM t", ".import out.csv t") == 0
+    assert db.execute("SELECT count(*), count(DISTINCT b) FROM t").fetchall() == [(2, 1)]
+
+
 def test_reader_returns_what_was_written():
     generator = random.Random(1)
     for _ in range(300):
@@ -133,7 +241,7 @@ def test_reader_returns_what_was_written():
         csv.writer(text, delimiter=separator, lineterminator=ending).writerows([["a", "b"], *rows])
         content = text.getvalue().encode(generator.choice(["utf-8", "utf-8-sig", "utf-16"]))
         reader = CsvReader(io.BufferedReader(io.BytesIO(content)), "file")
-        reader.choose_separator(",", is_fixed=False)
+        reader.choose_separator(",", is_fixed=False, has_decimal_commas=False)
         assert [values for _, values in reader][1:] == rows
 
 

@@ -2,9 +2,11 @@
 
 import sqlite3
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
+from primacy.cli.commands.shard.shell import ShardedShell
 from primacy.cli.commands.sql_script import ScriptRunner, parts_of
 from primacy.cli.commands.sql_shell import Shell
 
@@ -36,3 +38,12 @@ def test_output_commands_of_the_sqlite3_shell(commands, expected, capsys):
     with closing(sqlite3.connect(":memory:")) as db:
         ScriptRunner(Shell(db, is_json=False)).run(f"{commands}\nSELECT 'x,y' AS a, NULL AS b;")
     assert capsys.readouterr().out == expected
+
+
+def test_csv_of_postgresql_shards_has_the_notation_of_copy(capsys):
+    with closing(sqlite3.connect(":memory:")) as db:
+        sharded = SimpleNamespace(engine="postgresql", cursor=lambda **_: db.cursor())
+        shell = ShardedShell(sharded, is_json=False)
+        shell.run(".mode csv")
+        shell.run("SELECT NULL, '', x'00ff'")
+    assert capsys.readouterr().out == ',"",\\x00ff\n'

@@ -9,8 +9,8 @@ from itertools import chain, islice
 from primacy.errors import Rejected
 from primacy.textfile import encoding_of
 
-RECORD_CHARS_MAX = 8 << 20
-"""The server's limit for one row."""
+RECORD_CHARS_MAX = 17 << 20
+"""Enough for the server's largest row, of 8 MiB, written as a BLOB in hexadecimal."""
 SEPARATORS = ",;\t|"
 LINES_EXAMINED = 20
 
@@ -23,16 +23,22 @@ _OTHER_FORMATS = {
 # Excel's way to name the separator in the first line, such as `sep=;`.
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)
 # A value in quotation marks, which may be cut off by the end of the text.
-_QUOTED = re.compile(rf'(?<![^{SEPARATORS}\r\n])"(?:[^"]++|"")*+(?:"|\Z)')
+_QUOTED = re.compile(rf'(?<![^{SEPARATORS}\r\n])( *)"(?:[^"]++|"")*+(?:"|\Z)')
 # With `surrogateescape`, each invalid byte becomes one of these characters.
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 Record = tuple[int, list[str]]
-"""The number of its first line, and its values."""
+"""The number of its first line, and its values. A blank line has one empty value."""
+
+
+class Quoted(str):
+    """A value that stood in quotation marks."""
+
+    __slots__ = ()
 
 
 class CsvReader:
-    """Iterates over the records that are not empty. Raises `Rejected`, with the line's number."""
+    """Iterates over the records. Raises `Rejected`, with the line's number."""
 
     def __init__(self, file: io.BufferedReader, name: str, *, encoding: str = "") -> None:
         self._name = name
@@ -53,15 +59,17 @@ class CsvReader:
         self._record_chars = 0
         """The size of the current record so far, which may span several lines."""
         self.separator = ","
-        self.empty_rows = 0
-        """How many rows with only empty values were left out so far. Blank lines do not count."""
+        self._is_spaced = False
+        """Whether the file's author puts spaces after separators, which belong to no value."""
+        self.has_line_feeds = False
+        """Whether lines end in LF alone, as in the shell's exports and unlike in Excel's."""
 
     def skip(self, count: int) -> None:
         for _ in islice(self._lines, count):
             self._skipped += 1
             self._record_chars = 0
 
-    def choose_separator(self, usual: str, *, is_fixed: bool) -> None:
+    def choose_separator(self, usual: str, *, is_fixed: bool, has_decimal_commas: bool) -> None:
         """Use the file's own `sep=` line, or else the separator that fits its first lines.
 
         `usual` applies if none fits, or if the user has chosen it (`is_fixed`) and there is no such
@@ -78,25 +86,40 @@ class CsvReader:
             del head[0]
         elif not is_fixed:
             fitting = _fitting_separators(head)
+            if has_decimal_commas and len(fitting) > 1:
+                fitting = [each for each in fitting if each != ","]
             if len(fitting) > 1:
                 raise Rejected(
                     f"{self._name} may be separated by {fitting[0]!r} or by {fitting[1]!r}",
                     hint="Choose one with .separator before .import.",
                 )
             self.separator = fitting[0] if fitting else usual
+        unquoted = _without_quoted(head)
+        gaps = re.findall(rf"{re.escape(self.separator)}( *)[^\s{SEPARATORS}]", unquoted)
+        self._is_spaced = self.separator != " " and gaps.count("") * 2 < len(gaps)
+        self.has_line_feeds = "\r" not in unquoted
         self._lines = chain(head, self._lines)
 
     def __iter__(self) -> Iterator[Record]:
         csv.field_size_limit(RECORD_CHARS_MAX)
-        reader = csv.reader(self._lines, delimiter=self.separator, strict=True)
+        record_lines: list[str] = []
+
+        def lines() -> Iterator[str]:
+            for each in self._lines:
+                record_lines.append(each)
+                yield each
+
+        reader = csv.reader(
+            lines(), delimiter=self.separator, skipinitialspace=self._is_spaced, strict=True
+        )
         line = self._skipped + 1
         try:
             for values in reader:
-                # A line with just `""` is a row of one empty value. A blank line has no values.
-                if any(map(str.strip, values)) or values == [""]:
-                    yield line, values
-                elif values:
-                    self.empty_rows += 1
+                text = "".join(record_lines)
+                record_lines.clear()
+                if self._is_spaced or '"' in text:
+                    self._mark_quoted(values, text)
+                yield line, values or [""]
                 line = self._skipped + reader.line_num + 1
                 self._record_chars = 0
         except csv.Error as error:
@@ -105,6 +128,19 @@ class CsvReader:
                 f"{self._name}, line {line}: a value in quotation marks {problem}",
                 hint='Check the separator. Inside such a value, write "" for a quotation mark.',
             ) from None
+
+    def _mark_quoted(self, values: list[str], text: str) -> None:
+        """Find each value in its record's text, since `csv` does not say which were quoted."""
+        start = 0
+        for index, value in enumerate(values):
+            while self._is_spaced and text.startswith(" ", start):
+                start += 1
+            if text.startswith('"', start):
+                values[index] = Quoted(value)
+                start += value.count('"') + 2
+            elif self._is_spaced:
+                values[index] = value.rstrip(" ")
+            start += len(value) + 1
 
     def _read_lines(self) -> Iterator[str]:
         number = 0
@@ -139,13 +175,17 @@ class CsvReader:
             )
 
 
+def _without_quoted(lines: list[str]) -> str:
+    return _QUOTED.sub(r"\1x", "".join(lines))
+
+
 def _fitting_separators(lines: list[str]) -> list[str]:
     """Return the separators that give the most records the same width as the first two.
 
     It is not enough that a separator occurs, because values can contain one, as `1,5` does in a
     file separated by semicolons.
     """
-    unquoted = _QUOTED.sub("x", "".join(lines))
+    unquoted = _without_quoted(lines)
     records = [each for each in re.split(r"[\r\n]+", unquoted) if each.strip(SEPARATORS)]
     scores = {}
     for separator in SEPARATORS:

@@ -4,10 +4,9 @@
 database is a subclass of `Shell`, which overrides what depends on SQLite.
 """
 
-import csv
-import io
 import json
 import math
+import re
 import shlex
 import sys
 from collections.abc import Iterable
@@ -17,6 +16,7 @@ from itertools import chain
 from rich.cells import cell_len
 
 from primacy.cli.commands.csv_import import import_csv, parse_import
+from primacy.cli.commands.csv_values import csv_line, plain
 from primacy.cli.format import Json, complain, echo, echo_json, printable
 from primacy.driver.connection import Connection, Cursor
 from primacy.driver.dump import literal, terminated
@@ -44,10 +44,11 @@ HELP = """\
 .headers on|off   Show or hide the column names
 .help             Show this list
 .import FILE TABLE
-                  Load a CSV file. Options: --skip LINES, --encoding NAME, --decimal-point, --csv
+                  Load a CSV file. Options: --skip LINES, --encoding NAME, --decimal-point,
+                  --decimal-comma, --empty-rows keep|skip, --csv
 .json on|off      Print rows as JSON or as a table
 .mode MODE        Print rows as column, csv, json, list or tabs
-.nullvalue TEXT   Print NULL as TEXT
+.nullvalue TEXT   Print NULL as TEXT, and import TEXT as NULL
 .once [--bom] FILE
                   Write the output of the next statement to FILE
 .print TEXT       Print TEXT
@@ -175,7 +176,7 @@ class Shell:
         if len(separator) != 1 or separator in '"\r\n':
             raise Rejected("the separator must be one character", hint="Change it with .separator.")
         is_fixed = self._is_separator_chosen and not is_usual
-        count = import_csv(connection, request, separator, is_fixed=is_fixed)
+        count = import_csv(connection, request, separator, self._null, is_fixed=is_fixed)
         if self._is_json:
             echo_json({"rows_affected": count}, is_compact=True)
         else:
@@ -218,14 +219,12 @@ class Shell:
             self._show_table(names, cursor)
 
     def _show_separated(self, rows: Iterable[Iterable[Value]]) -> None:
+        null = self._null or ""
         for row in rows:
-            cells = [(self._null or "") if each is None else _plain(each) for each in row]
             if self._mode == "csv":
-                line = io.StringIO()
-                csv.writer(line, delimiter=self._separator).writerow(cells)
-                _echo_sql(line.getvalue().removesuffix("\r\n"))
+                _echo_sql(csv_line(row, self._separator, null))
             else:
-                _echo_sql(self._separator.join(cells))
+                _echo_sql(self._separator.join(null if v is None else plain(v) for v in row))
 
     def _show_table(self, names: list[str], cursor: Cursor) -> None:
         widths = [0] * len(names)
@@ -247,10 +246,6 @@ def _show_array(names: list[str], rows: Iterable[Row]) -> None:
     echo("[]" if lead == "[" else "]")
 
 
-def _plain(value: Value) -> str:
-    return literal(value) if isinstance(value, bytes) else str(value)
-
-
 def _width(cell: str) -> int:
     return min(COLUMN_WIDTH_MAX, cell_len(cell[:COLUMN_WIDTH_MAX]))
 
@@ -261,6 +256,8 @@ def _aligned(row: list[str], widths: list[int]) -> str:
 
 
 def split_arguments(command: str) -> list[str]:
+    if re.fullmatch(r"\S+\s+\\\w", command):  # The backslash of `.nullvalue \N` escapes nothing.
+        return command.split()
     try:
         return shlex.split(command)
     except ValueError:  # A name may contain a single quotation mark.

@@ -1,6 +1,6 @@
 """What `primacy sql` does differently on a sharded database."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from primacy.cli.commands.sql_shell import Shell, shown
@@ -10,6 +10,7 @@ from primacy.sharding.client.connection import ShardedConnection
 from primacy.sharding.client.control import script_statements
 from primacy.sharding.query.sql.lexer import without_comments
 from primacy.sqlwire.lexer import statements
+from primacy.sqlwire.protocol import Value
 
 
 class ShardedShell(Shell):
@@ -34,6 +35,12 @@ class ShardedShell(Shell):
         if self._sharded.engine == "sqlite":
             return super()._execute(text)
         return self._sharded.cursor(stream=True).execute(text)
+
+    def _show_separated(self, rows: Iterable[Iterable[Value]]) -> None:
+        if self._sharded.engine == "postgresql" and self._mode == "csv":
+            # COPY would store the characters of x'00ff' in a bytea column, and not its bytes.
+            rows = ([rf"\x{v.hex()}" if isinstance(v, bytes) else v for v in row] for row in rows)
+        super()._show_separated(rows)
 
     def _tables(self) -> None:
         self._sharded.execute("SELECT 1")  # Any statement makes the connection refresh its map.
