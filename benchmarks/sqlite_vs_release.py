@@ -70,9 +70,10 @@ async def rate_of_many(url, clients, statements, seconds):
 def serve(seconds):
     """Answer each name of a workload on the standard input with its rate."""
     settings = {"cluster": {"lease_ttl_s": 30}}
-    with primacy.local_cluster(partitions=False, settings=settings) as cluster:
-        path = Path(cluster.directory, "app.db")
-        primacy.redirect(path, cluster.url)
+    with (
+        primacy.local_cluster(partitions=False, settings=settings) as cluster,
+        primacy.redirect(path := Path(cluster.directory, "app.db"), cluster.url),
+    ):
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript(SCHEMA)
         for name in sys.stdin:

@@ -89,7 +89,7 @@ def run_sqlite3(url, directory):
     admin = driver.connect(url, isolation_level=None, foreign_keys="off")
     scratch = tempfile.TemporaryDirectory()
     path = Path(scratch.name, "suite.db")
-    primacy.redirect(path, f"{url}?timeout_s=8")
+    redirection = primacy.redirect(path, f"{url}?timeout_s=8")
     redirected = sqlite3.connect
 
     def connect(database, *args, **options):
@@ -112,7 +112,7 @@ def run_sqlite3(url, directory):
     modules = [f"test.test_sqlite3.test_{each}" for each in SQLITE3_MODULES.split()]
     suite = unittest.defaultTestLoader.loadTestsFromNames(modules)
     sqlite3.connect = connect
-    with scratch, chdir(scratch.name):
+    with scratch, redirection, chdir(scratch.name):
         result = suite.run(Result())
     return report_sqlite3(result, names)
 

@@ -16,6 +16,7 @@ from tests.integration.sqlite.serving import Served, drop_everything
 import primacy
 from primacy.cli.main import exit_code_of
 from primacy.driver.bases import ConnectionBase, CursorBase
+from primacy.integrations.redirection import placeholder
 
 pytestmark = pytest.mark.integration
 
@@ -68,7 +69,7 @@ def test_every_spelling_of_the_path_leads_to_the_cluster(db, tmp_path):
             assert type(local) is sqlite3.Connection
     with pytest.raises(sqlite3.NotSupportedError, match="redirected"):
         ConnectionBase("app.db")
-    assert not (tmp_path / "app.db").exists()
+    assert placeholder.is_present(tmp_path / "app.db")
 
 
 @pytest.mark.parametrize(
@@ -298,6 +299,57 @@ def test_exec_redirects_children_and_makes_the_others_fail(db, server, tmp_path)
     assert output == "[]\n['sqlite3.DatabaseError: file is not a database']\nTrue\n"
     assert values(db) == ["Ab", "parent", "child"]
     (tmp_path / "app.db-wal").unlink()
+
+
+WORKERS = """
+import multiprocessing, os, sqlite3, sys
+import primacy
+
+def write(url=None):
+    if url:
+        primacy.redirect("app.db", url)
+    try:
+        sqlite3.connect("app.db").executescript("CREATE TABLE w (v); INSERT INTO w VALUES (1)")
+    except sqlite3.Error as error:
+        return str(error)
+
+if __name__ == "__main__":
+    primacy.redirect("app.db", sys.argv[1])
+    assert sys.argv[1] not in str(os.environ) and not os.path.exists("app.db")
+    with multiprocessing.get_context(sys.argv[2]).Pool(1) as pool:
+        assert "in a parent process" in pool.apply(write)
+        assert pool.apply(write, [sys.argv[1]]) is None
+"""
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_worker_is_refused_until_it_redirects_the_path_too(server, tmp_path, method):
+    (tmp_path / "workers.py").write_text(WORKERS)
+    with closing(server.connect(isolation_level=None)) as connection:
+        drop_everything(connection)
+        command = [sys.executable, "workers.py", server.url, method]
+        subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
+        assert values(connection, "SELECT v FROM w") == [1]
+
+
+def test_redirect_keeps_every_other_process_from_the_path_until_it_is_undone(db, server, tmp_path):
+    def error_of_child(*flags):
+        program = "import sqlite3; sqlite3.connect('second.db').execute('CREATE TABLE t (v)')"
+        command = [sys.executable, *flags, "-c", program]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stderr
+
+    with primacy.redirect("second.db", server.url):
+        assert "file is not a database" in error_of_child("-I")
+    assert "Error" not in error_of_child()
+    local = (tmp_path / "second.db").read_bytes()
+    with pytest.raises(sqlite3.InterfaceError, match=r"second\.db exists.*move the file away"):
+        primacy.redirect("second.db", server.url)
+    assert (tmp_path / "second.db").read_bytes() == local
+
+
+def test_redirect_needs_no_directory(db, server):
+    with primacy.redirect("no/app.db", server.url), closing(sqlite3.connect("no/app.db")) as other:
+        assert values(other) == ["Ab"]
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,10 @@ on `PYTHONPATH` that applies them; see `integrations/redirection/`. Programs oft
 their database file exists, so a *placeholder* file stands in for it.
 """
 
-import json
 import os
 import re
 import shutil
 import signal
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -21,15 +19,14 @@ from primacy.cli.command_line import RunsCommand
 from primacy.cli.format import printable
 from primacy.cli.options import JsonOption
 from primacy.driver.target import target_of
-from primacy.errors import PrimacyError, Rejected
-from primacy.integrations import startup
-from primacy.integrations.redirection import VARIABLE, cluster_file, placeholder
+from primacy.errors import Rejected
+from primacy.integrations.redirection import inherited_with
+from primacy.integrations.redirection.preparation import prepare
 from primacy.textfile import read_text
 
 COMMAND_CLASS = RunsCommand
 
 DATABASES_MAX = 100
-ASK_CLUSTER_S = 5.0
 # The groups are the path, `file:` or `env:` or nothing before a URL, and the rest.
 _DATABASE = re.compile(r"(.+?)=(file:|env:|(?=[a-z+]+://))(.*)", re.DOTALL)
 _USAGE = "Write PATH=URL, PATH=file:FILE_WITH_THE_URL or PATH=env:VARIABLE."
@@ -58,15 +55,15 @@ def exec(  # noqa: A001 - it is the command's name.
         if urls.setdefault(path, url) != url:
             raise Rejected(f"{_shown(path)} is redirected to two URLs", hint="Name it once.")
     _check_separate(urls)
-    for path in urls:
-        _check_no_database(path)
-    _update_placeholders(urls)
+    prepare(urls, needs_directories=True)
     for path, url in urls.items():
         if as_json:
             announce({"path": str(path), "url": str(target_of(url))})
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them.
         signal.signal(number, signal.SIG_DFL)
-    os.execve(shutil.which(command[0]) or command[0], command, _environment(urls))
+    own = [{"path": str(p), "url": url, "directory": str(Path.cwd())} for p, url in urls.items()]
+    environment = os.environ | inherited_with(own)  # noqa: TID251 - it is passed on.
+    os.execve(shutil.which(command[0]) or command[0], command, environment)
 
 
 def _parse_database(argument: str) -> tuple[Path, str]:
@@ -95,56 +92,6 @@ def _check_separate(urls: dict[Path, str]) -> None:
                     f"{_shown(owner)} and {_shown(path)} are redirected to the same cluster",
                     hint="A cluster holds one database. Give each file its own.",
                 )
-
-
-def _check_no_database(path: Path) -> None:
-    """Refuse to redirect a file that has data.
-
-    The program would stop seeing that data, and a process without the redirection would write to
-    it.
-    """
-    if (local := placeholder.local_data(path)) is not None:
-        raise Rejected(
-            f"{_shown(local)} exists, so the file cannot be redirected", hint=placeholder.MOVE_AWAY
-        )
-
-
-def _update_placeholders(urls: dict[Path, str]) -> None:
-    """Write the placeholder of each cluster that may have data, and remove the others.
-
-    An empty cluster then looks like a missing file, so that the program's installer can run.
-    """
-    existing = [path for path, url in urls.items() if _may_have_data(url)]
-    for path in existing:
-        if not path.parent.is_dir():
-            raise Rejected(
-                f"the directory of {_shown(path)} does not exist", hint="Create it first."
-            )
-    for path in urls:
-        if path in existing:
-            placeholder.write(path)
-        else:
-            placeholder.remove(path)
-
-
-def _may_have_data(url: str) -> bool:
-    """Whether the cluster has data, or cannot be asked and so must not be taken for a new one."""
-    target = replace(target_of(url), connect_timeout_s=ASK_CLUSTER_S, timeout_s=ASK_CLUSTER_S)
-    try:
-        return not cluster_file.is_empty(target)
-    except PrimacyError:
-        return True
-
-
-def _environment(urls: dict[Path, str]) -> dict[str, str]:
-    environment = dict(os.environ)  # noqa: TID251 - it is passed on.
-    outer = json.loads(environment.get(VARIABLE, "[]"))
-    own = [{"path": str(p), "url": url, "directory": str(Path.cwd())} for p, url in urls.items()]
-    search_path = [str(Path(startup.__file__).parent), environment.get("PYTHONPATH", "")]
-    return environment | {
-        VARIABLE: json.dumps([*outer, *own]),
-        "PYTHONPATH": os.pathsep.join(filter(None, search_path)),
-    }
 
 
 def _shown(path: Path) -> str:

@@ -11,7 +11,10 @@ The first redirection calls `_install`, which changes the process in three ways:
 3. An audit hook refuses other uses of the path as a file (`file_access.py`), and notices databases
    that are not redirected (`other_files.py`).
 
-Under `primacy exec`, the path itself holds a *placeholder*, a text file that SQLite cannot open.
+The path itself holds a *placeholder*, a text file that SQLite cannot open, so that a process
+without the redirection fails. An empty cluster has none, so child processes also learn of the path
+from their environment. `primacy exec` gives them the URL too. `redirect` does not, because its
+password would reach every child; such a child is refused until it redirects the path itself.
 """
 
 import atexit
@@ -21,7 +24,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, Self
 
@@ -33,7 +36,10 @@ if TYPE_CHECKING:
     from primacy.integrations.redirection.cluster_file import ClusterFile
 
 VARIABLE = "PRIMACY_REDIRECTIONS"
-"""A JSON array with the `path`, `url` and working `directory` of each redirection."""
+"""A JSON array with the `path`, `url` and working `directory` of each redirection.
+
+An empty URL makes the process refuse the path.
+"""
 
 _ARGUMENTS = (
     *("database", "timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
@@ -56,7 +62,9 @@ class Redirection:
         self._url = url
         self._directory = directory
         self._replaced = _ACTIVE.get(path)
-        self.has_placeholder = False
+        self.needs_directory = False
+        """Whether connecting fails, as with a file, if the placeholder cannot be created."""
+        self.on_undo = ExitStack()
         _install()
         _ACTIVE[path] = self
 
@@ -66,6 +74,7 @@ class Redirection:
             del _ACTIVE[self.path]
             if self._replaced is not None:
                 _ACTIVE[self.path] = self._replaced
+            self.on_undo.close()
 
     def __enter__(self) -> Self:
         return self
@@ -74,8 +83,14 @@ class Redirection:
         self.undo()
 
     def file(self) -> "ClusterFile":
+        from primacy.driver.exceptions import NotSupportedError
         from primacy.integrations.redirection.cluster_file import ClusterFile
 
+        if not self._url:
+            raise NotSupportedError(
+                f"{self.path} is redirected to a cluster in a parent process, but not in this one",
+                hint="Call primacy.redirect here too, or start the program with `primacy exec`.",
+            )
         return ClusterFile(self.path, self._url, self._directory)
 
 
@@ -83,27 +98,64 @@ def redirect(path: "str | bytes | os.PathLike[str]", url: str) -> Redirection:
     """Make `sqlite3.connect` for `path`, in any spelling, connect to the cluster at `url`.
 
     The connections have the defaults of sqlite3, so foreign keys are off. Other paths and
-    `:memory:` are not affected, and neither are other processes; `primacy exec` covers those.
-    Raises `InterfaceError` for an invalid URL. The result's `undo()` ends the redirection.
+    `:memory:` are not affected. Another process, unless it is a fork, cannot open the path until it
+    calls this too. Raises `InterfaceError` for an invalid URL, or if a database exists at the path.
+    The result's `undo()` ends the redirection.
     """
+    from pathlib import Path
+
     from primacy.driver.exceptions import InterfaceError
     from primacy.driver.target import target_of
+    from primacy.integrations.redirection import placeholder
+    from primacy.integrations.redirection.preparation import prepare
 
     target_of(url)
     if os.fsdecode(path) in ("", ":memory:"):
         raise InterfaceError("only a file can be redirected", hint="Give the file's path.")
-    return Redirection(os.path.realpath(os.fsdecode(path)), url, os.getcwd())  # noqa: PTH109 - pathlib is slow to import.
+    file = Path(os.path.realpath(os.fsdecode(path)))
+    had_placeholder = placeholder.is_present(file)
+    prepare({file: url}, needs_directories=False)
+    redirection = Redirection(str(file), url, str(Path.cwd()))
+    if not had_placeholder:
+        redirection.on_undo.callback(placeholder.remove, file)
+    if all(each["path"] != str(file) for each in _inherited()):
+        refusal = {"path": str(file), "url": "", "directory": ""}
+        os.environ.update(inherited_with([refusal]))  # noqa: TID251 - it is passed on.
+        redirection.on_undo.callback(_stop_passing_on, refusal)
+    return redirection
+
+
+def inherited_with(redirections: list[dict[str, str]]) -> dict[str, str]:
+    """The environment variables that make a new Python process apply these redirections too."""
+    from primacy.integrations import startup
+
+    own = startup.__path__[0]
+    others = os.environ.get("PYTHONPATH", "")  # noqa: TID251 - it is passed on.
+    search_path = [others] if others.split(os.pathsep)[0] == own else [own, others]
+    return {
+        VARIABLE: json.dumps([*_inherited(), *redirections]),
+        "PYTHONPATH": os.pathsep.join(filter(None, search_path)),
+    }
+
+
+def _inherited() -> list[dict[str, str]]:
+    return list(json.loads(os.environ.get(VARIABLE, "[]")))  # noqa: TID251 - a parent sets it.
+
+
+def _stop_passing_on(redirection: dict[str, str]) -> None:
+    remaining = [each for each in _inherited() if each != redirection]
+    os.environ[VARIABLE] = json.dumps(remaining)  # noqa: TID251 - it is passed on.
 
 
 def redirect_from_environment() -> None:
-    for each in json.loads(os.environ.get(VARIABLE, "[]")):  # noqa: TID251 - `primacy exec` sets it.
-        Redirection(each["path"], each["url"], each["directory"]).has_placeholder = True
+    for each in _inherited():
+        Redirection(each["path"], each["url"], each["directory"]).needs_directory = True
         if not _size_of(each["path"]):
             atexit.register(_warn_if_written_locally, each["path"])
 
 
 def _size_of(path: str) -> int:
-    return os.path.getsize(path) if os.path.isfile(path) else 0  # noqa: PTH113, PTH202 - as above.
+    return os.path.getsize(path) if os.path.isfile(path) else 0  # noqa: PTH113, PTH202 - pathlib is slow to import.
 
 
 def _warn_if_written_locally(path: str) -> None:
@@ -185,7 +237,7 @@ def _open(instance: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -
         raise importlib.import_module("_sqlite3").OperationalError(f"no such access mode: {mode}")
     is_read_only = mode == "ro" or parameters.get("immutable", "").lower() in _TRUE
     file = _ACTIVE[path].file()
-    if _ACTIVE[path].has_placeholder:
+    if _ACTIVE[path].needs_directory or os.access(os.path.dirname(path), os.W_OK):  # noqa: PTH120 - as above.
         file.ensure_placeholder(may_create=mode == "rwc")
     return file.connect(options, instance, is_read_only=is_read_only)
 

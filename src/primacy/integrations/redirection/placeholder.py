@@ -1,4 +1,4 @@
-"""The text file that `primacy exec` keeps at a redirected path.
+"""The text file that is kept at a redirected path.
 
 SQLite cannot open it, so a process that has escaped the redirection fails. It also tells a program
 that its database exists, which is why an empty cluster has none until the program connects.

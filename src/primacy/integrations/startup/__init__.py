@@ -1,1 +1,1 @@
-"""The directory that `primacy exec` puts on PYTHONPATH."""
+"""The directory that `primacy exec` and `primacy.redirect` put on PYTHONPATH."""

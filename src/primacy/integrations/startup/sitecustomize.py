@@ -1,4 +1,4 @@
-"""Applies the redirections of `primacy exec` when a Python process starts.
+"""Applies the redirections that the environment lists, when a Python process starts.
 
 A *redirection* makes `sqlite3.connect` for a path open a cluster, and leaves a text file, the
 *placeholder*, at that path. This module also runs in interpreters that lack primacy. There it only

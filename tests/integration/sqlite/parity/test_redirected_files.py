@@ -32,7 +32,7 @@ def empty(url, tmp_path, monkeypatch):
     with closing(primacy.connect(url)) as connection:
         connection.executescript("PRAGMA user_version = 0; PRAGMA application_id = 0")
     with primacy.redirect(APP, url) as redirected:
-        redirected.has_placeholder = True
+        redirected.needs_directory = True
         yield url
 
 
