@@ -127,9 +127,9 @@ def redirect(path: "str | bytes | os.PathLike[str]", url: str) -> Redirection:
 
 def inherited_with(redirections: list[dict[str, str]]) -> dict[str, str]:
     """The environment variables that make a new Python process apply these redirections too."""
-    from primacy.integrations import startup
+    from pathlib import Path
 
-    own = startup.__path__[0]
+    own = str(Path(__file__).parents[1] / "startup")
     others = os.environ.get("PYTHONPATH", "")  # noqa: TID251 - it is passed on.
     search_path = [others] if others.split(os.pathsep)[0] == own else [own, others]
     return {
