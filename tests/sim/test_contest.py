@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from tests.sim.mutants import MUTANTS
 
-from primacy.coordination.api import RangeResult, Txn
+from primacy.coordination.api import Delete, Done, RangeResult, Txn
 from primacy.coordination.embedded.commands import Answer, Commit, Committed, Write
 from primacy.coordination.embedded.member import StoreMember
 from primacy.coordination.embedded.requests import (
@@ -21,6 +21,7 @@ from primacy.sim.checks.invariants import Invariants
 from primacy.sim.node import Parts
 from primacy.sim.run import Assembly, genuine, run_seed
 from primacy.sim.settings import Setup
+from primacy.sim.store.contention import Contender
 
 SEED = 4
 SEEDS_MAX = 20
@@ -88,6 +89,24 @@ def test_contending_operations_overlap() -> None:
     assert windows > overlapping > 20
     started = {each.name for each in verdict.choices.clients}
     assert {"store-a", "store-b", "store-c", "store-client"} <= started
+
+
+def test_range_deletes_are_linearizable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They replace each move, and delete the first key of a pair, both or none."""
+    counts = set()
+
+    def delete_range(self: Contender, keys: list[str]) -> Txn:
+        end = self._rng.choice([keys[0], keys[1], keys[1] + "é"])
+        return Txn(then=(Delete(keys[0], end=end.encode()),))
+
+    def note(asked: Txn | None, answer: Answer) -> Answer:
+        if asked and getattr(asked.then[0], "end", None) and isinstance(answer, Committed):
+            counts.update(answer.result.results)
+        return answer
+
+    monkeypatch.setattr(Contender, "_move", delete_range)
+    assert run_seed(SEED, 60.0, assembly=lying(note)).broken is None
+    assert counts == {Done(0), Done(1), Done(2)}
 
 
 @pytest.mark.parametrize("lie", [sees_nothing, says_that_swaps_failed])

@@ -87,6 +87,9 @@ class Delete(msgspec.Struct, frozen=True, tag=True):
 
     key: str
     is_prefix: bool = False
+    end: bytes | msgspec.UnsetType = msgspec.UNSET
+    """For the etcd API: delete all keys from `key` up to this one, exclusive, in the order of their
+    binary forms. Only the embedded store accepts it, from feature level 10."""
 
 
 class Range(msgspec.Struct, frozen=True, tag=True):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from primacy.coordination.api import (
     Change,
+    Delete,
     KeyValue,
     Lease,
     LeaseId,
@@ -84,6 +85,8 @@ class PrefixedStore:
     def _op(self, op: Op) -> Op:
         if isinstance(op, Range) and op.after:
             op = replace(op, after=self._prefix + op.after)
+        if isinstance(op, Delete) and op.end:
+            op = replace(op, end=self._prefix.encode() + op.end)
         is_empty = not op.key and (isinstance(op, Put) or not op.is_prefix)
         # An empty key gets no prefix, so that the store refuses it as usual.
         return op if is_empty else replace(op, key=self._prefix + op.key)

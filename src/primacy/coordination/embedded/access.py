@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from primacy.coordination.api import Put, Range, RangeResult
+from primacy.coordination.api import Delete, Put, Range, RangeResult
 from primacy.coordination.embedded.commands import (
     Commit,
     Failure,
@@ -142,6 +142,8 @@ def _keys_used(body: object) -> Iterator[tuple[str, bool, bool]]:
             for compare in txn.compares:
                 yield compare.key, False, False
             for op in (*txn.then, *txn.otherwise):
+                if isinstance(op, Delete) and op.end:
+                    yield "", True, True  # It can reach beyond any prefix.
                 yield op.key, not isinstance(op, Put) and op.is_prefix, not isinstance(op, Range)
         case _:
             pass

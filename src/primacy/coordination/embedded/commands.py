@@ -13,7 +13,6 @@ from primacy.coordination.api import (
     LEASE_TTL_MAX_S,
     RANGE_ITEMS_MAX,
     TXN_PARTS_MAX,
-    VALUE_BYTES_MAX,
     Compare,
     Delete,
     Field,
@@ -28,6 +27,7 @@ from primacy.coordination.api import (
     TxnResult,
     WatchBatch,
 )
+from primacy.coordination.embedded.limits import FIRST, Limits
 from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, NodeId
 
@@ -194,12 +194,12 @@ def rejected(what: str, hint: str) -> Failure:
 
 
 def problem_with(
-    body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S, value_bytes_max: int = VALUE_BYTES_MAX
+    body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S, limits: Limits = FIRST
 ) -> Failure | None:
     """Validate a request. Return a `Failure` if it can never succeed, and otherwise None."""
     match body:
         case Commit():
-            return _problem_with_txn(body.txn, value_bytes_max)
+            return _problem_with_txn(body.txn, limits)
         case Grant(ttl_s):
             if ttl_min_s <= ttl_s <= LEASE_TTL_MAX_S:
                 return None
@@ -223,7 +223,7 @@ def problem_with_range(op: Range) -> Failure | None:
     return None
 
 
-def _problem_with_txn(txn: Txn, value_bytes_max: int) -> Failure | None:
+def _problem_with_txn(txn: Txn, limits: Limits) -> Failure | None:
     parts = len(txn.compares) + len(txn.then) + len(txn.otherwise)
     if parts > TXN_PARTS_MAX:
         return rejected(f"a transaction has {parts} parts", f"At most {TXN_PARTS_MAX}: split it.")
@@ -233,7 +233,7 @@ def _problem_with_txn(txn: Txn, value_bytes_max: int) -> Failure | None:
             return problem
         weight += len(compare.operand) if isinstance(compare.operand, bytes) else 0
     for op in (*txn.then, *txn.otherwise):
-        if (problem := _problem_with_op(op, value_bytes_max)) is not None:
+        if (problem := _problem_with_op(op, limits)) is not None:
             return problem
         weight += len(op.value) if isinstance(op, Put) else 0
     if weight > TXN_BYTES_MAX:
@@ -252,16 +252,21 @@ def _problem_with_compare(compare: Compare) -> Failure | None:
     return problem_with_range(Range(compare.key))
 
 
-def _problem_with_op(op: Op, value_bytes_max: int) -> Failure | None:
+def _problem_with_op(op: Op, limits: Limits) -> Failure | None:
     match op:
         case Put():
             key, value = op.key, op.value
-            if len(value) > value_bytes_max:
+            if len(value) > limits.value_bytes:
                 return rejected(
-                    f"the value of {key!r} has {len(value)} bytes", f"At most {value_bytes_max}."
+                    f"the value of {key!r} has {len(value)} bytes", f"At most {limits.value_bytes}."
                 )
             return problem_with_range(Range(key))
-        case Delete(key, is_prefix):
+        case Delete(key, is_prefix, end):
+            if end is not msgspec.UNSET and not limits.deletes_ranges:
+                return rejected("this store cannot delete a range", "Delete a key or a prefix.")
+            if end is not msgspec.UNSET and (is_prefix or not 0 < len(end) <= KEY_BYTES_MAX + 1):
+                hint = f"It must have 1 to {KEY_BYTES_MAX + 1} bytes, and a prefix has none."
+                return rejected("the end of a range is invalid", hint)
             return problem_with_range(Range(key, is_prefix))
         case Range():
             return problem_with_range(op)

@@ -7,14 +7,17 @@ The store's *revision* rises with each write. A `KeyValue` has the revisions of 
 changes of one revision.
 """
 
+import re
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from primacy.coordination.api import (
+    KEY_BYTES_MAX,
     Change,
     Compare,
+    Delete,
     Field,
     KeyValue,
     Put,
@@ -23,6 +26,7 @@ from primacy.coordination.api import (
     Test,
     WatchBatch,
 )
+from primacy.coordination.embedded.binary_keys import to_bytes
 from primacy.errors import Compacted
 from primacy.model import Revision
 
@@ -51,6 +55,8 @@ HISTORY_BYTES_MAX = 64 << 20
 
 KEY_OVERHEAD_BYTES = 200
 """The approximate memory used per key, besides its name and value."""
+
+_NOT_ASCII = re.compile(rb"[\x80-\xff].*", re.DOTALL)
 
 
 class KeySpace:
@@ -120,10 +126,19 @@ class KeySpace:
             self.size_bytes -= weight_of(before)
         return before
 
-    def matching(self, key: str, *, is_prefix: bool) -> list[str]:
-        if is_prefix:
-            return list(self._keys_with(key))
-        return [key] if key in self._items else []
+    def matching(self, op: Delete) -> list[str]:
+        if op.end:
+            return self._keys_between(to_bytes(op.key), op.end)
+        if op.is_prefix:
+            return list(self._keys_with(op.key))
+        return [op.key] if op.key in self._items else []
+
+    def _keys_between(self, start: bytes, end: bytes) -> list[str]:
+        """Binary and text keys have the same order only up to the first byte that is not ASCII."""
+        lowest = _NOT_ASCII.sub(b"", start).decode()
+        beyond = _NOT_ASCII.sub("\U0010ffff".encode() * KEY_BYTES_MAX, end).decode()
+        keys = self._order[bisect_left(self._order, lowest) : bisect_left(self._order, beyond)]
+        return [key for key in keys if start <= to_bytes(key) < end]
 
     def sample(self, count: int) -> list[KeyValue]:
         """Return at most `count` items, evenly spread over the keys."""

@@ -110,7 +110,7 @@ class Kv:
 
     def problem_with(self, body: Body) -> Failure | None:
         """Validate a request against the limits in force."""
-        return problem_with(body, ttl_min_s=self.ttl_min_s, value_bytes_max=self.limits.value_bytes)
+        return problem_with(body, ttl_min_s=self.ttl_min_s, limits=self.limits)
 
     def has_applied(self, write: Write) -> bool:
         return self._sessions.has_answer(write)
@@ -253,8 +253,7 @@ class Kv:
 
     def _refusal_of_deletes(self, deletes: list[Delete]) -> Outcome | None:
         count = sum(
-            len(self._keys.matching(each.key, is_prefix=True)) if each.is_prefix else 1
-            for each in deletes
+            len(self._keys.matching(each)) if each.is_prefix or each.end else 1 for each in deletes
         )
         if count > DELETE_KEYS_MAX:
             return rejected(
@@ -292,8 +291,8 @@ class Kv:
                 case Put():
                     changes[op.key] = self._put(op, next_revision)
                     results.append(Done(1))
-                case Delete(key, is_prefix):
-                    keys = self._keys.matching(key, is_prefix=is_prefix)
+                case Delete():
+                    keys = self._keys.matching(op)
                     for each in keys:
                         self._delete(each)
                         changes[each] = None

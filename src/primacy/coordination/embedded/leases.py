@@ -17,12 +17,12 @@ from primacy.consensus.machine import Entry
 from primacy.consensus.membership import membership_in
 from primacy.coordination.api import LeaseId
 from primacy.coordination.embedded.commands import Expire
+from primacy.coordination.embedded.limits import LEASE_KEYS_MAX
 from primacy.coordination.embedded.renewals import NotedRenewals
 from primacy.model import LogIndex
 
 LEASES_MAX = 10_000
-LEASE_KEYS_MAX = 1000
-"""The keys of a lease are all deleted in one revision. See `limits` for the higher limit."""
+
 
 HEAP_SLACK = 64
 """The heap is rebuilt when its stale entries outnumber the leases by more than this."""

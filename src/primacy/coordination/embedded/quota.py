@@ -9,7 +9,7 @@ import re
 from collections import deque
 from typing import Generic, TypeVar
 
-from primacy.coordination.api import Put, Quota
+from primacy.coordination.api import Delete, Put, Quota
 from primacy.coordination.embedded.access import CLUSTER_PREFIX
 from primacy.coordination.embedded.commands import Commit, Failure, Grant, Refusal, Write, rejected
 from primacy.coordination.embedded.keyspace import KEYS_MAX, STORE_BYTES_MAX
@@ -58,7 +58,7 @@ def cost_of(body: RequestBody) -> int | None:
                     cost += OPERATION_COST
                     if isinstance(each, Put):
                         cost += len(each.value)
-                    elif each.is_prefix:
+                    elif each.is_prefix or (isinstance(each, Delete) and each.end):
                         cost += PREFIX_COST
             return cost
         case _:

@@ -166,7 +166,7 @@ def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequen
                 items[op.key] = _put(items.get(op.key), op, revision)
                 is_changed = True
             case Delete(), Done(count):
-                gone = _matching(items, op.key, is_prefix=op.is_prefix)
+                gone = _deleted(items, op)
                 if count != len(gone):
                     return ()
                 for key in gone:
@@ -194,7 +194,7 @@ def _unheard(state: StoreState, ops: Sequence[Op]) -> StoreState:
             case Put():
                 items[op.key] = _put(items.get(op.key), op, -(state.floor + 1))
             case Delete():
-                for key in _matching(items, op.key, is_prefix=op.is_prefix):
+                for key in _deleted(items, op):
                     del items[key]
             case Range():
                 pass
@@ -209,9 +209,7 @@ def _changes(items: dict[str, Held], ops: Sequence[Op]) -> bool:
     The initial state decides this, because no key is created before the first put.
     """
     return any(
-        isinstance(op, Put)
-        or (isinstance(op, Delete) and bool(_matching(items, op.key, is_prefix=op.is_prefix)))
-        for op in ops
+        isinstance(op, Put) or (isinstance(op, Delete) and bool(_deleted(items, op))) for op in ops
     )
 
 
@@ -223,6 +221,12 @@ def _put(before: Held | None, op: Put, revision: int) -> Held:
 
 def _matching(items: Iterable[str], key: str, *, is_prefix: bool) -> list[str]:
     return sorted(each for each in items if (each.startswith(key) if is_prefix else each == key))
+
+
+def _deleted(items: Iterable[str], op: Delete) -> list[str]:
+    if op.end:
+        return [each for each in items if op.key.encode() <= each.encode() < op.end]
+    return _matching(items, op.key, is_prefix=op.is_prefix)
 
 
 def _state(floor: int, items: dict[str, Held]) -> StoreState:
