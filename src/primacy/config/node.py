@@ -138,7 +138,9 @@ class Node(Section):
 
     @property
     def etcd(self) -> Address:
-        return Address(self.host, self.etcd_port)
+        """A node that listens on loopback is reached there, even if its host is a relay's."""
+        is_local = is_loopback(self.host) and is_loopback(self.listen)
+        return Address(self.listen if is_local else self.host, self.etcd_port)
 
     @property
     def pull(self) -> Address:

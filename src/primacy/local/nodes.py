@@ -166,6 +166,8 @@ class LocalCluster:
         for name in self.nodes:
             if self.config_of(name) != self.config_path:
                 hosts = {each: {"host": self.network.seen(each, name)} for each in self.nodes}
+                for each in hosts.keys() - {name}:  # Clients are told of this address.
+                    hosts[each]["listen"] = self.network.host(each)
                 tree = merged(tomllib.loads(read_text(self.config_path)), {"nodes": hosts})
                 if isinstance(self.network, StoreRelayNetwork):
                     tree["store"]["url"] = self.network.store_url(name)
