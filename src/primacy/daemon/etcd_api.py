@@ -4,17 +4,15 @@ It answers from a `Mirror`, its own copy of the store's keys. When a newer proce
 port, this one finishes its open requests and exits.
 """
 
-import asyncio
-from contextlib import suppress
+from functools import partial
 
-from primacy.gateway.etcd import server
-from primacy.gateway.etcd.mirror import Mirror
-from primacy.gateway.etcd.service import Member, Service
+from primacy.gateway.etcd import peers, server
+from primacy.gateway.etcd.mirror import Mirror, Peer
+from primacy.gateway.etcd.service import Member, Service, id_of
 from primacy.node.components import Components, store_client
 from primacy.node.service_port import REPLACED_WITHIN_S, ServicePort
 from primacy.runtime.descriptors import allow_open_files
 
-LOADED_WITHIN_S = 10.0
 OPEN_FILES = 1 << 20
 """The agent restarts a process that has run out of descriptors."""
 
@@ -23,6 +21,7 @@ async def serve(parts: Components, port: ServicePort) -> None:
     allow_open_files(OPEN_FILES)
     config = parts.config
     network = parts.config.network(parts.node)
+    cluster = config.cluster.name + config.cluster.id
 
     def members() -> list[Member]:
         return [
@@ -31,18 +30,20 @@ async def serve(parts: Components, port: ServicePort) -> None:
             for name, node in config.nodes.items()
         ]
 
+    def others() -> list[Peer]:
+        addresses = [node.etcd for name, node in config.nodes.items() if name != parts.node]
+        return [partial(peers.fetch, network, each, id_of(cluster)) for each in addresses]
+
     async with store_client(config, parts.clock, near=parts.node) as store:
         service = Service(
-            Mirror(store, parts.clock),
-            cluster=config.cluster.name + config.cluster.id,
+            Mirror(store, parts.clock, others),
+            cluster=cluster,
             node=parts.node,
             members=members,
             requires_certificate=network.requires_tls,
         )
         async with server.serving(service, port.listener, network, parts.events) as running:
-            with suppress(TimeoutError):  # A process that it replaces serves until then.
-                async with asyncio.timeout(LOADED_WITHIN_S):
-                    await running.until_loaded()
+            await service.mirror.try_sync()  # A process that it replaces serves until then.
             async with port.serving():
                 await port.replaced.wait()
                 await running.drain(REPLACED_WITHIN_S)

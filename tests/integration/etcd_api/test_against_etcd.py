@@ -1,20 +1,16 @@
 """The same requests get the same answers from the embedded store and from a real etcd."""
 
-import base64
-import http.client
 import json
 import random
 import re
-import shlex
 import socket
 import subprocess
-import time
-from contextlib import closing, contextmanager
 
 import h2.connection
 import h2.events
 import pytest
 from hyperframe.frame import GoAwayFrame
+from tests.integration.etcd_api.client import Client
 from tests.ports import free_addresses
 from tests.servers import program
 
@@ -22,40 +18,6 @@ import primacy
 from primacy.cli.main import exit_code_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
-
-
-class Client:
-    def __init__(self, url, *options):
-        self.url = url
-        timeouts = ("dial", "command", "keepalive")
-        self.argv = [program("etcd", "etcdctl"), "--endpoints", url, *options]
-        self.argv += [f"--{each}-timeout=60s" for each in timeouts]
-
-    def __call__(self, line, stdin=""):
-        argv = self.argv + shlex.split(line)
-        done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=90)
-        return done.stdout + "".join(re.findall(r"(?m)^(?:Error|watch was).*", done.stderr))
-
-    @contextmanager
-    def running(self, line):
-        with subprocess.Popen(self.argv + line.split(), stdout=subprocess.PIPE, text=True) as child:
-            try:
-                yield lambda count: [child.stdout.readline().strip() for _ in range(count)]
-            finally:
-                child.terminate()
-
-    def post(self, path, body):
-        text = json.dumps(body, default=lambda data: base64.b64encode(data).decode())
-        with closing(http.client.HTTPConnection(self.url.split("//")[1], timeout=60)) as connection:
-            connection.request("POST", f"/v3/{path}", text)
-            with connection.getresponse() as response:
-                return response.status, json.loads(response.readline())
-
-    def until(self, line, expected):
-        deadline = time.monotonic() + 90
-        while expected not in (output := self(line)):
-            assert time.monotonic() < deadline, output
-            time.sleep(0.1)
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +45,8 @@ get a --rev 999999; get a --consistency s; put '' x; put none --ignore-value; pu
 put l 1 --lease {lease}; put l 2 --ignore-lease; lease timetolive {lease} --keys; lease list
 lease keep-alive --once {lease}; lease revoke {lease}; get l; lease revoke {lease}
 lease timetolive {lease}; lease keep-alive --once {lease}; lock m echo held; alarm list
-del a c --prev-kv; del none; del c --prefix"""
+del a c --prev-kv; del none; del c --prefix; put x1 1; put x3 3; del x0 x2
+del '' --from-key --prev-kv"""
 
 
 def transcript(ctl):

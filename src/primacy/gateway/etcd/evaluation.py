@@ -22,13 +22,15 @@ from primacy.coordination.api import (
     Txn,
     unchanged,
 )
+from primacy.coordination.embedded.binary_keys import to_text
 from primacy.coordination.embedded.limits import RAISED
 from primacy.gateway.etcd.failures import Failure, invalid, unsupported
 from primacy.gateway.etcd.history import Version
-from primacy.gateway.etcd.keys import RESERVED, Span, deletes_for, is_deleted_by, to_text
+from primacy.gateway.etcd.keys import RESERVED, Span, deletes_for
 from primacy.gateway.etcd.messages import Message, pb
 from primacy.gateway.etcd.mirror import Caller
 from primacy.model import Revision
+from primacy.runtime.features import Level, level_too_low
 
 T = TypeVar("T")
 
@@ -42,17 +44,12 @@ _IS_DESCENDING = (False, False, True)
 
 
 class Evaluation:
-    """One pass over one request, at `revision`.
+    """One pass over one request, at `revision`."""
 
-    After the commit, a second pass gets the store's transaction as `committed`, and builds the
-    response from what that has really changed.
-    """
-
-    def __init__(self, caller: Caller, revision: int, committed: Txn | None = None) -> None:
+    def __init__(self, caller: Caller, revision: int) -> None:
         self._caller = caller
         self._history = caller.mirror.history
         self._base_revision = revision
-        self._committed = committed
         self._changed: dict[bytes, Version] = {}
         """The keys that the request has put or deleted so far."""
         self._deleted: list[Span] = []
@@ -81,6 +78,9 @@ class Evaluation:
 
     def _store_op(self, write: Version | Delete) -> Put | Delete:
         if isinstance(write, Delete):
+            # An earlier release would ignore the end.
+            if write.end and (level := self._caller.mirror.level) < Level.V10:
+                raise level_too_low("deleting this range of keys", Level.V10, level)
             return write
         lease = self._caller.store_lease(write.lease) if write.lease else NO_LEASE
         return Put(to_text(write.key), write.value, lease)
@@ -157,13 +157,7 @@ class Evaluation:
         items = self._visible_items(span)
         if any(item.key in self._changed for item in items):
             raise Failure.DUPLICATE_KEY.error()
-        # In the second pass, report only the keys that the store's transaction has deleted.
-        if self._committed is not None:
-            ops = [op for op in self._committed.then if isinstance(op, Delete)]
-            items = [i for i in items if any(is_deleted_by(op, to_text(i.key)) for op in ops)]
-        # Unless the range is empty, its start is deleted too, in case that key has just appeared.
-        elif span.has(span.start):
-            self._writes += deletes_for(span, [span.start, *(item.key for item in items)])
+        self._writes += deletes_for(span)
         self._deleted.append(span)
         self._changed |= {item.key: Version(item.key, self._base_revision + 1) for item in items}
         previous = [self._to_message(item) for item in items] if request.prev_kv else []

@@ -87,8 +87,11 @@ class GrpcConnection(Server):
         return _Protocol(made.handler, made.config, made.h2_config)
 
     async def _call(self, method: Method, stream: Stream[Message, Message]) -> None:
+        requires_leader = stream.metadata is not None and stream.metadata.get("hasleader") == "true"
         async with aclosing(self._requests(method, stream)) as requests:
-            await self._service.call(method, self._peer, requests, stream.send_message)
+            await self._service.call(
+                method, self._peer, requests, stream.send_message, requires_leader=requires_leader
+            )
 
     async def _requests(
         self, method: Method, stream: Stream[Message, Message]

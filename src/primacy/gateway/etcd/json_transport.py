@@ -4,13 +4,12 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from aiohttp import web
 from google.protobuf import json_format
 from grpclib import GRPCError, Status
 
-from primacy.errors import Unavailable
 from primacy.gateway.etcd.failures import Failure, invalid, no_such_call
 from primacy.gateway.etcd.messages import Message
 from primacy.gateway.etcd.service import (
@@ -81,8 +80,10 @@ async def _call(
         else:
             unary.body = _line(fields)
 
+    peer = identity_of(request.transport)
+    requires_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
     async with aclosing(_requests(method, request)) as requests:
-        await service.call(method, identity_of(request.transport), requests, send)
+        await service.call(method, peer, requests, send, requires_leader=requires_leader)
     return stream if method.is_stream else unary
 
 
@@ -108,9 +109,7 @@ async def _requests(method: Method, request: web.BaseRequest) -> AsyncGenerator[
 
 
 async def _health(service: Service) -> web.Response:
-    with suppress(Unavailable, TimeoutError):
-        async with asyncio.timeout(REQUEST_WITHIN_S):
-            await service.mirror.sync()
+    if await service.mirror.try_sync():
         return web.json_response({"health": "true"})
     return web.json_response({"health": "false"}, status=503)
 

@@ -27,6 +27,8 @@ from primacy.model import Revision
 async def read(caller: Caller, request: Message) -> Message:
     if not request.serializable:
         await caller.mirror.sync()
+    if 0 < request.revision < caller.mirror.history.trimmed:
+        await caller.mirror.restored.wait()
     return Evaluation(caller, caller.mirror.history.revision).range(request)
 
 
@@ -79,11 +81,11 @@ async def _commit(caller: Caller, evaluate: Callable[[Evaluation], Message]) -> 
         result = await mirror.store.txn(planned)
         await mirror.reach(result.revision)
         if result.is_success:
-            return _replay(caller, evaluate, planned, result)
+            return _replay(caller, evaluate, result)
 
 
 def _replay(
-    caller: Caller, evaluate: Callable[[Evaluation], Message], planned: Txn, result: TxnResult
+    caller: Caller, evaluate: Callable[[Evaluation], Message], result: TxnResult
 ) -> Message:
     """Build the response of a committed write.
 
@@ -96,7 +98,7 @@ def _replay(
     if revision_before < caller.mirror.history.trimmed:
         raise Failure.TIMED_OUT.error()
     try:
-        response = evaluate(Evaluation(caller, revision_before, planned))
+        response = evaluate(Evaluation(caller, revision_before))
     except GRPCError as error:
         raise Failure.TIMED_OUT.error() from error
     response.header.revision = result.revision

@@ -5,9 +5,13 @@ process. A linearizable read asks the store's leader only for its revision.
 
 `history` holds the versions of the applications' keys. Keys under the `RESERVED` prefixes are not
 part of it. They hold primacy's own records, such as the users' grants and the etcd leases.
+
+The store's snapshots have no history. A mirror that starts from one therefore takes the earlier
+changes from its *peers*, the mirrors of the other nodes.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -16,14 +20,20 @@ import msgspec
 from primacy.clock import Clock
 from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, Store
 from primacy.coordination.embedded.access import GRANTS_PREFIX, Grants
+from primacy.coordination.embedded.binary_keys import to_bytes
+from primacy.coordination.embedded.limits import LEVEL_KEY, level_in
 from primacy.coordination.pagination import read_snapshot
 from primacy.errors import Compacted, OutcomeUnknown, Unavailable
 from primacy.gateway.etcd.failures import Failure
-from primacy.gateway.etcd.history import History, Version
-from primacy.gateway.etcd.keys import COMPACTED_KEY, LEASES_PREFIX, RESERVED, Span, to_bytes
+from primacy.gateway.etcd.history import History, Page, Version
+from primacy.gateway.etcd.keys import COMPACTED_KEY, LEASES_PREFIX, RESERVED, Span
 from primacy.model import Revision
 
 RETRY_S = 0.2
+SYNC_WITHIN_S = 10.0
+
+Peer = Callable[[int], Awaitable[Page | None]]
+"""Fetches the result of `History.page` from another node, or None if that does not answer."""
 
 
 class LeaseRecord(msgspec.Struct, frozen=True):
@@ -38,16 +48,28 @@ class LeaseRecord(msgspec.Struct, frozen=True):
 class Mirror:
     """The keys, etcd leases and user grants as of `history.revision`."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, peers: Callable[[], Iterable[Peer]] = tuple
+    ) -> None:
         self.store = store
+        self._peers = peers
         self.clock = clock
         self.history = History()
         self.leases: dict[str, LeaseRecord] = {}
         self.grants: dict[str, Grants] = {}
+        self.level = 0
+        """The cluster's feature level."""
         self.watchers: set[asyncio.Event] = set()
         """Events to set when an application key changes."""
         self.is_ending = False
         """The process is about to exit, so all watches get progress notifications."""
+        self.sync_count = 0
+        """How often `sync` has succeeded."""
+        self.leaderless = asyncio.Event()
+        """Set while this node cannot get an answer from a leader of the store."""
+        self.restored = asyncio.Event()
+        """Clear while earlier changes may still arrive from the peers."""
+        self.restored.set()
         self._lease_ids: dict[int, int] = {}
         """By the id of a store lease, the id that etcd's clients know."""
         self._advanced = asyncio.Event()
@@ -55,22 +77,53 @@ class Mirror:
     async def run(self) -> None:
         """Follow the store, from its first revision if it still has that."""
         while True:
-            start = Revision(self.history.revision + 1)
-            with suppress(Compacted):
-                async with self.store.watch("", is_prefix=True, from_revision=start) as batches:
-                    async for batch in batches:
-                        for change in batch.changes:
-                            self._apply(change.key, change.after, batch.revision)
-                        self._advance(batch.revision)
+            async with asyncio.TaskGroup() as tasks:
+                restoring = tasks.create_task(self._restore())
+                await self._follow()
+                restoring.cancel()
             try:
                 await self._reload()
             except (Compacted, Unavailable, OutcomeUnknown):
                 await self.clock.sleep(RETRY_S)
 
+    async def _follow(self) -> None:
+        start = Revision(self.history.revision + 1)
+        with suppress(Compacted):
+            async with self.store.watch("", is_prefix=True, from_revision=start) as batches:
+                async for batch in batches:
+                    for change in batch.changes:
+                        self._apply(change.key, change.after, batch.revision)
+                    self._advance(batch.revision)
+
+    async def _restore(self) -> None:
+        """Extend a reloaded history as far back as any peer has it, and as fits."""
+        for peer in () if self.restored.is_set() else self._peers():
+            while self.history.trimmed and (page := await peer(self.history.trimmed)):
+                if not self.history.prepend(page):
+                    break
+        self.restored.set()
+
     async def sync(self) -> None:
         """Wait until the mirror has every write that finished before this call."""
         # Any key would do, since only the revision of the answer is used.
         await self.reach((await self.store.range(COMPACTED_KEY)).revision)
+        self.sync_count += 1
+        self.leaderless.clear()
+
+    async def try_sync(self) -> bool:
+        """Return whether `sync` succeeds, and set `leaderless` if none has meanwhile.
+
+        An ordinary election does not count, because the store's client retries for longer.
+        """
+        count = self.sync_count
+        try:
+            async with asyncio.timeout(SYNC_WITHIN_S):
+                await self.sync()
+        except (Unavailable, OutcomeUnknown, TimeoutError):
+            if self.sync_count == count:
+                self.leaderless.set()
+            return False
+        return True
 
     async def reach(self, revision: int) -> None:
         """Wait until the mirror has all changes up to `revision`."""
@@ -89,11 +142,15 @@ class Mirror:
         self.leases = {}
         self.grants = {}
         self._lease_ids = {}
-        # Leases come first, so that each key can be given its lease's etcd id.
-        for item in sorted(snapshot.items, key=lambda each: not each.key.startswith(LEASES_PREFIX)):
-            self._apply(item.key, item, item.mod)
-        # The changes up to this revision are no longer known one by one.
-        self.history.trimmed = snapshot.revision
+        for item in snapshot.items:
+            if item.key.startswith(RESERVED):
+                self._apply(item.key, item, item.mod)
+        # The leases are known now, so that each key can be given its lease's etcd id.
+        items = (
+            self._version(each) for each in snapshot.items if not each.key.startswith(RESERVED)
+        )
+        self.history.load(items, snapshot.revision)
+        self.restored.clear()
         self._advance(snapshot.revision)
         self._wake_watchers()
 
@@ -106,14 +163,13 @@ class Mirror:
             with suppress(msgspec.DecodeError, ValueError):  # An unreadable record counts as none.
                 self._apply_record(key, item)
             return
-        if item is None:
-            # A version without further fields is a deletion.
-            self.history.add(Version(to_bytes(key), revision))
-        else:
-            lease = self._lease_ids.get(item.lease, item.lease)
-            fields = (item.create, item.version, item.value, lease)
-            self.history.add(Version(to_bytes(key), revision, *fields))
+        # A version without further fields is a deletion.
+        self.history.add(self._version(item) if item else Version(to_bytes(key), revision))
         self._wake_watchers()
+
+    def _version(self, item: KeyValue) -> Version:
+        lease = self._lease_ids.get(item.lease, item.lease)
+        return Version(to_bytes(item.key), item.mod, item.create, item.version, item.value, lease)
 
     def _apply_record(self, key: str, item: KeyValue | None) -> None:
         if key.startswith(GRANTS_PREFIX):
@@ -127,6 +183,8 @@ class Mirror:
                 record = msgspec.json.decode(item.value, type=LeaseRecord)
                 self.leases[key] = msgspec.structs.replace(record, lease=item.lease)
                 self._lease_ids[item.lease] = record.id
+        elif key == LEVEL_KEY:
+            self.level = level_in(item)
         elif key == COMPACTED_KEY and item is not None:
             # A client has given up the revisions below this one.
             self.history.compacted = min(int(item.value), item.mod)

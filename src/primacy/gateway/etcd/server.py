@@ -8,9 +8,10 @@ from typing import cast
 
 from aiohttp import web
 
-from primacy.errors import OutcomeUnknown, Unavailable
+from primacy.errors import Unavailable
 from primacy.gateway.etcd import json_transport
 from primacy.gateway.etcd.grpc_transport import GO_AWAY, GrpcConnection
+from primacy.gateway.etcd.mirror import RETRY_S
 from primacy.gateway.etcd.service import Service
 from primacy.gateway.etcd.watches import PROGRESS_S
 from primacy.net.http_refusal import HTTP2_START, HttpRefusal
@@ -93,11 +94,6 @@ class Running:
         self._grpc &= self.connections
         return len(self.connections)
 
-    async def until_loaded(self) -> None:
-        """Wait until the mirror is current, unless the store cannot be read."""
-        with suppress(Unavailable, OutcomeUnknown):
-            await self.service.mirror.sync()
-
     async def drain(self, within_s: float) -> None:
         """Stop accepting, have clients reconnect for new calls, and wait for the open ones.
 
@@ -125,6 +121,7 @@ async def serving(
 ) -> AsyncIterator[Running]:
     """Serve until the block ends."""
     running = Running(service)
+    mirror = service.mirror
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         response = await json_transport.handle(service, request)
@@ -145,9 +142,12 @@ async def serving(
     async def refresh() -> None:
         while True:
             running.count_open()
-            with suppress(Unavailable):
-                await service.refresh_status()
-            await service.mirror.clock.sleep(STATUS_EVERY_S)
+            if await mirror.try_sync():
+                with suppress(Unavailable):
+                    await service.refresh_status()
+                await mirror.clock.sleep(STATUS_EVERY_S)
+            else:
+                await mirror.clock.sleep(RETRY_S)
 
     loop = asyncio.get_running_loop()
     running.listening = await loop.create_server(
@@ -155,7 +155,7 @@ async def serving(
     )
     with closing(running.listening):
         async with asyncio.TaskGroup() as tasks:
-            own = [tasks.create_task(service.mirror.run()), tasks.create_task(refresh())]
+            own = [tasks.create_task(mirror.run()), tasks.create_task(refresh())]
             yield running
             for task in own:
                 task.cancel()

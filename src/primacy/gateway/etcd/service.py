@@ -7,12 +7,13 @@ from typing import NamedTuple
 
 from primacy.coordination.api import StoreStatus
 from primacy.coordination.embedded.access import Grants
-from primacy.gateway.etcd import kv, leases
+from primacy.gateway.etcd import kv, leases, peers
 from primacy.gateway.etcd.failures import Failure, translated, unsupported
 from primacy.gateway.etcd.messages import Message, pb
 from primacy.gateway.etcd.mirror import Caller, Mirror
 from primacy.gateway.etcd.watches import Send, WatchStream
 from primacy.net.tls import Identity, Kind
+from primacy.runtime.tasks import watched
 
 VERSION = "3.4.23"
 """The etcd release whose answers the tests compare with. Clients choose features by it."""
@@ -38,6 +39,11 @@ class Method(NamedTuple):
     is_stream: bool = False
 
 
+def id_of(cluster: str, node: str = "") -> int:
+    """Derive etcd's numeric id of a node, or of the cluster if `node` is empty."""
+    return int.from_bytes(hashlib.sha256(f"{cluster}/{node}".encode()).digest()[:8])
+
+
 class Service:
     """The etcd API of one node."""
 
@@ -55,7 +61,7 @@ class Service:
         self._node = node
         self._members = members
         self._requires_certificate = requires_certificate
-        self._header = pb.Header(cluster_id=self._id(""), member_id=self._id(node))
+        self._header = pb.Header(cluster_id=id_of(cluster), member_id=id_of(cluster, node))
         self._call_count = self._pending_bytes = 0
         lease = pb.LeaseRequest
         self.methods = (
@@ -76,6 +82,7 @@ class Service:
             Method("Maintenance/Status", "maintenance/status", pb.Empty, self._status),
             Method("Maintenance/Alarm", "maintenance/alarm", pb.AlarmRequest, _alarms),
             Method("Auth/Authenticate", "auth/authenticate", pb.Empty, _authenticate),
+            Method(peers.RPC, "primacy/history", pb.CompactRequest, peers.answer),
         )
 
     async def refresh_status(self) -> StoreStatus:
@@ -85,28 +92,50 @@ class Service:
         return status
 
     async def call(
-        self, method: Method, peer: Identity | None, requests: AsyncIterator[Message], send: Send
+        self,
+        method: Method,
+        peer: Identity | None,
+        requests: AsyncIterator[Message],
+        send: Send,
+        *,
+        requires_leader: bool = False,
     ) -> None:
-        """Answer the requests of one call, or raise `GRPCError`."""
+        """Answer the requests of one call, or raise `GRPCError`.
+
+        With `requires_leader`, a call is refused while there is none, and a stream is also ended.
+        A single call that has begun goes on, because its write may still take effect.
+        """
 
         async def send_with_header(response: Message) -> None:
             response.header.MergeFrom(self._header)
             response.header.revision = response.header.revision or self.mirror.history.revision
             await send(response)
 
+        async def serve() -> None:
+            if method.handler is None:
+                await WatchStream(caller, send_with_header).run(requests)
+                return
+            async for request in requests:
+                await send_with_header(await self._answer(method.handler, caller, request))
+
+        async def fail_without_leader() -> None:
+            await self.mirror.leaderless.wait()
+            raise Failure.NO_LEADER.error()
+
         if peer is None and self._requires_certificate:
             raise Failure.NO_USER.error()
+        if requires_leader and self.mirror.leaderless.is_set():
+            raise Failure.NO_LEADER.error()
         if self._call_count >= CALLS_MAX:
             raise Failure.BUSY.error()
         caller = Caller(self.mirror, peer.name if peer and peer.kind is Kind.USER else None)
         self._call_count += 1
         try:
             with translated():
-                if method.handler is None:
-                    await WatchStream(caller, send_with_header).run(requests)
-                    return
-                async for request in requests:
-                    await send_with_header(await self._answer(method.handler, caller, request))
+                if requires_leader and method.is_stream:
+                    await watched(serve(), fail_without_leader())
+                else:
+                    await serve()
         finally:
             self._call_count -= 1
 
@@ -131,15 +160,13 @@ class Service:
         finally:
             self._pending_bytes -= size
 
-    def _id(self, node: str) -> int:
-        """Derive etcd's numeric id of a node, or of the cluster if `node` is empty."""
-        return int.from_bytes(hashlib.sha256(f"{self._cluster}/{node}".encode()).digest()[:8])
-
     async def _member_list(self, _caller: Caller, _request: Message) -> Message:
         response = pb.MembersResponse()
         for name, peer_url, client_url, is_learner in self._members():
             urls = {"peerURLs": [peer_url], "clientURLs": [client_url]}
-            response.members.add(ID=self._id(name), name=name, isLearner=is_learner, **urls)
+            response.members.add(
+                ID=id_of(self._cluster, name), name=name, isLearner=is_learner, **urls
+            )
         return response
 
     async def _status(self, _caller: Caller, _request: Message) -> Message:
@@ -148,7 +175,7 @@ class Service:
             version=VERSION,
             dbSize=self.mirror.history.size_bytes,
             dbSizeInUse=self.mirror.history.size_bytes,
-            leader=self._id(status.leader) if status.leader else 0,
+            leader=id_of(self._cluster, status.leader) if status.leader else 0,
             raftIndex=status.commit_index,
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,

@@ -8,6 +8,13 @@ The *mirror* is this process's copy of the store, with its recent changes (`mirr
 A `Span` is a range of keys. The history no longer has the changes up to revision `trimmed`, and
 clients have given up those below `compacted`. A *progress notification* is a response without
 events, which says up to which revision a watch is complete.
+
+A client whose node stops or crashes resumes its watch on any node, from the last revision that it
+has heard of. Three things keep that revision within reach:
+
+1. A quiet watch gets a progress notification, even unasked, before the history drops it.
+2. A node that has restarted takes the history from the other nodes, and watches wait for that.
+3. A watch of one key needs no history if the key has not changed. Locks and elections wait so.
 """
 
 import asyncio
@@ -22,14 +29,13 @@ from primacy.gateway.etcd.failures import Failure
 from primacy.gateway.etcd.history import Update
 from primacy.gateway.etcd.keys import Span
 from primacy.gateway.etcd.messages import Message, pb
-from primacy.gateway.etcd.mirror import Caller
+from primacy.gateway.etcd.mirror import RETRY_S, Caller
 
 Send = Callable[[Message], Awaitable[None]]
 
 WATCHES_MAX = 1000
 """Per stream."""
 PROGRESS_S = 5.0
-SYNC_WITHIN_S = 10.0
 BATCH_BYTES = 1 << 20
 NO_WATCH = -1
 """The watch id of a response that concerns no single watch."""
@@ -41,6 +47,8 @@ class _Watch:
     """The request that created the watch."""
     span: Span
     next_revision: int
+    heard_revision: int
+    """The last revision of which the client knows that it has all changes."""
 
 
 class WatchStream:
@@ -80,12 +88,17 @@ class WatchStream:
             self._wake.clear()
             async with self._sending:
                 revision = await self._deliver_all()
-                if clock.now_s() >= due_s:
+                if is_due := clock.now_s() >= due_s:
                     due_s = clock.now_s() + PROGRESS_S
-                    for watch_id, watch in self._watches.items():
-                        is_wanted = watch.options.progress_notify or self._mirror.is_ending
-                        if is_wanted and watch.next_revision == revision + 1:
-                            await self._reply(watch_id, header={"revision": revision})
+                await self._report_progress(revision, is_due=is_due)
+
+    async def _report_progress(self, revision: int, *, is_due: bool) -> None:
+        for watch_id, watch in self._watches.items():
+            is_wanted = is_due and (watch.options.progress_notify or self._mirror.is_ending)
+            is_needed = watch.heard_revision < min(self._mirror.history.aging, revision)
+            if (is_wanted or is_needed) and watch.next_revision == revision + 1:
+                watch.heard_revision = revision
+                await self._reply(watch_id, header={"revision": revision})
 
     async def _handle(self, request: Message) -> None:
         match request.WhichOneof("kind"):
@@ -99,8 +112,12 @@ class WatchStream:
                 pass
 
     async def _create(self, options: Message) -> None:
-        async with asyncio.timeout(SYNC_WITHIN_S):
-            await self._mirror.sync()
+        # As in etcd, a watch needs no leader. That error would end a client's wait for a lock.
+        mirror = self._mirror
+        if not mirror.leaderless.is_set():
+            await mirror.try_sync()
+        while not mirror.sync_count:
+            await mirror.clock.sleep(RETRY_S)
         span = Span.of(options.key or b"\0", options.range_end)
         reason = self._denial(span)
         if not span.has(span.start):
@@ -114,7 +131,8 @@ class WatchStream:
             return
         watch_id = options.watch_id or next(n for n in self._ids if n not in self._watches)
         revision = self._mirror.history.revision
-        self._watches[watch_id] = _Watch(options, span, options.start_revision or revision + 1)
+        start = options.start_revision or revision + 1
+        self._watches[watch_id] = _Watch(options, span, start, start - 1)
         await self._reply(watch_id, created=True, header={"revision": revision})
         self._wake.set()
 
@@ -138,9 +156,14 @@ class WatchStream:
         """Send a watch its next changes up to revision `until`, or cancel it if it cannot go on."""
         history = self._mirror.history
         # A client's compaction stops only a watch that has yet to start. Lost history stops any.
-        is_new = watch.next_revision == watch.options.start_revision
-        oldest = max(history.trimmed + 1, history.compacted)
-        if watch.next_revision < (oldest if is_new else history.trimmed + 1):
+        start = watch.next_revision
+        is_compacted = start == watch.options.start_revision and start < history.compacted
+        is_lost = start <= history.trimmed and not history.is_unchanged(watch.span, start)
+        if is_lost and not self._mirror.restored.is_set():
+            await self._mirror.restored.wait()
+            return
+        if is_compacted or is_lost:
+            oldest = max(history.trimmed + 1, history.compacted)
             await self._cancel(watch_id, compact_revision=oldest)
             return
         if reason := self._denial(watch.span):
@@ -149,6 +172,7 @@ class WatchStream:
         events, until = _batch(history.updates(watch.span, watch.next_revision), watch, until)
         watch.next_revision = until + 1
         if events:
+            watch.heard_revision = events[-1].kv.mod_revision
             await self._reply(watch_id, events=events, header={"revision": until})
 
     async def _cancel(self, watch_id: int, **fields: object) -> None:
