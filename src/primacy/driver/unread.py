@@ -4,14 +4,18 @@ On a file, such a cursor keeps its snapshot, and its connection cannot write onc
 committed. Here each write names the oldest of these snapshots, and the server refuses it likewise.
 """
 
-from typing import TYPE_CHECKING
+from collections import deque
+from typing import Protocol
 from weakref import WeakSet
 
-from primacy.sqlwire.protocol import Done
+from primacy.sqlwire.protocol import Done, Row
 from primacy.sqlwire.tokens import token_in
 
-if TYPE_CHECKING:
-    from primacy.driver.results import Results
+
+class Results(Protocol):
+    rows: deque[Row]
+    cursor: int
+    snapshot: tuple[str, int] | None
 
 
 class UnreadResults:
@@ -22,7 +26,7 @@ class UnreadResults:
         """Its last commit that changed data. Every snapshot advances to that, as on a file."""
         self._results: WeakSet[Results] = WeakSet()
 
-    def add(self, results: "Results", token: str) -> None:
+    def add(self, results: Results, token: str) -> None:
         results.snapshot = token, self.transaction
         self._results.add(results)
 

@@ -282,7 +282,9 @@ def _folder_of_longer_tail(parent: Path, prefix: str, tail: list[Change[Gtid]]) 
         if not saved_end.isdecimal() or int(saved_end) <= tail[-1].gtid.sequence:
             continue
         # A later transaction in the file shows that the last one of `tail` is complete there.
-        if gtids < {each for each in gtids_in(path) if each.domain == DOMAIN}:
+        with path.open("rb") as file:
+            saved_gtids = {each for each in gtids_in(file) if each.domain == DOMAIN}
+        if gtids < saved_gtids:
             return path.parent
     return None
 

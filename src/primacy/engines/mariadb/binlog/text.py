@@ -5,7 +5,7 @@ output is therefore not safe to execute; `transactions.sql` is the file to repla
 """
 
 import re
-from pathlib import Path
+from collections.abc import Iterable
 
 from primacy.engines.mariadb.gtid import Gtid, parse
 
@@ -59,10 +59,9 @@ class BinlogText:
         return []
 
 
-def gtids_in(saved: Path) -> set[Gtid]:
-    """Return the transactions that begin in a file with the output of `mariadb-binlog`. Blocks."""
-    with saved.open("rb") as file:
-        return {parse(match[6].decode()) for match in map(_GTID.match, file) if match}
+def gtids_in(lines: Iterable[bytes]) -> set[Gtid]:
+    """Return the transactions that begin in the output of `mariadb-binlog`."""
+    return {parse(match[6].decode()) for match in map(_GTID.match, lines) if match}
 
 
 def _is_statement_text(line: bytes) -> bool:
