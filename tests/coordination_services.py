@@ -28,6 +28,8 @@ LEAKY_CLIENTS = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 HOST = "127.0.0.1"
 SECRET = "c2VjcmV0LWZvci10ZXN0cw00"
 START_S = 180
+ACCEPT = "accept_lost_leases=true"
+"""Debian 12's etcd needs this. On Redis, it saves the wait after each start."""
 
 
 class Service:
@@ -53,6 +55,11 @@ class Service:
         self.secret_file.write_text(SECRET + "\n")
         self.login = f"tls_ca={self.ca}&password_file={self.secret_file}"
         self.configure()
+
+    @property
+    def strict_url(self):
+        """The URL with the default checks of the server."""
+        return self.url.removesuffix(ACCEPT).rstrip("?&")
 
     def fresh_url(self):
         return below(self.url, "t" + secrets.token_hex(4))
@@ -86,6 +93,10 @@ class Service:
             self.process.kill()
             self.process.wait()
 
+    def shut_down(self):
+        self.process.terminate()
+        self.process.wait(START_S)
+
     def close(self):
         self.kill()
 
@@ -98,13 +109,15 @@ class Embedded(Service):
 
 
 class Etcd(Service):
+    server = "etcd"
+
     def configure(self):
         client = f"{'https' if self.is_secure else 'http'}://{self.address}"
         peer = f"http://{HOST}:{self.other_ports[0]}"
-        self.url = f"etcd://{self.address}"
-        self.ctl = [program("etcd", "etcdctl"), f"--endpoints={client}", "--dial-timeout=30s"]
+        self.url = f"etcd://{self.address}?{ACCEPT}"
+        self.ctl = [program(self.server, "etcdctl"), f"--endpoints={client}", "--dial-timeout=30s"]
         self.command = [
-            program("etcd", "etcd"),
+            program(self.server, "etcd"),
             f"--listen-client-urls={client}",
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
@@ -114,7 +127,7 @@ class Etcd(Service):
         ]
         self.setup = []
         if self.is_secure:
-            self.url = f"etcd://root@{self.address}?{self.login}"
+            self.url = f"etcd://root@{self.address}?{self.login}&{ACCEPT}"
             self.command += [f"--cert-file={self.pem}", f"--key-file={self.pem}"]
             self.ctl += [f"--cacert={self.ca}", f"--user=root:{SECRET}", "--command-timeout=60s"]
             self.setup = [f"user add root:{SECRET}", "auth enable"]
@@ -123,6 +136,14 @@ class Etcd(Service):
         while self.setup:
             subprocess.run([*self.ctl, *self.setup[0].split()], check=True, capture_output=True)
             self.setup.pop(0)
+
+
+class NewestEtcd(Etcd):
+    server = "etcd-newest"
+
+    def configure(self):
+        super().configure()
+        self.url = self.strict_url
 
 
 class ZooKeeper(Service):
@@ -195,7 +216,7 @@ class Kubernetes(Service):
         self.url = f"kubernetes://{self.address}/default?{options}"
 
     def start(self):
-        if self.etcd.process is None:
+        if self.etcd.process is None or self.etcd.process.poll() is not None:
             self.etcd.start()
         super().start()
 
@@ -206,9 +227,9 @@ class Kubernetes(Service):
         async with open_http(parse_url(self.url)) as http:
             await http.request("GET", "/readyz")
 
-    def close(self):
-        self.kill()
-        self.etcd.close()
+    def kill(self):
+        super().kill()
+        self.etcd.kill()
 
 
 class Redis(Service):
@@ -219,10 +240,18 @@ class Redis(Service):
             " --appendonly yes --appendfsync always"
         )
         self.command = [program("redis", "redis-server"), *options.split()]
-        self.url = f"redis://{self.address}/1?{self.login}&tls_cert={self.pem}"
+        self.url = f"redis://{self.address}/1?{self.login}&tls_cert={self.pem}&{ACCEPT}"
 
     def fresh_url(self):
         return self.url
+
+
+class DefaultRedis(Service):
+    """A server with its default settings, under which a crash loses the recent writes."""
+
+    def configure(self):
+        self.command = [program("redis", "redis-server"), "--bind", HOST, "--port", str(self.port)]
+        self.url = f"redis://{self.address}/0"
 
 
 class DynamoDb(Service):
@@ -297,6 +326,7 @@ class CloudStorage(Service):
 SERVICES = {
     "embedded": Embedded,
     "etcd": Etcd,
+    "etcd-newest": NewestEtcd,
     "zookeeper": ZooKeeper,
     "consul": Consul,
     "kubernetes": Kubernetes,

@@ -19,6 +19,7 @@ from primacy.config.engines import ENGINE_KEYS
 from primacy.config.problems import Problem
 from primacy.config.secret import token_problems
 from primacy.config.sections import Config
+from primacy.coordination.url import is_same_store
 from primacy.engines.mariadb.option_names import is_one_of
 from primacy.engines.postgresql.parameters import PRELOAD, PRELOADABLE
 from primacy.net.network import Mode
@@ -161,6 +162,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not TAKEN_OVER.fullmatch(each.key)
         # The preloaded libraries may change if only those in `PRELOADABLE` are affected.
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
+        and not (each.key == "store.url" and is_same_store(before.store.url, after.store.url))
     ]
     problems += [
         Problem(each.key, each.after, ON_EACH_HOST)

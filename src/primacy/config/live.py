@@ -13,6 +13,7 @@ from typing import TypeVar
 from primacy.config.changes import Changed, changes
 from primacy.config.node import Node
 from primacy.config.sections import Config
+from primacy.coordination.url import is_same_store
 from primacy.model import NodeId
 
 V = TypeVar("V")
@@ -68,9 +69,8 @@ def adopt_live_settings(config: Config, newer: Config) -> bool:
         vars(config)["nodes"] = {**config.nodes, **nodes}
     if is_live:
         cluster = config.cluster.model_copy(update={"unix_users": newer.cluster.unix_users})
-        vars(config).update(
-            cluster=cluster, backup=newer.backup, notify=newer.notify, router=newer.router
-        )
+        sections = {name: getattr(newer, name) for name in ("backup", "notify", "router", "store")}
+        vars(config).update(cluster=cluster, **sections)
     return is_live
 
 
@@ -82,6 +82,8 @@ def _is_live(change: Changed) -> bool:
     """Whether a change needs no restart. A delay can change, but cannot be turned on or off."""
     if change.key.endswith(".delay_s"):
         return all(each.isdigit() and int(each) for each in (change.before, change.after))
+    if change.key == "store.url":  # The values are quoted.
+        return is_same_store(change.before[1:-1], change.after[1:-1])
     is_about_clients = change.key in ("router.allow", "cluster.unix_users")
     return is_about_clients or change.key.startswith(("backup.", "notify."))
 

@@ -14,7 +14,8 @@ class StoreSection(Section):
 
     url: str = ""
     """An etcd, ZooKeeper, Consul or Kubernetes URL to use instead of the embedded store. The
-    cluster's name is added to its path. It cannot be changed while the cluster runs."""
+    cluster's name is added to its path. While the cluster runs, only its option
+    `accept_lost_leases` can be changed."""
     only: bool = False
     """Run only the embedded store, for locks and keys. All nodes must have `database = false`."""
 

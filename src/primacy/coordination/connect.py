@@ -4,6 +4,7 @@ import importlib
 import random
 import threading
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from types import ModuleType
 
 from primacy.clock import Clock, SystemClock
@@ -43,6 +44,11 @@ async def open_store(
     tls = Tls(*files) if url.uses_tls else None
     async with StoreClient(members, clock, random.Random(), tls=tls) as client:
         yield PrefixedStore(client, url.prefix) if url.path else client
+
+
+def open_cluster_store(url: str) -> AbstractAsyncContextManager[DeclaredStore]:
+    """Open the store of an existing cluster, which keeps running on any version of etcd."""
+    return open_store(parse_url(url).accepting_lost_leases())
 
 
 @owned_context

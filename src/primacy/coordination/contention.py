@@ -141,8 +141,11 @@ async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
 
 
 def _contenders(line: RangeResult, prefix: str) -> list[KeyValue]:
-    """Return the keys directly under `prefix`. On etcd, those of the lock `a/1` lie under `a/`."""
-    return [item for item in line.items if "/" not in item.key[len(prefix) :]]
+    """Return the leased keys directly under `prefix`.
+
+    On etcd, ordinary keys and those of the lock `a/1` can also lie under `a/`.
+    """
+    return [item for item in line.items if item.lease and "/" not in item.key[len(prefix) :]]
 
 
 def _by_create(item: KeyValue) -> tuple[int, str]:

@@ -6,19 +6,24 @@ Each waiter uses one lease, and locks are not re-entrant.
 
 Each waiter creates a key under the lock's prefix, which lives as long as its lease. The oldest key
 holds the lock, and the revision that created it is the token. A `Contender` manages that key, and a
-`LeaseKeeper` renews the lease.
+`LeaseKeeper` renews the lease. That is a `Claim`. ZooKeeper, Consul and Kubernetes have locks of
+their own, which `primacy.lock` uses, so there a `ServiceClaim` takes those instead.
 """
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from dataclasses import replace
 from types import TracebackType
 from weakref import WeakValueDictionary
 
 from primacy.clock import Clock
 from primacy.coordination.acquisition import NESTED_WAIT_S, AlreadyHeld
-from primacy.coordination.contention import Contender, line_prefix
+from primacy.coordination.contention import Contender
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, require
+from primacy.coordination.holding import HeldLock, LockOptions, hold
 from primacy.coordination.lease_keeper import LeaseKeeper
+from primacy.coordination.lock_backend import LockBackend
+from primacy.coordination.store_locks import NativeStoreLocks, locks_of
 from primacy.errors import (
     Conflict,
     LeaseLost,
@@ -67,13 +72,13 @@ class Claim:
     def keeper(self) -> LeaseKeeper:
         """The lease keeper. Like `token`, it raises `Conflict` until the claim is won."""
         if self._keeper is None or not self._is_won:
-            raise self._not_held_error()
+            raise _not_held_error(self._prefix)
         return self._keeper
 
     @property
     def token(self) -> Revision:
         if self._token is None or not self._is_won:
-            raise self._not_held_error()
+            raise _not_held_error(self._prefix)
         return self._token
 
     @property
@@ -89,10 +94,7 @@ class Claim:
         Unless `is_patient`, it raises `Conflict` instead of waiting for another holder.
         """
         if self._is_in_use:
-            raise AlreadyHeld(
-                f"this claim on {self._prefix} is already in use",
-                hint="Locks are not re-entrant. Create one for each task.",
-            )
+            raise _in_use_error(self._prefix)
         self._owner = (id(self._store), self._prefix, asyncio.current_task())
         self._is_in_use = True
         self._is_won = False
@@ -196,8 +198,60 @@ class Claim:
         finally:
             await tasks.__aexit__(None, None, None)
 
-    def _not_held_error(self) -> Conflict:
-        return Conflict(f"{self._prefix} is not held yet", hint="Enter it with `async with` first.")
+
+class ServiceClaim:
+    """Has the interface of a `Claim`, but holds a lock of the service itself."""
+
+    def __init__(self, locks: LockBackend, options: LockOptions, clock: Clock) -> None:
+        self._locks = locks
+        self._options = options
+        self._clock = clock
+        self._holding: AsyncExitStack | None = None
+        self._held: HeldLock[asyncio.Event] | None = None
+
+    @property
+    def keeper(self) -> LeaseKeeper:
+        return self._won().keeper
+
+    @property
+    def token(self) -> Revision:
+        return Revision(self._won().token)
+
+    @property
+    def is_held(self) -> bool:
+        return self._held is not None and self._held.is_held
+
+    async def take(self, *, is_patient: bool = True) -> None:
+        if self._holding is not None:
+            raise _in_use_error(self._options.name)
+        self._holding, self._held = AsyncExitStack(), None
+        options = replace(self._options, timeout_s=None if is_patient else 0)
+        try:
+            self._held = await self._holding.enter_async_context(
+                hold(self._locks, options, self._clock)
+            )
+        except BaseException:
+            self._holding = None
+            raise
+
+    async def give_up(self) -> None:
+        holding, self._holding = self._holding, None
+        if holding is not None:
+            await holding.aclose()
+
+    def _won(self) -> HeldLock[asyncio.Event]:
+        if self._held is None:
+            raise _not_held_error(self._options.name)
+        return self._held
+
+
+def _in_use_error(name: str) -> AlreadyHeld:
+    hint = "Locks are not re-entrant. Create one for each task."
+    return AlreadyHeld(f"this claim on {name} is already in use", hint=hint)
+
+
+def _not_held_error(name: str) -> Conflict:
+    return Conflict(f"{name} is not held yet", hint="Enter it with `async with` first.")
 
 
 def _cancel_count() -> int:
@@ -233,8 +287,12 @@ class Lock:
         is_patient: bool = True,
     ) -> None:
         """With `is_patient=False`, entering raises `Conflict` instead of waiting."""
-        prefix = line_prefix("locks", name)
-        self._claim = Claim(store, prefix, clock=clock, ttl_s=ttl_s, value=b"")
+        locks = locks_of(store, "locks", name, clock)
+        self._claim = (
+            Claim(store, locks.prefix(name), clock=clock, ttl_s=ttl_s, value=b"")
+            if isinstance(locks, NativeStoreLocks)
+            else ServiceClaim(locks, LockOptions(name, ttl_s), clock)
+        )
         self._is_patient = is_patient
         self.name = name
 

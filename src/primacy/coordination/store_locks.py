@@ -1,4 +1,7 @@
-"""The lock backend for the embedded store and etcd, built on the queue in `contention`."""
+"""The lock backend for the embedded store and etcd, built on the queue in `contention`.
+
+`locks_of` finds the backend for an open store, so that every interface takes the same lock.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -18,6 +21,7 @@ from primacy.coordination.lock_backend import (
     by_name,
 )
 from primacy.coordination.pagination import read_all
+from primacy.coordination.prefixed import PrefixedStore
 from primacy.errors import LeaseLost, Rejected
 
 Kind = Literal["locks", "elections"]
@@ -33,7 +37,7 @@ class NativeStoreLocks(LockBackend):
         self._store = store
         self._clock = clock
 
-    def _prefix(self, name: str) -> str:
+    def prefix(self, name: str) -> str:
         """Return the prefix of a lock's queue. `_name` is the inverse, for a key's parent."""
         return f"{name}/"
 
@@ -41,17 +45,17 @@ class NativeStoreLocks(LockBackend):
         return parent
 
     def candidate(self, request: LockRequest) -> Candidate:
-        return _Candidate(request, self._clock, self._store, self._prefix(request.name))
+        return _Candidate(request, self._clock, self._store, self.prefix(request.name))
 
     async def holder(self, name: str) -> Holder | None:
-        first, _ = await first_in_line(self._store, self._prefix(name))
+        first, _ = await first_in_line(self._store, self.prefix(name))
         return None if first is None else _holder(name, first)
 
     async def holders(self) -> list[Holder]:
         items = (await read_all(self._store, self._root)).items
         oldest_items: dict[str, KeyValue] = {}
         lock_paths = set()
-        for item in sorted(items, key=lambda each: each.create):
+        for item in sorted((each for each in items if each.lease), key=lambda each: each.create):
             parent = item.key.rpartition("/")[0]
             oldest_items.setdefault(parent, item)
             # Only a key that is named after its lease shows a lock. Others are ordinary data.
@@ -60,22 +64,20 @@ class NativeStoreLocks(LockBackend):
         return by_name(_holder(self._name(parent), oldest_items[parent]) for parent in lock_paths)
 
     async def break_lock(self, name: str) -> None:
-        first, _ = await first_in_line(self._store, self._prefix(name))
-        if first is not None and not first.lease:
-            raise Rejected(f"{first.key!r} is an ordinary key", hint="Use another lock name.")
+        first, _ = await first_in_line(self._store, self.prefix(name))
         if first is not None:
             await self._store.revoke(first.lease)
 
 
 class StoreLocks(NativeStoreLocks):
-    """Locks with the keys that the `Lock` and `Election` classes use."""
+    """Locks and elections with primacy's own keys: primacy/KIND/NAME/LEASE."""
 
     def __init__(self, store: DeclaredStore, clock: Clock, kind: Kind) -> None:
         super().__init__(store, clock)
         self._kind = kind
         self._root = f"primacy/{kind}/"
 
-    def _prefix(self, name: str) -> str:
+    def prefix(self, name: str) -> str:
         return line_prefix(self._kind, name)
 
     def check_name(self, name: str) -> None:
@@ -86,6 +88,26 @@ class StoreLocks(NativeStoreLocks):
 
     def _name(self, parent: str) -> str:
         return unquote(parent.removeprefix(self._root))
+
+
+class ServiceStore(PrefixedStore):
+    """The store of an outside service, with the locks in that service's own format."""
+
+    def __init__(self, store: DeclaredStore, locks: LockBackend, prefix: str = "") -> None:
+        super().__init__(store, prefix)
+        self.locks = locks
+
+
+def locks_of(store: DeclaredStore, kind: Kind, name: str, clock: Clock) -> LockBackend:
+    """Return the backend in which `primacy.lock` or `primacy.election` keeps `name` on this store.
+
+    They cannot hold a name that the service does not allow, so that is kept in the store's keys.
+    """
+    if isinstance(store, ServiceStore):
+        with suppress(Rejected):
+            store.locks.check_name(name)
+            return store.locks
+    return StoreLocks(store, clock, kind)
 
 
 def _holder(name: str, first: KeyValue) -> Holder:

@@ -6,7 +6,7 @@ Parsing opens no file and no connection. Messages never include a password or an
 import re
 import ssl
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -19,6 +19,9 @@ EMBEDDED = "primacy-store"
 URL_CHARACTERS_MAX = 8192
 HOSTS_MAX = 32
 SECRET_BYTES_MAX = 65_536
+ACCEPT = "accept_lost_leases"
+"""The option that allows an etcd or Redis server which can end a lease while it is in use."""
+ACCEPT_HINT = f"To accept two holders of a lock instead, add {ACCEPT}=true to the URL's options."
 
 
 class Scheme(NamedTuple):
@@ -35,11 +38,11 @@ _TLS = ("tls", *_FILES)
 
 SCHEMES: Mapping[str, Scheme] = {
     EMBEDDED: Scheme(7102, _FILES, 3.0),
-    "etcd": Scheme(2379, (*_TLS, "password_file"), 5.0),
+    "etcd": Scheme(2379, (*_TLS, "password_file", ACCEPT), 5.0),
     "zookeeper": Scheme(2181, (*_TLS, "password_file"), 6.0),
     "consul": Scheme(8500, (*_TLS, "token", "token_file", "lock_delay_s"), 10.0),
     "kubernetes": Scheme(443, (*_TLS, "token", "token_file"), 10.0),
-    "redis": Scheme(6379, (*_TLS, "password_file", "expire_counters")),
+    "redis": Scheme(6379, (*_TLS, "password_file", "expire_counters", ACCEPT)),
     "dynamodb": Scheme(443, ("tls_ca", "endpoint", "region", "password_file")),
     "azure": Scheme(443, ("tls_ca", "endpoint", "password_file")),
     "gs": Scheme(443, ("tls_ca", "endpoint", "token", "token_file")),
@@ -91,6 +94,13 @@ class StoreUrl:
         if "tls" in self.options:
             return self.options["tls"] == "true"
         return self.scheme == "kubernetes" or any(each in self.options for each in _FILES)
+
+    @property
+    def accepts_lost_leases(self) -> bool:
+        return self.options.get(ACCEPT) == "true"
+
+    def accepting_lost_leases(self) -> "StoreUrl":
+        return replace(self, options={**self.options, ACCEPT: "true"})
 
     def require_store(self) -> float:
         """Return the default lease of a cluster, or raise `Rejected` for a lock-only backend."""
@@ -168,6 +178,15 @@ def below(url: str, name: str) -> str:
     return f"{base.rstrip('/')}/{name}{mark}{query}"
 
 
+def is_same_store(one: str, other: str) -> bool:
+    """Whether two URLs differ in nothing but the option `ACCEPT`."""
+    parts = [
+        [each for each in re.split("[?&]", url) if not each.startswith(f"{ACCEPT}=")]
+        for url in (one, other)
+    ]
+    return parts[0] == parts[1]
+
+
 def _members(scheme: str, text: str) -> dict[str, Address]:
     members: dict[str, Address] = {}
     if not text and scheme == "kubernetes":
@@ -201,8 +220,9 @@ def _options(scheme: str, query: str) -> dict[str, str]:
     allowed = ("true",) if options.keys() & _FILES else ("true", "false")
     if options.get("tls", "true") not in allowed:
         raise Rejected("the option tls is invalid here", hint=f"Use {' or '.join(allowed)}.")
-    if options.get("expire_counters", "true") not in ("true", "false"):
-        raise Rejected("expire_counters is invalid", hint="Use true or false.")
+    for key in ("expire_counters", ACCEPT):
+        if options.get(key, "true") not in ("true", "false"):
+            raise Rejected(f"{key} is invalid", hint="Use true or false.")
     if options.get("lock_delay_s", "0") not in map(str, range(61)):
         raise Rejected("lock_delay_s is invalid", hint="Use a whole number from 0 to 60.")
     if "endpoint" in options and not re.fullmatch(r"https?://[^\s@?#]+", options["endpoint"]):

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
+from primacy.coordination.url import is_same_store
 from primacy.deploy.facts import Facts, FileState
 
 ADDED_SECTIONS = ("backup",)
@@ -69,6 +70,8 @@ def new_sections(
 
     def is_allowed(section: str) -> bool:
         old, new = theirs.get(section, {}), ours.get(section, {})
+        if section == "store" and is_upgrade:  # The release before it lacks an option of the URL.
+            return is_same_store(old.get("url", ""), new.get("url", "")) and "url" in old
         is_for_upgrade = is_upgrade and new.keys() - old <= UPGRADE_KEYS.get(section, set())
         may_grow = section in ADDED_SECTIONS or is_for_upgrade
         return section in REPLACED_SECTIONS or (may_grow and old.items() <= new.items())

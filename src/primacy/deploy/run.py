@@ -154,7 +154,7 @@ class Deployment:
         if any(each.installs or each.starts for each in self._plans.values()):
             self.notes.append(CHECKED_LATER)
             return
-        if obstacles := [it for host in self._plans for it in await self._cut_off_clients(host)]:
+        if obstacles := [it for host in self._plans for it in await self._objections(host)]:
             raise Obstructed(obstacles, "Nothing was changed")
         await self._check_handover()
 
@@ -452,14 +452,18 @@ class Deployment:
                 host, tasks.check, text=text, node=node, is_new=node in new
             )
         ]
-        return obstacles or await self._cut_off_clients(host)
+        return obstacles or await self._objections(host)
 
-    async def _cut_off_clients(self, host: str) -> list[Obstacle]:
-        return [
-            Obstacle(host, *each)
-            for node in self._plans[host].switches
-            for each in await self._task(host, tasks.cut_off, text=self._text_on(host), node=node)
-        ]
+    async def _objections(self, host: str) -> list[Obstacle]:
+        """Return the external store and the clients that the new installation would refuse."""
+        text, switches = self._text_on(host), self._plans[host].switches
+        is_new = not (self._goal.only or plan.has_run(self._facts))
+        problems = []
+        if self._config.store.url and (switches or is_new):
+            problems += await self._task(host, tasks.check_store, text=text)
+        for node in switches:
+            problems += await self._task(host, tasks.cut_off, text=text, node=node)
+        return [Obstacle(host, *each) for each in problems]
 
     def _service(self, host: str, node: str) -> dict[str, str]:
         config = self._facts[host].config_path

@@ -46,6 +46,7 @@ from primacy.node.adapter import adapter_for, server_setting_problems
 from primacy.node.components import Components
 from primacy.node.preflight import check_run
 from primacy.node.store.access import roster, singles_of, store_of
+from primacy.node.store.external import check_leases
 from primacy.operations.backup.access import (
     CHECK_RETRY_S,
     check_unused,
@@ -100,6 +101,17 @@ async def check(*, config: str, text: str, node: str, is_new: bool) -> list[str]
     except ConfigRejected as error:
         problems += error.problems
     return [str(each) for each in problems]
+
+
+async def check_store(*, config: str, text: str) -> list[tuple[str, str]]:
+    """Return why this installation would refuse the external store, with the remedy."""
+    parsed = parse(tomllib.loads(text), Path(config).parent)[0]
+    try:
+        if parsed is not None:
+            await check_leases(parsed)
+    except (Rejected, Unavailable) as error:
+        return [(error.what, error.hint)]
+    return []
 
 
 async def cut_off(*, config: str, text: str, node: str) -> list[tuple[str, str]]:
@@ -357,6 +369,7 @@ def main() -> None:
     request = json.load(sys.stdin)
     tasks: tuple[Callable[..., object], ...] = (
         check,
+        check_store,
         cut_off,
         status,
         check_handover,

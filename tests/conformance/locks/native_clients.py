@@ -108,6 +108,7 @@ def aws_lock_client_format(service, name, _wait_s):
 
 NATIVE_CLIENTS = {
     "etcd": etcdctl,
+    "etcd-newest": etcdctl,
     "zookeeper": kazoo,
     "consul": consul,
     "kubernetes": client_go_format,

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 WITHIN_S = 120
-SOAK_ONLY = ("kubernetes", "dynamodb", "azure", "gs")
+SOAK_ONLY = ("etcd-newest", "kubernetes", "dynamodb", "azure", "gs")
 PRIMACY = (sys.executable, "-m", "primacy.cli.main")
 
 

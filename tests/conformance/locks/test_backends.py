@@ -39,7 +39,7 @@ def renewed_token(url, name):
     return lock.token
 
 
-@on(["etcd"])
+@on(["etcd", "etcd-newest"])
 def test_etcd_user_needs_only_the_prefix_of_its_lock(service):
     setup = f"user add app:{SECRET}; role add jobs; user grant-role app jobs"
     for line in [*setup.split(";"), "role grant-permission jobs readwrite jobs/ --prefix"]:
@@ -206,7 +206,7 @@ def test_redis_counters_expire_only_on_request_and_without_setting_tokens_back(s
     expiring = f"{service.url}{'&' if '?' in service.url else '?'}expire_counters=true"
     with redis_client(service) as client:
         kept = renewed_token(service.url, f"{name}-kept")
-        assert renewed_token(expiring, f"{name}-kept") == kept + 1
+        assert renewed_token(expiring, f"{name}-kept") > kept
         assert client.ttl(f"primacy:token:{name}-kept") == -1  # Release 0.2.0 relies on it.
         token = renewed_token(expiring, name)
         assert client.ttl(f"primacy:token:{name}") > 0
@@ -243,6 +243,8 @@ def test_redis_user_needs_only_the_keys_of_its_lock(service, name):
         client.execute_command("ACL", "SETUSER", name, "on", f">{SECRET}", *commands, *keys)
     url = service.url.replace("redis://", f"redis://{name}@")
     assert [renewed_token(url, name) for _ in range(2)] == [1, 2]
+    with pytest.raises(Rejected, match="run INFO and TIME"):
+        renewed_token(service.strict_url.replace("redis://", f"redis://{name}@"), name)
 
 
 @on(["redis"])

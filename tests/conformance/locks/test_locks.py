@@ -22,6 +22,7 @@ from primacy.errors import Conflict, LeaseLost, Rejected, Unavailable
 pytestmark = [pytest.mark.integration, LEAKY_CLIENTS]
 
 LONG_S = 60
+DURABLE = [name for name, kind in SERVICES.items() if kind.is_durable]
 
 HOLDER = """
 import sys, primacy
@@ -172,11 +173,12 @@ def test_any_one_reply_can_be_lost(service, name):
     assert tokens == sorted(set(tokens))
 
 
-@pytest.mark.soak
-@on([name for name, kind in SERVICES.items() if kind.is_durable])
-def test_lock_and_token_order_survive_a_restart(service, name):
+@pytest.mark.parametrize("stop", ["kill", pytest.param("shut_down", marks=pytest.mark.soak)])
+@on(DURABLE, soak=SERVICES.keys() - {"embedded", "etcd"})
+def test_lock_and_token_order_survive_a_crash_and_a_restart(service, name, stop):
+    """`test_redis.py` has the same for a Redis server that does not keep every write."""
     with primacy.lock(service.url, name, LONG_S) as before:
-        service.kill()
+        getattr(service, stop)()
         service.start()
         if service.name != "azure":  # Azurite treats every lease as expired after a restart.
             with pytest.raises(Conflict), primacy.lock(service.url, name, timeout_s=0):

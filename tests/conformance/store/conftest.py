@@ -84,7 +84,7 @@ MAKERS: dict[str, MakeStore] = {
         pytest.param("paxos", marks=pytest.mark.integration),
         *(
             pytest.param(name, marks=[pytest.mark.servers, pytest.mark.soak, LEAKY_CLIENTS])
-            for name in ("etcd", "zookeeper", "consul", "kubernetes")
+            for name in ("etcd", "etcd-newest", "zookeeper", "consul", "kubernetes")
         ),
     ]
 )

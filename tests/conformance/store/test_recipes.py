@@ -11,6 +11,7 @@ from primacy.coordination.election import Election
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.coordination.lock import Lock
+from primacy.coordination.prefixed import PrefixedStore
 from primacy.errors import Conflict, LeaseLost
 
 Run = Callable[[Callable[[Any], Coroutine[Any, Any, None]]], None]
@@ -19,6 +20,12 @@ TTL_S = 10.0
 """Long enough that a stalled machine does not lose the lease."""
 FREED_WITHIN_S = 8.0
 """Shorter than the TTL, so that lease expiry cannot be what frees the lock."""
+
+
+@pytest.fixture
+def store(store: DeclaredStore) -> DeclaredStore:
+    """Hide an outside service's own locks, to test the queue of keys that jobs use there too."""
+    return PrefixedStore(store, "")
 
 
 async def test_a_lock_has_one_holder_at_a_time_and_its_tokens_grow(store: DeclaredStore) -> None:

@@ -135,6 +135,30 @@ def test_demo_faults_lose_nothing(services, name):
     assert len(json.loads(demo.stdout)["results"]) == 4
 
 
+@pytest.mark.servers
+def test_old_etcd_is_refused_for_a_new_cluster_but_not_for_an_existing_one(services, tmp_path):
+    etcd, options = services("etcd"), {"nodes": 1, "partitions": False}
+    with (
+        pytest.raises(PrimacyError, match="can revoke leases"),
+        primacy.local_cluster(store=etcd.strict_url, **options),
+    ):
+        pytest.fail("started")
+    with primacy.local_cluster(directory=tmp_path, store=etcd.url, **options) as cluster:
+        write(cluster, "CREATE TABLE t AS SELECT 1 AS id")
+    path = tmp_path / "primacy.toml"
+    accepting = path.read_text()
+    path.write_text(accepting.replace(etcd.url, etcd.strict_url))
+    with primacy.local_cluster(directory=tmp_path, partitions=False) as cluster:
+        write(cluster, "INSERT INTO t VALUES (2)")
+        assert "store-outdated" in (tmp_path / "a/agent.log").read_text()
+        lock = ["lock", "job", "--ttl", "60", "-c", str(path), "--", "true"]
+        assert exit_code_of(lock) == 2
+        (copy := tmp_path / "copy.toml").write_text(accepting)
+        assert exit_code_of(["config", "apply", str(copy), "-c", str(path)]) == 0
+        assert exit_code_of(lock) == 0
+        assert write(cluster, "SELECT id FROM t") == [(1,), (2,)]
+
+
 def test_agent_refuses_to_move_an_embedded_store(tmp_path):
     with primacy.local_cluster(directory=tmp_path, nodes=1, store_only=True, partitions=False):
         path = tmp_path / "primacy.toml"
@@ -189,7 +213,7 @@ def test_other_engines_fail_over_on_etcd_and_can_be_fenced(services, engine, mon
 @pytest.mark.servers
 @pytest.mark.soak
 def test_primary_and_lock_outlast_a_freeze_of_each_etcd_member(tmp_path, capsys):
-    members = {name: coordination_services.Etcd(tmp_path / name, is_secure=False) for name in "xyz"}
+    members = {n: coordination_services.NewestEtcd(tmp_path / n, is_secure=False) for n in "xyz"}
     peers = ",".join(f"{n}=http://127.0.0.1:{each.other_ports[0]}" for n, each in members.items())
     url = "etcd://" + ",".join(each.address for each in members.values())
     options = {"nodes": 1, "partitions": False, "settings": {"cluster": {"lease_ttl_s": 10.0}}}
@@ -201,12 +225,14 @@ def test_primary_and_lock_outlast_a_freeze_of_each_etcd_member(tmp_path, capsys)
         cluster = stack.enter_context(primacy.local_cluster(store=url, **options))
         lock = stack.enter_context(primacy.lock(url, "job"))
         epoch = status(cluster, capsys)["epoch"]
-        assert "store-outdated" in (cluster.directory / "a/agent.log").read_text()
+        assert "store-outdated" not in (cluster.directory / "a/agent.log").read_text()
         for name, member in members.items():
             member.process.send_signal(signal.SIGSTOP)
             assert not lock.lost.wait(lock.ttl_s)
             write(cluster, f"CREATE TABLE {name} (id INTEGER PRIMARY KEY)")
             assert status(cluster, capsys)["epoch"] == epoch
-            member.kill()  # Before 3.4.31, a leader that resumes revokes leases that are in use.
-            member.start()
-            time.sleep(3)
+            with primacy.lock(url, f"during-{name}", timeout_s=60):
+                pass  # The check of the version does not wait for the frozen member.
+            member.process.send_signal(signal.SIGCONT)
+            assert not lock.lost.wait(3)
+        assert status(cluster, capsys)["epoch"] == epoch

@@ -14,7 +14,8 @@ CLIENT_PORT, PEER_PORT = 2379, 2380
 
 
 def store_url(network: Network, nodes: Sequence[str]) -> str:
-    return f"etcd://{','.join(f'{network.host(node)}:{CLIENT_PORT}' for node in nodes)}/primacy"
+    hosts = ",".join(f"{network.host(node)}:{CLIENT_PORT}" for node in nodes)
+    return f"etcd://{hosts}/primacy?accept_lost_leases=true"  # It is Debian 12's etcd.
 
 
 class Etcd:

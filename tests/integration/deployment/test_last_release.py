@@ -31,10 +31,14 @@ curl -fsS --cacert tls/ca.crt -u "app:$(cat app.password)" https://10.0.0.{}:710
 BUILD = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
 
 
-def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):
+def unpack_earlier_release(site, tmp_path, release):
     wheels.uv(*BUILD, "-o", tmp_path, releases.unpack(release, tmp_path / "earlier"))
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         wheel.extractall(site.admin.path("/opt/earlier"))
+
+
+def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):
+    unpack_earlier_release(site, tmp_path, release)
     return site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine {engine}; primacy deploy"))
 
 

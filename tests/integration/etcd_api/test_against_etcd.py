@@ -208,3 +208,4 @@ def test_users_have_their_grants_over_tls():
         url = f"{cluster.etcd_url.replace('https', 'etcd')}?{files}"
         assert exit_code_of(["kv", "put", "jobs/1", "x", "--store", url]) == 0
         assert exit_code_of(["kv", "put", "conf/a", "x", "--store", url]) == 2
+        assert exit_code_of(["lock", "jobs/m", "--ttl", "60", "--store", url, "--", "true"]) == 0

@@ -203,7 +203,7 @@ def test_no_lease_on_an_outside_store_is_lost():
         network = bed.processes.network
         url = f"http://{network.clients_host}:2379"
         bed.name_servers.addresses["etcd.test"] = network.clients_host
-        etcd = [servers.program("etcd", "etcd"), f"--data-dir={data}", "--log-level=error"]
+        etcd = [servers.program("etcd-newest", "etcd"), f"--data-dir={data}", "--log-level=error"]
         etcd += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
         held, done = Path(data, "held"), Path(data, "done")
         lock = [*PRIMACY, "lock", "--store", "etcd://etcd.test:2379", "--ttl", "8", "report", "--"]

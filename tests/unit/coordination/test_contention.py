@@ -16,7 +16,8 @@ async def test_first_waiter_is_found_beyond_first_page() -> None:
     store = MemoryStore(SystemClock())
 
     async def stand(name: str) -> None:
-        await store.txn(Txn(then=(Put(LINE + name, b"x" * VALUE_BYTES_MAX),)))
+        lease = (await store.grant(60.0)).lease
+        await store.txn(Txn(then=(Put(LINE + name, b"x" * VALUE_BYTES_MAX, lease),)))
 
     await stand("z-came-first")
     contender = Contender(store, LINE, (await store.grant(60.0)).lease)

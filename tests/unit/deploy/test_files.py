@@ -60,3 +60,19 @@ def test_upgrade_brings_the_keys_that_the_hosts_cannot_apply_yet(added, is_upgra
     facts = empty("a", config_text=TEXT, files={"primacy.toml": FileState("", 150)})
     ours = f"{TEXT}[router]\n{added}"
     assert new_sections(ours, {"primacy.toml": NEW}, facts, is_upgrade=is_upgrade) == sections
+
+
+@pytest.mark.parametrize(
+    ("url", "is_upgrade", "sections"),
+    [
+        ("etcd://h?tls=true&accept_lost_leases=true", True, ["store"]),
+        ("etcd://h?accept_lost_leases=true&tls=true", True, ["store"]),
+        ("etcd://h?tls=true&accept_lost_leases=true", False, []),
+        ("etcd://other?tls=true&accept_lost_leases=true", True, []),
+        ("etcd://h?accept_lost_leases=true", True, []),
+    ],
+)
+def test_upgrade_brings_the_acceptance_of_an_old_etcd_but_no_other_url(url, is_upgrade, sections):
+    theirs, ours = (f'{TEXT}[store]\nurl = "{each}"' for each in ("etcd://h?tls=true", url))
+    facts = empty("a", config_text=theirs, files={"primacy.toml": FileState("", 150)})
+    assert new_sections(ours, {"primacy.toml": NEW}, facts, is_upgrade=is_upgrade) == sections

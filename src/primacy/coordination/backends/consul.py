@@ -27,6 +27,7 @@ from primacy.coordination.lock_backend import (
     PathLockBackend,
     by_name,
 )
+from primacy.coordination.store_locks import ServiceStore
 from primacy.coordination.url import StoreUrl
 
 LOCK_FLAGS = 0x2DDCCBC058A50C18
@@ -44,7 +45,7 @@ async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore
         open_http(url) as http,
         object_store(_Key(http, OBJECT_NAME), url.scheme, clock) as store,
     ):
-        yield store
+        yield ServiceStore(store, _Locks(http, clock))
 
 
 @asynccontextmanager

@@ -9,7 +9,6 @@ has the current revision and Raft term.
 
 import asyncio
 import math
-import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 
@@ -30,13 +29,14 @@ from primacy.coordination.api import (
 from primacy.coordination.backends import etcd_messages as messages
 from primacy.coordination.backends.etcd_login import Login
 from primacy.coordination.backends.etcd_messages import Json
+from primacy.coordination.backends.etcd_version import check_version
 from primacy.coordination.backends.http import REPLY_S, Http, open_http
 from primacy.coordination.backends.requests import check_request, external_status
 from primacy.coordination.embedded.commands import Commit, Grant
-from primacy.coordination.guarantees import ALL, DeclaredStore, Guarantee
+from primacy.coordination.guarantees import ALL, Guarantee
 from primacy.coordination.lock_backend import POLL_S, LockBackend
 from primacy.coordination.prefixed import PrefixedStore
-from primacy.coordination.store_locks import NativeStoreLocks
+from primacy.coordination.store_locks import NativeStoreLocks, ServiceStore
 from primacy.coordination.url import StoreUrl
 from primacy.errors import Compacted, LeaseLost, Rejected, Unavailable
 from primacy.model import Revision
@@ -51,26 +51,17 @@ PROBE_AFTER_S = 1.0
 
 
 @asynccontextmanager
-async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore]:
+async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[ServiceStore]:
     async with open_http(url) as http, aclosing(EtcdStore(http, clock)) as store:
-        yield PrefixedStore(store, url.prefix)
+        # The locks are built from the store's own leases and transactions.
+        locks = NativeStoreLocks(PrefixedStore(store, url.prefix), clock)
+        yield ServiceStore(store, locks, url.prefix)
 
 
 @asynccontextmanager
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
     async with open_store(url, clock) as store:
-        # The locks are built from the store's own leases and transactions.
-        yield NativeStoreLocks(store, clock)
-
-
-async def version_warning(url: StoreUrl) -> str:
-    """Describe the known lease bug of the server's version, if it has it."""
-    async with open_http(url) as http:
-        text = (await http.request("GET", "/version")).json().get("etcdserver", "")
-    version = tuple(map(int, re.findall(r"\d+", text)))
-    if not version or (3, 4, 31) <= version < (3, 5) or version >= (3, 5, 13):
-        return ""
-    return f"etcd {text} can end leases early after its leader stalls; use 3.4.31 or 3.5.13"
+        yield store.locks
 
 
 class EtcdStore:
@@ -84,6 +75,7 @@ class EtcdStore:
         self._login = Login(http, clock)
         self._probe_key = f"{http.url.prefix}primacy"
         """The key that was last read, since the user may have no right to any other."""
+        self._may_grant = http.url.accepts_lost_leases
 
     async def aclose(self) -> None:
         await self._login.aclose()
@@ -107,7 +99,11 @@ class EtcdStore:
         return messages.txn_result(request, reply)
 
     async def grant(self, ttl_s: float) -> Lease:
+        """Grant a lease, or raise `Rejected` if this version of etcd might revoke it early."""
         check_request(Grant(ttl_s))
+        if not self._may_grant:
+            await check_version(self._http)
+            self._may_grant = True
         reply = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
         return Lease(LeaseId(int(reply["ID"])), float(reply["TTL"]))
 

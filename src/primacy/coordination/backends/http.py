@@ -77,6 +77,10 @@ class Http:
             raise Rejected("the token contains control characters", hint="It must be one line.")
         return {"Authorization": value} if value else {}
 
+    def other_hosts(self) -> list["Http"]:
+        """Return a client without a login for each host besides the current one."""
+        return [Http(self.url, [each], self.session) for each in self._bases if each != self.base]
+
     def move_on(self, failed: str) -> None:
         """Change to the next host, unless another request has already left the one that failed."""
         if self.base == failed:

@@ -23,6 +23,7 @@ from primacy.coordination.backends.http import Http, open_http
 from primacy.coordination.backends.object_store import OBJECT_NAME, object_store
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock_backend import Holder, LockBackend, by_name
+from primacy.coordination.store_locks import ServiceStore
 from primacy.coordination.url import StoreUrl
 from primacy.errors import Rejected
 from primacy.model import Address
@@ -38,13 +39,13 @@ async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore
     async with open_http(_with_pod_defaults(url)) as http:
         secret = _Secret(_Objects(http, "api/v1", "secrets"))
         async with object_store(secret, url.scheme, clock) as store:
-            yield store
+            yield ServiceStore(store, _Leases(http, clock))
 
 
 @asynccontextmanager
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
     async with open_http(_with_pod_defaults(url)) as http:
-        yield _Leases(_Objects(http, "apis/coordination.k8s.io/v1", "leases"), clock)
+        yield _Leases(http, clock)
 
 
 def _with_pod_defaults(url: StoreUrl) -> StoreUrl:
@@ -127,9 +128,9 @@ class _Leases(HeartbeatLocks):
     name_pattern = _NAME
     name_rule = "lower-case letters, digits, hyphens and dots, as in a host name"
 
-    def __init__(self, objects: _Objects, clock: Clock) -> None:
+    def __init__(self, http: Http, clock: Clock) -> None:
         super().__init__(clock)
-        self._objects = objects
+        self._objects = _Objects(http, "apis/coordination.k8s.io/v1", "leases")
 
     async def read(self, name: str) -> Record:
         lease = await self._objects.get(name)

@@ -4,8 +4,17 @@ A new counter starts from the highest token of any lock, which is kept in one sh
 option `expire_counters` it expires a day after its last use. That is not the default, because
 release 0.2.0 does not read the shared key and would start again from 1.
 
-Redis replicates asynchronously. A failover, an eviction, or a restart without `appendfsync always`
-can lose the lock or the counter, which gives two holders or a repeated token.
+Redis can forget a lock whose holder still relies on it, in three ways:
+
+- In a restart. No lock lasts longer than `TTL_MAX_S` without a renewal, and none is granted until
+  the server has run for that long. By then, every forgotten holder has passed its deadline. Tokens
+  are at least the server's time in microseconds, so they also rise if the counter was lost.
+- By eviction. A server that may evict keys is refused.
+- In a failover, since replication is asynchronous. A server that takes part in replication is
+  refused. So is a promoted replica, because its primary may not have known of it.
+
+The script that takes the lock makes these checks, so no restart can come between the two. The
+option `accept_lost_leases` turns off the checks, the wait and the limit of the TTL.
 
 The *token* is the fencing token, a number that rises with each new holder. A lock's key has the
 *owner*, a text that is unique to one attempt to hold it. Its counter is the key
@@ -31,11 +40,13 @@ from primacy.coordination.lock_backend import (
     by_name,
     value_in,
 )
-from primacy.coordination.url import StoreUrl
+from primacy.coordination.url import ACCEPT_HINT, StoreUrl
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected
 from primacy.net.threads import on_first_address
 
 REPLY_S = 5.0
+TTL_MAX_S = 30
+"""The longest TTL, and therefore the wait after a restart. All clients must agree on it."""
 COUNTER_PREFIX = "primacy:token:"
 COUNTER_KEPT_MS = 86_400_000
 
@@ -47,9 +58,19 @@ _TEMPORARY = re.compile(
 _REDIS_PY_OWNER = re.compile("[0-9a-f]{32}")
 """The value that redis-py's own `Lock` stores."""
 
-# KEYS are the lock and its counter. ARGV are the owner, the TTL in milliseconds, and whether a new
-# counter expires. A counter stays for ever if the user may not use the shared key. A client
-# without that option removes an expiry, with SET because its user may lack the right to PERSIST.
+_REFUSALS = {
+    "denied": ("does not let this user run INFO and TIME", "Allow both commands."),
+    "evicts": ("can evict a lock that is held", "Set its maxmemory-policy to noeviction."),
+    "replicates": (
+        "takes part in replication or did so recently, and a failover can lose a lock",
+        "Use a server without replicas, or another backend.",
+    ),
+}
+
+# KEYS are the lock and its counter. ARGV are the owner, the TTL in milliseconds, whether a new
+# counter expires, and the uptime in seconds that the server must exceed, or 0 for no checks.
+# A counter stays for ever if the user may not use the shared key. A client without
+# `expire_counters` removes an expiry, with SET because its user may lack the right to PERSIST.
 _IF_OWNER = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return false end "
 _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
   if ARGV[3] == 'true' then
@@ -58,21 +79,45 @@ _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
     redis.call('set', KEYS[2], redis.call('get', KEYS[2]))
   end
 end """
+# This returns a key of `_REFUSALS`, or minus the seconds to wait. `pcall` returns an error as a
+# table with the field `err`. Redis keeps `second_repl_offset` from a promotion until it has had no
+# replica for `repl-backlog-ttl`.
+_CHECK_SERVER = r"""local time = redis.pcall('time')
+if ARGV[4] ~= '0' then
+  local info = ''
+  for _, section in ipairs({'server', 'memory', 'replication'}) do
+    local text = redis.pcall('info', section)
+    if type(text) == 'table' or time.err then return 'denied' end
+    info = info .. text
+  end
+  local function field(name) return info:match('\n' .. name .. ':(%S+)') end
+  if field('maxmemory') ~= '0' and field('maxmemory_policy') ~= 'noeviction' then
+    return 'evicts'
+  end
+  if field('role') ~= 'master' or field('connected_slaves') ~= '0'
+    or field('second_repl_offset') ~= '-1' then return 'replicates' end
+  local wait = ARGV[4] + 1 - field('uptime_in_seconds')
+  if wait > 0 then return -wait end
+end
+"""
 # The script takes the lock if it is free, and stops unless this owner then has it. It starts a
-# missing counter from the shared key, increments the counter to get the token, and raises the
-# shared key to that token if it is lower. `pcall` returns an error as a table, which is how the
-# script learns that the user may not read the shared key.
-_ACQUIRE = f"""redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+# missing counter from the shared key, raises the counter to the time, increments it to get the
+# token, and raises the shared key to that token if it is lower.
+_ACQUIRE = f"""{_CHECK_SERVER}redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 {_IF_OWNER}
 redis.call('pexpire', KEYS[1], ARGV[2])
 local highest = redis.pcall('get', '{COUNTER_PREFIX}') or '0'
-if type(highest) == 'table' then return redis.call('incr', KEYS[2]) end
-if redis.call('set', KEYS[2], highest, 'NX') and ARGV[3] == 'true' then
+local is_shared = type(highest) ~= 'table'
+if is_shared and redis.call('set', KEYS[2], highest, 'NX') and ARGV[3] == 'true' then
   redis.call('pexpire', KEYS[2], {COUNTER_KEPT_MS})
 end
 {_KEEP_COUNTER}
+local now = time.err and '0' or time[1] .. string.format('%06d', time[2])
+if tonumber(now) > (tonumber(redis.call('get', KEYS[2])) or 0) then
+  redis.call('set', KEYS[2], now, 'KEEPTTL')
+end
 local token = redis.call('incr', KEYS[2])
-if token > tonumber(highest) then
+if is_shared and token > tonumber(highest) then
   redis.call('set', '{COUNTER_PREFIX}', redis.call('get', KEYS[2]))
 end
 return token"""
@@ -136,8 +181,9 @@ class _Locks(LockBackend):
     guarantees = frozenset({LockGuarantee.SERVER_EXPIRY})
 
     def __init__(self, url: StoreUrl, client: Any, clock: Clock) -> None:
-        self.expire_counters = url.options.get("expire_counters", "false")
-        self._url = url
+        self.url = url
+        if not url.accepts_lost_leases:
+            self.ttl_max_s = TTL_MAX_S
         self._client = client
         self._clock = clock
         self._was_primary = False
@@ -149,26 +195,26 @@ class _Locks(LockBackend):
         except (exceptions.RedisError, OSError) as error:
             if self._was_primary and isinstance(error, exceptions.ReadOnlyError):
                 await self._client.connection_pool.disconnect()  # The name may lead elsewhere now.
-                raise Busy(f"{self._url} has become a replica", hint="Retry.") from error
+                raise Busy(f"{self.url} has become a replica", hint="Retry.") from error
             raise self._translated(error) from error
         self._was_primary |= command[0] == "EVAL"
         return reply
 
     def _translated(self, error: Exception) -> PrimacyError:
         if _TEMPORARY.search(f"{type(error).__name__} {error}"):
-            return Busy(f"{self._url} cannot serve requests now: {error}", hint="Retry.")
+            return Busy(f"{self.url} cannot serve requests now: {error}", hint="Retry.")
         if "WRONGTYPE" in str(error):
             return Rejected(
-                f"the lock's name is a key of {self._url} that holds other data",
+                f"the lock's name is a key of {self.url} that holds other data",
                 hint="Choose another name.",
             )
         if isinstance(error, exceptions.AuthenticationError | exceptions.ResponseError):
             return Rejected(
-                f"{self._url} refused the request: {error}",
+                f"{self.url} refused the request: {error}",
                 hint="Check the credentials, and that the server is a primary.",
             )
         return OutcomeUnknown(
-            f"{self._url} is unavailable: {error}", hint="Check that Redis is running."
+            f"{self.url} is unavailable: {error}", hint="Check that Redis is running."
         )
 
     def candidate(self, request: LockRequest) -> Candidate:
@@ -211,15 +257,29 @@ class _Candidate(Candidate):
         super().__init__(request, clock)
         self._locks = locks
 
-    async def _run(self, script: str) -> int | None:
+    async def _run(self, script: str) -> Any:
         """Run a script on this lock. Return its result, or None if this is not the lock's owner."""
+        url = self._locks.url
         keys = (self.request.name, COUNTER_PREFIX + self.request.name)
-        arguments = (self.request.identity, int(self.ttl_s * 1000), self._locks.expire_counters)
+        arguments = (
+            self.request.identity,
+            int(self.ttl_s * 1000),
+            url.options.get("expire_counters", "false"),
+            0 if url.accepts_lost_leases else TTL_MAX_S,
+        )
         return await self._locks.call("EVAL", script, 2, *keys, *arguments) or None
 
     async def acquire(self) -> int | None:
         """Make one attempt, and return the token, or None if another process holds the lock."""
-        return await self._run(_ACQUIRE)
+        url = self._locks.url
+        result: str | int | None = await self._run(_ACQUIRE)
+        if isinstance(result, str):
+            problem, remedy = _REFUSALS[result]
+            raise Rejected(f"{url} {problem}", hint=f"{remedy} {ACCEPT_HINT}")
+        if result is not None and result < 0:
+            what = f"{url} has just started, and grants no lock for another {-result} s"
+            raise Busy(f"{what}, while those that it may have lost expire", hint="Retry.")
+        return result
 
     async def renew(self) -> None:
         if not await self._run(_RENEW):

@@ -40,6 +40,7 @@ from primacy.coordination.lock_backend import (
     LockRequest,
     PathLockBackend,
 )
+from primacy.coordination.store_locks import ServiceStore
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.net.names import refreshed
@@ -66,7 +67,7 @@ async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore
         aclosing(_Session(url, STORE_TTL_S, clock)) as session,
         object_store(_Znode(session, f"/{url.prefix}{OBJECT_NAME}"), url.scheme, clock) as store,
     ):
-        yield store
+        yield ServiceStore(store, _Locks(url, session, clock))
 
 
 @asynccontextmanager

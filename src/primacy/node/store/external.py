@@ -15,13 +15,14 @@ from msgspec.structs import replace
 from primacy.clock import Clock
 from primacy.config import Config
 from primacy.coordination.api import Delete, Put, Store, StoreStatus, Txn, absent
-from primacy.coordination.connect import open_store
+from primacy.coordination.connect import open_cluster_store
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, Guarantee, require
 from primacy.coordination.holding import in_background
 from primacy.coordination.prefixed import PrefixedStore
 from primacy.coordination.url import below, parse_url
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
+from primacy.replication.records import EPOCH_KEY
 from primacy.telemetry import Event, Sink
 
 OWNER_KEY = "primacy/owner"
@@ -37,7 +38,7 @@ def external_url(config: Config) -> str:
 
 @asynccontextmanager
 async def external_store(config: Config) -> AsyncIterator[DeclaredStore]:
-    async with open_store(external_url(config)) as store:
+    async with open_cluster_store(external_url(config)) as store:
         require(store, EXCLUSION | {Guarantee.SURVIVES_RESTART}, what="a database cluster")
         # Find a working host now, because status requests allow too little time for that.
         with suppress(Unavailable, TimeoutError):
@@ -60,6 +61,8 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
         try:
             owners = [each.value for each in (await store.range(OWNER_KEY)).items]
             if not owners:  # A full store would refuse the put even if its condition is false.
+                if not (await store.range(EPOCH_KEY)).items:  # The cluster is new.
+                    await check_leases(config)
                 await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, secret_digest),)))
         except (Unavailable, OutcomeUnknown) as error:
             events(Event("store-unconfirmed", {"reason": error.what}))
@@ -70,13 +73,21 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
             hint="Choose another cluster.name or another path in store.url. Only if this is that"
             f" cluster with a new secret, not a restore, run `primacy kv delete {OWNER_KEY}`.",
         )
-    if config.store.service == "etcd":
-        from primacy.coordination.backends.etcd import version_warning
-
-        with suppress(PrimacyError, TimeoutError):
+    with suppress(Unavailable, TimeoutError):
+        try:
             async with asyncio.timeout(RETRY_S):
-                if warning := await version_warning(parse_url(config.store.url)):
-                    events(Event("store-outdated", {"reason": warning}))
+                await check_leases(config)
+        except Rejected as error:
+            events(Event("store-outdated", {"reason": error.what}))
+
+
+async def check_leases(config: Config) -> None:
+    """Raise `Rejected` if the store can end leases early, unless its URL accepts that."""
+    if config.store.service == "etcd":
+        from primacy.coordination.backends.etcd_version import check_url
+
+        if not (url := parse_url(config.store.url)).accepts_lost_leases:
+            await check_url(url)
 
 
 async def announce(config: Config, node: NodeId, store: Store, clock: Clock) -> None:

@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary, finalize
 
 from primacy import errors
 from primacy.clock import SystemClock
-from primacy.coordination.connect import open_store
+from primacy.coordination.connect import open_cluster_store
 from primacy.driver import exceptions
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import read_map, reopen, watch_map
@@ -63,7 +63,7 @@ class MapWatcher:
 
     async def _watch(self, store_url: str) -> None:
         try:
-            async with open_store(store_url) as store:
+            async with open_cluster_store(store_url) as store:
                 self._store.set_result(store)
                 while True:
                     with suppress(errors.PrimacyError):

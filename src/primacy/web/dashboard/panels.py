@@ -304,6 +304,11 @@ def _results(title: str, results: Mapping[NodeId, NodeResult], empty: str) -> Ta
     return Table(title=title, columns=columns, rows=rows, empty=empty)
 
 
+async def _has_embedded_store(context: ControlContext) -> bool:
+    """An outside service keeps locks in its own format, which `primacy locks list` reads."""
+    return not context.roster.external_store
+
+
 async def _has_copies(context: ControlContext) -> bool:
     return len(context.roster.data_nodes) > 1
 
@@ -315,7 +320,7 @@ async def _has_shards(context: ControlContext) -> bool:
 
 
 PANELS = (
-    Panel("locks", "Locks", locks),
+    Panel("locks", "Locks", locks, _has_embedded_store),
     Panel("jobs", "Jobs", jobs),
     Panel("links", "Links", links, _has_links),
     Panel("shards", "Shards", shards, _has_shards),

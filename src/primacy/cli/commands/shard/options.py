@@ -8,7 +8,7 @@ import typer
 
 from primacy.cli.format import complain, echo, printable
 from primacy.cli.options import loaded, run_to_end
-from primacy.coordination.connect import open_store
+from primacy.coordination.connect import open_cluster_store
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
 from primacy.errors import Rejected
@@ -31,7 +31,7 @@ def database_url(url: str | None, config: Path | None) -> ShardedUrl:
 
 def with_store(url: ShardedUrl, work: Callable[[DeclaredStore], Awaitable[T]]) -> T:
     async def run() -> T:
-        async with open_store(url.store) as store:
+        async with open_cluster_store(url.store) as store:
             return await work(store)
 
     return run_to_end(run())
