@@ -53,6 +53,7 @@ from primacy.driver.unread import UnreadResults
 from primacy.errors import Rejected
 from primacy.sqlwire.commands import is_repeatable_pragma
 from primacy.sqlwire.protocol import (
+    FOREIGN_KEYS,
     OPERATORS,
     PRIVATE_STATE_VERSION,
     ROLLED_BACK,
@@ -157,8 +158,8 @@ class Core:
         self.state = ConnectionState()
         self._state_generation = 1
         """The `generation` whose server knows `state`, or 0 if none does."""
-        if not target.foreign_keys:
-            self.adopt_state(ConnectionState(pragmas={"foreign_keys": 0}))
+        if target.foreign_keys is not None:
+            self.set_pragmas({FOREIGN_KEYS: int(target.foreign_keys)})
         self.is_closed = False
         self.cluster = ""
         self.trace: Callable[[Sequence[Statement]], None] | None = None
@@ -199,6 +200,11 @@ class Core:
     def set_pragmas(self, pragmas: dict[str, int]) -> None:
         """They reach the server with the next request."""
         self.adopt_state(msgspec.structs.replace(self.state, pragmas=self.state.pragmas | pragmas))
+
+    def unset_pragma(self, name: str) -> None:
+        """Return to the default, as if the connection had never set the pragma."""
+        kept = {each: value for each, value in self.state.pragmas.items() if each != name}
+        self.adopt_state(msgspec.structs.replace(self.state, pragmas=kept))
 
     def run(self, asked: RunRequest) -> Steps[Done]:
         if (scope := current_scope.get()) is not None:
@@ -504,8 +510,7 @@ class Core:
         finally:
             self.outstanding = 0
         if answer.state is not None:
-            self.state = answer.state
-            self._state_generation = self.generation
+            self._take_state(answer.state, request, is_in_transaction=answer.is_in_transaction)
         if isinstance(answer, Done):
             self.token = later(self.token, answer.token)
             self.unread.note(answer)
@@ -521,6 +526,17 @@ class Core:
                 self._abort(answer.what)
         self.is_in_transaction = answer.is_in_transaction
         return answer
+
+    def _take_state(
+        self, state: ConnectionState, request: Request, *, is_in_transaction: bool
+    ) -> None:
+        """Take the server's state, but keep pragmas that it lacks. Only a `Run` brings them."""
+        if self._state_generation or type(request) is Run:
+            self.state = state
+            self._state_generation = self.generation
+        else:
+            state = msgspec.structs.replace(state, pragmas=self.state.pragmas)
+            self.state = state if is_in_transaction else after_transaction(state)
 
     def _give_up(self, request: Request) -> None:
         """The caller was interrupted while it waited for the response."""

@@ -17,8 +17,8 @@ WRITE has the write lock, and NONE means no transaction. `core.generation` rises
 connection, and `core.is_in_transaction` refers to the server's transaction.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -38,7 +38,9 @@ from primacy.driver.exceptions import (
     Unavailable,
 )
 from primacy.driver.read_set import ReadSet, may_change_nothing, may_write
+from primacy.driver.script_run import ScriptRun
 from primacy.sqlwire.protocol import (
+    FOREIGN_KEYS,
     LOCK_RELEASED,
     SLOW_FUNCTION,
     Access,
@@ -300,9 +302,24 @@ class Sender:
 
     def __init__(self, core: Core) -> None:
         self.deferred: DeferredTransaction | None = None
+        self._script: ScriptRun | None = None
         self._core = core
 
     def run(self, request: RunRequest) -> Steps[Done]:
+        return self._route(request) if self._script is None else self._script.run(request)
+
+    @contextmanager
+    def script(self) -> Iterator[ScriptRun]:
+        """Treat the block's requests as a script, or as part of the script that is running."""
+        outer, script = self._script, ScriptRun(self._core, self._route)
+        if outer is None and FOREIGN_KEYS not in self._core.state.pragmas:
+            self._script = script
+        try:
+            yield script
+        finally:
+            self._script = outer
+
+    def _route(self, request: RunRequest) -> Steps[Done]:
         if self._core.is_deferred and self.deferred is not None:
             return self.deferred.run(request)
         return self._core.run(request)

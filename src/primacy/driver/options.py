@@ -5,10 +5,10 @@ import operator
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import NotSupportedError
 from primacy.driver.session import Session
-from primacy.sqlwire.protocol import QUERY_FLAGS
+from primacy.sqlwire.protocol import FOREIGN_KEYS, QUERY_FLAGS
 
 _PRAGMAS = {
-    1002: "foreign_keys",  # SQLITE_DBCONFIG_ENABLE_FKEY
+    1002: FOREIGN_KEYS,  # SQLITE_DBCONFIG_ENABLE_FKEY
     1011: "writable_schema",
     1012: "legacy_alter_table",
     1017: "trusted_schema",
@@ -50,7 +50,8 @@ class Options:
 
     def set(self, option: int, *, is_enabled: bool) -> Steps[None]:
         """Unlike its pragma, the option for foreign keys also works inside a transaction."""
-        if (yield from self.get(option)) == is_enabled:
+        # For foreign keys, it matters that the application has chosen a value at all.
+        if (yield from self.get(option)) == is_enabled and _PRAGMAS.get(option) != FOREIGN_KEYS:
             return
         if option == _RESET_DATABASE:
             raise NotSupportedError(

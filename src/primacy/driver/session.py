@@ -20,6 +20,7 @@ Two things differ from a local file:
 Throughout, `word` is a statement's first keyword, and `key` an idempotency key or "".
 """
 
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -101,6 +102,7 @@ class Session:
         self.keeps_earlier_rows = False
         """As in sqlite3, a row of `execute_many` that breaks a constraint undoes only itself."""
         self._sender = Sender(self.core)
+        self.script = self._sender.script
         self._savepoints: list[bytes] = []
         self._is_begun_by_savepoint = False
         self._is_implicit = False
@@ -240,16 +242,19 @@ class Session:
         line = 0
         ignored = Results()
         try:
-            for line, sql in numbered_statements(script):  # noqa: B007 - the handler reads it.
-                yield from self.execute(ignored, *bound(sql))
-                while ignored.cursor:  # A later row may fail.
-                    ignored.rows.clear()
-                    yield from self._fetch(ignored)
+            with self.script() as run:
+                for line, sql in numbered_statements(script):  # noqa: B007 - the handler reads it.
+                    yield from self.execute(ignored, *bound(sql))
+                    while ignored.cursor:  # A later row may fail.
+                        ignored.rows.clear()
+                        yield from self._fetch(ignored)
         except Error as error:
             at_line(error, line)
             raise
         finally:
             self.isolation_level = level
+        if warning := (yield from run.check()):
+            warnings.warn(warning, stacklevel=1)
 
     def describe(self, sql: str) -> Steps[Description]:
         yield from self._drain_previous_cursor()

@@ -53,8 +53,8 @@ class Target:
     """How far a replica may lag behind the primary when it serves a read."""
     direct: bool = True
     """Whether a busy connection may bypass the routers."""
-    foreign_keys: bool = True
-    """False starts the connection with `PRAGMA foreign_keys = OFF`, which is sqlite3's default."""
+    foreign_keys: bool | None = None
+    """Starts the connection as if it had run `PRAGMA foreign_keys` with this value."""
     local: str = ""
     """The state directory of a node on this host, whose database file serves short reads."""
     tls_ca: str = ""
@@ -144,7 +144,7 @@ def _checked(options: dict[str, object]) -> Target:
         password=str(options["password"]),
         wanted=chosen,
         direct=_switch(options, "direct"),
-        foreign_keys=_switch(options, "foreign_keys"),
+        foreign_keys=_switch(options, "foreign_keys") if "foreign_keys" in options else None,
         local=str(options.get("local") or ""),
         tls_ca=tls["tls_ca"],
         tls_cert=tls["tls_cert"],

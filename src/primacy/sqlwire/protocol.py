@@ -151,6 +151,7 @@ def affects_queries(state: ConnectionState) -> bool:
     return bool(state.temporary or (pragmas and any(map(pragmas.get, QUERY_FLAGS))))
 
 
+FOREIGN_KEYS = "foreign_keys"
 DEFER = "defer_foreign_keys"
 
 

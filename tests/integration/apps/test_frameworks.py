@@ -159,6 +159,13 @@ def test_database_url(cluster):
     assert output.split() == [b"(0,)", b"(0,)"]
 
 
+def test_django_turns_foreign_keys_on_itself_as_on_a_file(cluster):
+    program = DATABASE_URL + "print(django.db.connection.connection.session_state.pragmas)"
+    env = os.environ | {"DATABASE_URL": cluster.url}
+    output = subprocess.check_output([sys.executable, "-c", program], env=env, timeout=100)
+    assert b"'foreign_keys': 1" in output
+
+
 @pytest.mark.soak
 def test_a_temporary_cluster_stops_when_its_owner_is_killed():
     program = (

@@ -81,6 +81,19 @@ def test_a_refused_alter_column_changes_nothing(cluster, empty, statements, mess
     assert list(empty.iterdump()) == before
 
 
+def test_a_dump_loads_over_http_and_replace_keeps_its_child_rows(cluster, empty):
+    dump = """
+        CREATE TABLE c (p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES (1);
+        CREATE TABLE p (id INTEGER PRIMARY KEY, v); INSERT INTO p VALUES (1, 1)"""
+    replace, alter = "REPLACE INTO p VALUES (1, 2)", "ALTER TABLE p ALTER COLUMN v TO v int"
+    refusals = errors(cluster, {"type": "sequence", "sql": dump}, replace, alter, replace)
+    assert ["would delete or change rows of c" in each for each in refusals] == [True, True]
+    assert errors(cluster, "PRAGMA foreign_keys = OFF", alter, replace) == []
+    assert list(empty.execute("SELECT * FROM c, p")) == [(1, 1, 2)]
+    assert errors(cluster, "PRAGMA foreign_keys = ON", alter, replace) == []
+    assert list(empty.execute("SELECT * FROM c")) == []
+
+
 def test_the_schema_over_http_is_only_the_users(cluster, empty):
     listing = "SELECT name FROM sqlite_master WHERE name <> 'sqlite_sequence'"
     body = pipeline(cluster.http_url, "CREATE TABLE t (v)", listing, key="listing")[1]

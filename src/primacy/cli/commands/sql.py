@@ -152,10 +152,11 @@ def _run(shell: Shell, connection: Connection, url: str, commands: list[str]) ->
     # Unless the URL sets a timeout of its own, raise the server's time limits.
     if not is_sharded and target_of(url).is_patient:
         shell.raise_time_limits()  # A script does not leave its transaction idle.
-    if commands:
-        _run_commands(shell, commands)
-    else:
-        _run_piped(shell, connection)
+    with shell.script():
+        if commands:
+            _run_commands(shell, commands)
+        else:
+            _run_piped(shell, connection)
 
 
 def _run_as_admin(config: Config, database: str, commands: list[str]) -> NoReturn:

@@ -63,7 +63,8 @@ class ScriptRunner:
         self._depth += 1
         try:
             self._shell.prepare_for_script(text)
-            self.run(text if "\n" in text else text.replace("\r", "\n"))
+            with self._shell.script():
+                self.run(text if "\n" in text else text.replace("\r", "\n"))
         except PrimacyError as error:
             error.what = f"{path}, {error.what}"
             raise

@@ -9,8 +9,8 @@ import math
 import re
 import shlex
 import sys
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import chain
 
 from rich.cells import cell_len
@@ -94,6 +94,15 @@ class Shell:
     def prepare_for_script(self, text: str) -> None:
         if len(text) > LONG_SCRIPT_CHARS:
             self.raise_time_limits()
+
+    @contextmanager
+    def script(self) -> Iterator[None]:
+        """Run the block's statements as one script, which may load a dump."""
+        connection = self._connection
+        with connection._sql_session.script() as run:  # noqa: SLF001 - our driver.
+            yield
+        if warning := connection._run_steps(run.check()):  # noqa: SLF001 - our driver.
+            complain(f"warning: {printable(warning)}")
 
     def raise_time_limits(self) -> None:
         with suppress(Rejected):  # Release 0.1.0 lacks the pragma.

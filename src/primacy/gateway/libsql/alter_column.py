@@ -13,7 +13,7 @@ from primacy.driver.statements import sqlite_error
 from primacy.engines.sqlite.storage.merge.definitions import fold, items_of, tokens_of
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.sqlwire.keywords import first_word
-from primacy.sqlwire.protocol import TIME_LIMIT
+from primacy.sqlwire.protocol import FOREIGN_KEYS, TIME_LIMIT
 
 REBUILD_LIMIT_S = 3600
 
@@ -55,7 +55,7 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
     pragmas = connection.session_state.pragmas
     is_alone = not connection.in_transaction
     # Whether foreign keys stay on during the rebuild, since only a transaction can keep them on.
-    are_keys_on = bool(pragmas.get("foreign_keys", 1)) and not is_alone
+    are_keys_on = bool(pragmas.get(FOREIGN_KEYS, 1)) and not is_alone
     limit_s = max(pragmas.get(TIME_LIMIT, 0), REBUILD_LIMIT_S)
     try:
         await connection.execute(f"PRAGMA {TIME_LIMIT} = {limit_s}")
@@ -74,7 +74,11 @@ async def run(connection: AsyncConnection, change: AlterColumn) -> None:
             await connection.rollback()
         if not connection.is_aborted:
             await connection.execute(f"PRAGMA {TIME_LIMIT} = {pragmas.get(TIME_LIMIT, 0)}")
-            await connection.execute(f"PRAGMA foreign_keys = {pragmas.get('foreign_keys', 1)}")
+        core = connection._sql_session.core  # noqa: SLF001 - our driver.
+        if FOREIGN_KEYS in pragmas:
+            core.set_pragmas({FOREIGN_KEYS: pragmas[FOREIGN_KEYS]})
+        else:
+            core.unset_pragma(FOREIGN_KEYS)
 
 
 async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys_on: bool) -> None:

@@ -74,8 +74,10 @@ class Stream:
             case m.GetAutocommit():
                 return {"is_autocommit": self.is_autocommit}
             case m.Sequence():
-                for sql in statements_in(self._text(request)):
-                    await self._execute(m.Statement(sql, want_rows=False))
+                with self.connection._sql_session.script() as script:  # noqa: SLF001 - our driver.
+                    for sql in statements_in(self._text(request)):
+                        await self._execute(m.Statement(sql, want_rows=False))
+                await self.connection.run(script.check())
             case m.StoreSql(number, sql):
                 self._store(number, sql)
             case m.CloseSql(number):

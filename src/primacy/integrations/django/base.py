@@ -26,7 +26,7 @@ from primacy.driver.target import Target
 from primacy.integrations.django import NOT_COMMITTED
 from primacy.integrations.django.creation import TEST_MARK, DatabaseCreation
 from primacy.integrations.django.long_lists import PARAMETERS_MAX, packed
-from primacy.sqlwire.protocol import TIME_LIMIT
+from primacy.sqlwire.protocol import FOREIGN_KEYS, TIME_LIMIT
 
 MIGRATION_LIMIT_S = 3600
 
@@ -226,6 +226,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
         # Share the record of writes with a lost response, so that a read on any connection of this
         # process waits for their outcome.
         connection._sql_session.core.abandoned.join_pool()  # noqa: SLF001  # Our driver.
+        if FOREIGN_KEYS not in connection.session_state.pragmas:  # As Django's own backend does.
+            connection._sql_session.core.set_pragmas({FOREIGN_KEYS: 1})  # noqa: SLF001  # Our driver.
         for command in self.init_commands:
             connection.execute(command)
         return connection

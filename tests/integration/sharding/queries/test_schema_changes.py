@@ -237,3 +237,28 @@ def test_shard_that_is_down_gives_an_error(group, db):
             with pytest.raises(Unavailable):
                 hurried.execute(sql)
     assert db.execute("SELECT id FROM users WHERE id = ?", (key,)).fetchall() == [(key,)]
+
+
+@pytest.mark.only_on("sqlite")
+def test_replace_and_drop_keep_child_rows_that_only_the_second_shard_has(group, db):
+    command(group, "table", "plans", "--reference")
+    command(group, "table", "subscribers", "--key", "id")
+    db.execute("CREATE TABLE plans (id integer PRIMARY KEY, name UNIQUE)")
+    db.execute(
+        "CREATE TABLE subscribers (id int PRIMARY KEY, p REFERENCES plans ON DELETE CASCADE)"
+    )
+    db.execute("INSERT INTO plans VALUES (1, 'free'), (2, 'paid')")
+    db.executemany("INSERT INTO subscribers VALUES (?, NULL)", [(n,) for n in range(20)])
+    on_second_shard(group, "UPDATE subscribers SET p = 1")
+    replace_plan = "REPLACE INTO plans VALUES (1, 'basic')"
+    for sql in (replace_plan, "UPDATE OR REPLACE plans SET name = 'free'", "DROP TABLE plans"):
+        with pytest.raises(Error, match="rows of subscribers"):
+            db.execute(sql)
+    assert db.execute("SELECT count(*) FROM subscribers, plans").fetchone() == (40,)
+    assert command(group, "schema") == CLEAN
+    with closing(primacy.connect(group.url, autocommit=True, foreign_keys="off")) as like_file:
+        like_file.execute(replace_plan)
+    assert db.execute("SELECT count(*) FROM subscribers").fetchone() == (20,)
+    db.execute("PRAGMA foreign_keys = ON")
+    db.execute(replace_plan)
+    assert db.execute("SELECT count(*), count(p) FROM subscribers").fetchone() < (20, 0)

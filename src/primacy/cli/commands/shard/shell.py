@@ -1,6 +1,7 @@
 """What `primacy sql` does differently on a sharded database."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from primacy.cli.commands.sql_shell import Shell, shown
@@ -30,6 +31,10 @@ class ShardedShell(Shell):
         probe = f"{text}\nx"  # It is a statement of its own only if the last one has ended.
         has_code = any(without_comments(text, engine))
         return has_code and list(statements(probe, engine))[-1:] == [(len(probe) - 1, "x")]
+
+    @contextmanager
+    def script(self) -> Iterator[None]:
+        yield
 
     def _execute(self, text: str) -> Any:
         if self._sharded.engine == "sqlite":

@@ -25,6 +25,7 @@ from primacy.sqlwire.commands import pragma_of
 from primacy.sqlwire.protocol import (
     CASE_SENSITIVE_LIKE,
     DEFER,
+    FOREIGN_KEYS,
     TIME_LIMIT,
     ConnectionState,
     after_transaction,
@@ -79,6 +80,11 @@ class ClientContext:
             self.last_rowid, self.changes, self.total_changes, self._pragmas, self.temporary.names
         )
 
+    @property
+    def has_set_foreign_keys(self) -> bool:
+        """Whether the client has chosen a value itself, even if that is the default."""
+        return FOREIGN_KEYS in self._pragmas
+
     def enter(
         self,
         state: ConnectionState,
@@ -123,7 +129,7 @@ class ClientContext:
         if name == "data_version":
             return pragmas.reply_with(name, self.data_version)
         if argument is not None:
-            is_unchangeable = name == "foreign_keys" and self.is_in_transaction  # As in SQLite.
+            is_unchangeable = name == FOREIGN_KEYS and self.is_in_transaction  # As in SQLite.
             if name not in pragmas.FIXED and not is_unchangeable:
                 self._apply(self._pragmas | {name: pragmas.parse_value(name, argument)})
             if name not in pragmas.ECHOED:

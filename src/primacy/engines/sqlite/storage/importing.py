@@ -224,9 +224,10 @@ def _actions(copy: apsw.Connection) -> Iterator[str]:
         more = f" and {len(tables) - NAMES_MAX} more" if len(tables) > NAMES_MAX else ""
         yield (
             f"the cascading foreign keys of {', '.join(tables[:NAMES_MAX])}{more} are now enforced,"
-            " unlike by default in sqlite3: DELETE, INSERT OR REPLACE or a key change in a parent"
-            " table deletes or changes their rows. To turn that off, add foreign_keys=off to the"
-            " URL, or run PRAGMA foreign_keys = OFF on each connection"
+            " unlike by default in sqlite3: a DELETE or a key change in a parent table deletes or"
+            " changes their rows, and a REPLACE or DROP TABLE that would do so is refused. To turn"
+            " that off, add foreign_keys=off to the URL, or run PRAGMA foreign_keys = OFF on each"
+            " connection"
         )
 
 

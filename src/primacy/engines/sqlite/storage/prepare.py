@@ -119,8 +119,13 @@ def is_bounded(connection: apsw.Connection, sql: str, params: Params, plan: Plan
     )
 
 
-def check_program(connection: apsw.Connection, rules: Authorizer, sql: str, params: Params) -> None:
-    """Raise `Rejected` if a conflict could roll back the group, which other clients share."""
+def check_program(
+    connection: apsw.Connection, rules: Authorizer, sql: str, params: Params
+) -> frozenset[str]:
+    """Return the tables in which a conflict may replace rows and so run a foreign key action.
+
+    Raises `Rejected` if a conflict could roll back the group, which other clients share.
+    """
     with rules.as_caller(Caller.OWN):
         program = list(connection.execute(sql, params, explain=1, can_cache=False))
     # In a halting instruction, P1 is the error code, or 0 for success, and P2 the conflict action.
@@ -131,3 +136,11 @@ def check_program(connection: apsw.Connection, rules: Authorizer, sql: str, para
                 " the statement would roll back more than its own transaction",
                 hint="Use ABORT instead: it undoes the statement, and the client may roll back.",
             )
+    # A foreign key action is a `Program`. Only for a REPLACE does `Delete` have no flags in P2.
+    if all(row[1] != "Program" for row in program):
+        return frozenset()
+    return frozenset(
+        table
+        for _, opcode, _, p2, _, table, *_ in program
+        if opcode == "Delete" and table and not p2
+    )

@@ -1,8 +1,9 @@
 """Refuses a table rebuild that would lose child rows through a foreign key action.
 
-Migration tools copy a table, drop it and rename the copy. They assume SQLite's default, foreign
-keys off. Here they are on, so the DROP would run ON DELETE actions. A DROP that changes other
-tables counts as a rebuild if the table has been copied, or if its transaction reuses the name.
+Migration tools copy a table, drop it and rename the copy. With foreign keys on, the DROP would run
+ON DELETE actions, which is refused even if the client has turned them on itself. A DROP that
+changes other tables counts as a rebuild if the table has been copied, or if its transaction reuses
+the name. `cascades.py` protects the other clients from every such DROP.
 """
 
 from collections.abc import Iterable

@@ -20,6 +20,7 @@ A *group* is the SQLite transaction in which the requests of several clients com
 that the current client has changed.
 """
 
+from dataclasses import replace
 from itertools import islice
 from typing import NoReturn
 
@@ -27,6 +28,7 @@ import apsw
 
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.cascades import refusing_cascades
 from primacy.engines.sqlite.storage.client_context import ClientContext
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.ddl import define
@@ -158,8 +160,11 @@ class Runner:
             if "writable_schema" in self.client.overrides:
                 refuse_schema_edit(error)
             raise
-        if plan.may_end_group:
-            check_program(self._connection, self._rules, sql, params)
+        may_cascade = plan.form is Form.WRITE and bool(plan.action_targets)
+        if plan.may_end_group or (may_cascade and "replace" in sql.lower()):
+            replaced = check_program(self._connection, self._rules, sql, params)
+            if replaced and may_cascade:
+                return replace(plan, deletes_implicitly=replaced, is_simple=False)
         return plan
 
     def _plan_of(self, facts: Facts) -> Plan:
@@ -197,7 +202,11 @@ class Runner:
         connection.set_last_insert_rowid(client.last_rowid)
         client.total_at_start = connection.total_changes()
         try:
-            result = self._carry_out(plan, sql, params, rows_max)
+            if plan.deletes_implicitly and not client.has_set_foreign_keys:
+                with refusing_cascades(connection, plan):
+                    result = self._carry_out(plan, sql, params, rows_max)
+            else:
+                result = self._carry_out(plan, sql, params, rows_max)
         except apsw.Error as error:
             if plan.form is Form.WRITE:
                 client.changes = 0

@@ -69,6 +69,10 @@ class Plan:
     """It calls `changes()`."""
     dropped: str = ""
     """The table of a DROP TABLE."""
+    deletes_implicitly: frozenset[str] = frozenset()
+    """The tables whose rows DROP TABLE or REPLACE deletes, if a foreign key action may follow."""
+    action_targets: frozenset[str] = frozenset()
+    """The tables that it deletes from or updates outside triggers, as foreign key actions do."""
     copies: tuple[tuple[str, str], ...] = ()
     """Source and destination tables of INSERT ... SELECT or CREATE TABLE ... AS."""
     is_replayable: bool = False
@@ -210,6 +214,8 @@ def plan_of(facts: Facts, schema: Schema) -> Plan:
             each.code == apsw.SQLITE_FUNCTION and each.second == "changes" for each in facts.actions
         ),
         dropped=min(named(apsw.SQLITE_DROP_TABLE), default=""),
+        deletes_implicitly=frozenset(named(apsw.SQLITE_DROP_TABLE, apsw.SQLITE_DROP_TEMP_TABLE)),
+        action_targets=frozenset(named(apsw.SQLITE_DELETE, apsw.SQLITE_UPDATE)),
         copies=tuple(product(sources, targets)),
     )
 

@@ -270,6 +270,7 @@ def run_many(
     """Run the statements, and raise if the replica stops or differs."""
     settings = StorageSettings(logging=logging, images=images, mixed_rows_min=3)
     pair = Pair(directory, settings)
+    pair.run("PRAGMA foreign_keys = ON")  # Lets REPLACE and DROP TABLE cascade.
     for sql in START:
         pair.run(sql)
     clients = RandomClients(pair, random.Random(seed))

@@ -140,6 +140,7 @@ def test_replica_matches_primary(
 ) -> None:
     settings = StorageSettings(logging=logging, images=images, mixed_rows_min=2)
     pair = Pair(tmp_path, settings)
+    pair.run("PRAGMA foreign_keys = ON")
     for sql in statements:
         pair.run(sql)
         pair.assert_equal()
@@ -150,6 +151,7 @@ def test_replica_matches_primary(
 def test_replica_matches_primary_after_single_transaction(
     pair: Pair, statements: list[str]
 ) -> None:
+    pair.run("PRAGMA foreign_keys = ON")
     pair.together(*statements)
     pair.assert_equal()
 

@@ -52,6 +52,7 @@ def filled(pair: Pair) -> Pair:
 @pytest.mark.parametrize("tail", TAILS.values(), ids=TAILS)
 def test_tail_is_undone(pair: Pair, tail: list[str]) -> None:
     filled(pair)
+    pair.run("PRAGMA foreign_keys = ON")
     before, point, kept = contents_of(pair.paths[1]), pair.point, len(pair.records)
     for sql in tail:
         pair.run(sql)

@@ -46,13 +46,15 @@ def children(pair):
     ],
 )
 def test_a_rebuild_that_cascades_is_refused(family, steps):
-    with pytest.raises(Rejected, match="foreign_keys = OFF"):
+    family.run("PRAGMA foreign_keys = ON")
+    with pytest.raises(Rejected, match=r"rebuilding table.*foreign_keys = OFF"):
         family.together(*steps)
     family.writer.rollback()
     assert children(family) == 2
 
 
-def test_a_plain_drop_still_cascades(family):
+def test_a_plain_drop_cascades_if_the_client_has_turned_foreign_keys_on(family):
+    family.run("PRAGMA foreign_keys = ON")
     family.together(CREATE, "DROP TABLE p")
     assert children(family) == 0
 

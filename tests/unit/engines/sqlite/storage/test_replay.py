@@ -36,7 +36,7 @@ WORK = [
 def opened(directory, logging=Logging.ROW):
     directory.mkdir(exist_ok=True)
     pair = Pair(directory, StorageSettings(logging=logging))
-    pair.together(*SCHEMA)
+    pair.together("PRAGMA foreign_keys = ON", *SCHEMA)
     return closing(pair)
 
 
@@ -54,7 +54,8 @@ def prepare(pair, statements, bytes_max=1 << 30):
 
 def resolve(pair, directive):
     pair.begin()
-    job = SimpleNamespace(directive=directive, transaction="x", state=ConnectionState())
+    state = ConnectionState(pragmas={"foreign_keys": 1})
+    job = SimpleNamespace(directive=directive, transaction="x", state=state)
     participant.resolve(pair.writer, job, 0)
     pair.note_change()
     pair.end_group()
