@@ -103,7 +103,7 @@ class Testbed:
         view = self._view()
         found = [f"{node} is suspected: {mark.detail}" for node, mark in view.suspects.items()]
         found += [f"{node}: {each.error}" for node, each in view.nodes.items() if each.error]
-        is_changed = view.primary is None or view.epoch != self._epoch
+        is_changed = view.primary is None or self._has_unexplained_election(view)
         return "; ".join(found + ["the primary has stepped down"] * is_changed)
 
     def dispute(self) -> str:
@@ -114,7 +114,18 @@ class Testbed:
             for node, mark in view.suspects.items()
             if mark.cause in ("disputed", "outvoted")
         ]
-        return "; ".join(found + ["the primary has stepped down"] * (view.epoch != self._epoch))
+        return "; ".join(
+            found + ["the primary has stepped down"] * self._has_unexplained_election(view)
+        )
+
+    def _has_unexplained_election(self, view: StoreView) -> bool:
+        """The primary restarts and is elected again if commits wait while all replicas clone."""
+        if view.epoch == self._epoch:
+            return False
+        log = (self._config.state_dir(self.primary) / "agent.log").read_text()
+        restart_count = len(re.findall(r" gave-up .* code=clone-deadlock", log))
+        is_same = view.primary is None or view.primary.node == self.primary
+        return not is_same or view.epoch > self._epoch + restart_count
 
     def unfinished(self) -> str:
         """Describe a disturbance, or a check, repair or clone that is under way."""
@@ -152,8 +163,9 @@ class Testbed:
         listed = json.loads(self.command("backup", "list", "--json").stdout)
         first = min(each["id"] for each in listed["backups"])
         options = ["--output", data] + ["--backup", first] * (self.copies() == self._first_copies)
-        if until_s is not None:
+        if until_s is not None:  # Another lane's statement may precede it, and its check follow.
             options += [
+                "--accept-loss",
                 "--to-time",
                 datetime.fromtimestamp(until_s, UTC).isoformat(" ", "milliseconds"),
             ]
