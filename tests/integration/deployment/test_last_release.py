@@ -2,12 +2,11 @@
 
 import json
 import shutil
-import sys
-import zipfile
 
 import pytest
-from tests import releases, servers
+from tests import servers
 from tests.integration.deployment import package_updates
+from tests.integration.deployment.earlier import BUILD, EARLIER, unpack_earlier_release
 from tests.integration.deployment.interruptions import interrupt, press_ctrl_c
 from tests.integration.deployment.machines import INIT
 from tests.integration.manual import wheels
@@ -17,8 +16,6 @@ from primacy.runtime.features import NEWEST_LEVEL
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-EARLIER = "PYTHONPATH=/opt/earlier"
-"""Makes the command that follows use the earlier release."""
 REPLACED = "its programs have been replaced"
 OPT_IN = """
 sed 's/^.cluster.$/&\\nminor_updates = "automatic"/' primacy.toml >new.toml
@@ -28,13 +25,6 @@ SQL_OVER_HTTP = """
 curl -fsS --cacert tls/ca.crt -u "app:$(cat app.password)" https://10.0.0.{}:7106/v3/pipeline \\
     -d '{{"requests": [{{"type": "execute", "stmt": {{"sql": "SELECT 4700 + 11"}}}}]}}'
 """
-BUILD = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
-
-
-def unpack_earlier_release(site, tmp_path, release):
-    wheels.uv(*BUILD, "-o", tmp_path, releases.unpack(release, tmp_path / "earlier"))
-    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
-        wheel.extractall(site.admin.path("/opt/earlier"))
 
 
 def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):

@@ -2,8 +2,8 @@
 
 import pytest
 from tests import servers
+from tests.integration.deployment.earlier import EARLIER, unpack_earlier_release
 from tests.integration.deployment.machines import build_program
-from tests.integration.deployment.test_last_release import EARLIER, unpack_earlier_release
 from tests.integration.manual import sandbox
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
