@@ -3,6 +3,7 @@
 import getpass
 import json
 import os
+import shutil
 import signal
 import socket
 import threading
@@ -173,6 +174,23 @@ def test_a_cascading_replica_is_checked_and_repaired_on_its_own_rows():
         assert await_equal(cluster, NAMES) == (("ann", 1),)
         until(lambda: upstream() == "a")
         assert copies(cluster) == before
+
+
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_writes_are_enabled_although_the_only_member_was_cloned_meanwhile(server):
+    with mysql_cluster(server, witness="a") as cluster:
+        (successor,), former = cluster.replicas, cluster.kill()
+        log = cluster.config.state_dir(successor) / "agent.log"
+        until(lambda: "epoch-begun" in log.read_text(), "the successor is elected", within_s=120)
+        cluster.start(former, wait=False)
+        until(lambda: "action=Swap" in log.read_text(), within_s=120)
+        cluster.kill(former)
+        shutil.rmtree(cluster.config.state_dir(former) / "data")
+        cluster.start(former)
+        with opened(cluster, cluster.url) as client:
+            rows(client, "CREATE TABLE t (n int PRIMARY KEY)")
+            rows(client, "INSERT t SET n = 1")
+            assert rows(client, "SELECT n FROM t") == ((1,),)
 
 
 def test_a_crashed_primary_is_compared_on_its_accounts_in_a_pair_with_a_witness():

@@ -103,12 +103,20 @@ def plan_primary(view: View, policy: Policy) -> Plan:
     if urgent_step is not None:
         return urgent_step
     if view.page.state != "open" or view.engine.is_read_only:
-        return _hand_over_before_opening(view, policy, record) or _open(view, record)
+        return _hand_over_before_opening(view, policy, record) or _open(view, policy, record)
     return _while_writable(view, policy, record)
 
 
-def _open(view: View, record: DurabilityRecord) -> Plan:
-    """Plan to enable writes, now that this epoch's durability record is stored."""
+def _open(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
+    """Plan to enable writes, now that this epoch's durability record is stored.
+
+    MariaDB and MySQL refuse that until a replica acknowledges. The members may have failed or been
+    cloned since they were recorded, so the sync set is then maintained first.
+    """
+    if view.failures.get(Open.__name__):
+        step = _sync_set_step(view, policy, record)
+        if step.action is not None:
+            return step
     if view.engine.sending.acks > record.acks:
         return act(  # Degraded during promotion: the first write must not wait for replicas.
             SetAcks(
@@ -119,6 +127,12 @@ def _open(view: View, record: DurabilityRecord) -> Plan:
         )
     reason = f"the promotion is complete: writes wait for {shown(record)}"
     return act(Open(epoch=record.epoch, reason=reason))
+
+
+def _sync_set_step(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
+    if view.transition is not None:
+        return plan_transition(view, policy, record, view.transition)
+    return plan_sync_set(view, policy, record)
 
 
 def _while_writable(view: View, policy: Policy, record: DurabilityRecord) -> Plan:

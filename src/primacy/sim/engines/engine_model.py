@@ -365,6 +365,12 @@ class ModelEngine(ModelServer):
         self._require_running()
         await self._pass(POLL_S)
         self._require_running()
+        waited_s = 0.0
+        while self.acks and not (self.sender.acknowledging_count() or self._sending().repeats_acks):
+            if (waited_s := waited_s + POLL_S) > 1.0:
+                raise Unavailable("no replica acknowledges yet", hint="Try again.")
+            await self._pass(POLL_S)
+            self._require_running()
         self._closed_at = None
         self.is_read_only = False
         self.witnesses.on_open(self)

@@ -363,3 +363,19 @@ def test_surplus_acknowledgers_are_timed_from_first_observation() -> None:
     builder.note_cut(("app",), 10.6)
     assert looked(11.0).unexpected_clients == ("app",)
     assert looked(9000.0).unexpected_clients == ()
+
+
+def test_a_primary_that_cannot_enable_writes_replaces_a_member_that_was_cloned():
+    """The server refuses until a replica acknowledges, which the clone does once it is recorded."""
+    old = DurabilityRecord(epoch=E1, primary=Member(A, INC[A]), acks=1, members=(Member(B, "old"),))
+    writable = leading(stands=old, nodes={B: QUIET[B]}, sending={"acknowledging_count": 0})
+    closed = replace(writable, engine=replace(writable.engine, is_read_only=True))
+    assert isinstance(plan(closed, POLICY).action, do.Open)
+
+    refused = replace(closed, failures={"Open": 1})
+    mark = plan(refused, POLICY).action
+    assert isinstance(mark, do.Mark)
+    assert mark.record.members == (Member(B, INC[B]),)
+
+    marked = Transition(record=mark.record, base_mod=mark.base_mod, marker_sequence=AT.sequence)
+    assert isinstance(plan(replace(refused, transition=marked), POLICY).action, do.Swap)
