@@ -198,6 +198,9 @@ def test_exported_values_come_back_unchanged(db, seed):
         ("\\N,,1,,\n", ".nullvalue ''\n.import", ("\\N", "", 1, None, None)),
         ('"note","name","n"\n"","","1"\n', ".import", (None, "", 1, None, None)),
         ('a b, " c", 1, , 007\n', ".import", ("a b", " c", 1, None, "007")),
+        ("a, b, 1, c,  d\n", ".import --keep-spaces", ("a", " b", 1, " c", "  d")),
+        ("a,b, 1, c,  d\n", ".import", ("a", "b", 1, " c", "  d")),
+        ('"note","name"\r\n,""\r\n', ".import", (None, "", None, None, None)),
         ("a, b,1,2027-01-10,7\n", ".import", ("a", " b", 1, "2027-01-10", 7)),
         (
             "1,5;b;-1.234,50;10.01.2027;2,5\n",

@@ -28,7 +28,7 @@ LEADING_EMPTY_ROWS_MAX = 1000
 """After this many empty rows, the file is taken to have no header."""
 USAGE = (
     "Write .import [--csv] [--skip LINES] [--encoding NAME] [--decimal-point | --decimal-comma]"
-    " [--empty-rows keep|skip] FILE TABLE"
+    " [--empty-rows keep|skip] [--keep-spaces] FILE TABLE"
 )
 
 _DIGITS = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
@@ -48,6 +48,7 @@ class ImportRequest:
     decimal_mark: DecimalMark = "unknown"
     empty_rows: str = ""
     """What to do with a row of empty values: "keep", "skip", or "" if the user has not said."""
+    keeps_spaces: bool = False
 
 
 def parse_import(words: list[str]) -> ImportRequest:
@@ -57,7 +58,7 @@ def parse_import(words: list[str]) -> ImportRequest:
         option = word.lstrip("-") if word.startswith("-") else ""
         if option in ("skip", "encoding", "empty-rows"):
             options[option] = next(rest, "")
-        elif option in ("csv", "v", "decimal-point", "decimal-comma"):
+        elif option in ("csv", "v", "decimal-point", "decimal-comma", "keep-spaces"):
             options[option] = ""
         else:
             names.append(word)
@@ -73,8 +74,10 @@ def parse_import(words: list[str]) -> ImportRequest:
     ):
         raise Rejected("the arguments of .import are invalid", hint=USAGE)
     path, encoding = path_named(names[0]), options.get("encoding", "")
-    is_csv = "csv" in options
-    return ImportRequest(path, names[1], int(skip), encoding, is_csv, marks[0], empty_rows)
+    is_csv, keeps_spaces = "csv" in options, "keep-spaces" in options
+    return ImportRequest(
+        path, names[1], int(skip), encoding, is_csv, marks[0], empty_rows, keeps_spaces
+    )
 
 
 def import_csv(
@@ -97,6 +100,9 @@ def import_csv(
             )
             if reader.separator != separator:
                 complain(f"note: the values in {name} are separated by {reader.separator!r}")
+            reader.is_spaced &= not request.keeps_spaces
+            if reader.is_spaced:
+                complain(f"note: spaces around the values in {name} are dropped; see --keep-spaces")
             if null and set(null) & {reader.separator, '"'}:
                 raise Rejected(
                     "the null value contains the separator or a quotation mark",
@@ -208,7 +214,8 @@ class _Loader:
         """Whether a record of empty values is a row of the table, and not a gap in a sheet."""
         if len(values) < len(self._columns):
             return False
-        if Quoted in map(type, values) and not self._notation.quotes_freely:
+        kinds = set(map(type, values))  # A sheet's gap has quotation marks everywhere or nowhere.
+        if Quoted in kinds and (len(kinds) > 1 or not self._notation.quotes_freely):
             return True
         may_be_exported = (
             reader.has_line_feeds

@@ -59,7 +59,7 @@ class CsvReader:
         self._record_chars = 0
         """The size of the current record so far, which may span several lines."""
         self.separator = ","
-        self._is_spaced = False
+        self.is_spaced = False
         """Whether the file's author puts spaces after separators, which belong to no value."""
         self.has_line_feeds = False
         """Whether lines end in LF alone, as in the shell's exports and unlike in Excel's."""
@@ -96,7 +96,8 @@ class CsvReader:
             self.separator = fitting[0] if fitting else usual
         unquoted = _without_quoted(head)
         gaps = re.findall(rf"{re.escape(self.separator)}( *)[^\s{SEPARATORS}]", unquoted)
-        self._is_spaced = self.separator != " " and gaps.count("") * 2 < len(gaps)
+        # Indented values follow a header without spaces.
+        self.is_spaced = self.separator != " " and gaps.count("") * 2 < len(gaps) and bool(gaps[0])
         self.has_line_feeds = "\r" not in unquoted
         self._lines = chain(head, self._lines)
 
@@ -110,14 +111,14 @@ class CsvReader:
                 yield each
 
         reader = csv.reader(
-            lines(), delimiter=self.separator, skipinitialspace=self._is_spaced, strict=True
+            lines(), delimiter=self.separator, skipinitialspace=self.is_spaced, strict=True
         )
         line = self._skipped + 1
         try:
             for values in reader:
                 text = "".join(record_lines)
                 record_lines.clear()
-                if self._is_spaced or '"' in text:
+                if self.is_spaced or '"' in text:
                     self._mark_quoted(values, text)
                 yield line, values or [""]
                 line = self._skipped + reader.line_num + 1
@@ -133,12 +134,12 @@ class CsvReader:
         """Find each value in its record's text, since `csv` does not say which were quoted."""
         start = 0
         for index, value in enumerate(values):
-            while self._is_spaced and text.startswith(" ", start):
+            while self.is_spaced and text.startswith(" ", start):
                 start += 1
             if text.startswith('"', start):
                 values[index] = Quoted(value)
                 start += value.count('"') + 2
-            elif self._is_spaced:
+            elif self.is_spaced:
                 values[index] = value.rstrip(" ")
             start += len(value) + 1
 

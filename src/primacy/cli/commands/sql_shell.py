@@ -45,7 +45,7 @@ HELP = """\
 .help             Show this list
 .import FILE TABLE
                   Load a CSV file. Options: --skip LINES, --encoding NAME, --decimal-point,
-                  --decimal-comma, --empty-rows keep|skip, --csv
+                  --decimal-comma, --empty-rows keep|skip, --keep-spaces, --csv
 .json on|off      Print rows as JSON or as a table
 .mode MODE        Print rows as column, csv, json, list or tabs
 .nullvalue TEXT   Print NULL as TEXT, and import TEXT as NULL
