@@ -43,7 +43,7 @@ def dumped(ask: Ask, *, only: str = "") -> Iterator[str]:
         size += len(statement)
         yield statement
     yield "COMMIT;"
-    yield "PRAGMA foreign_keys=ON;"
+    yield "PRAGMA foreign_keys=DEFAULT;"
     yield THE_END
 
 

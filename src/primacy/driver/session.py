@@ -287,16 +287,20 @@ class Session:
                 hint="Use execute().",
             )
         yield from self._flush()
+        unread = self.core.unread
         words = iter([word])  # As in sqlite3, only the first rows can begin a transaction.
         pending = PendingRows(lambda rows: self._send_rows(sql, rows, next(words, ""), key))
         # A key covers one request, so rows with a key must not be sent early.
         outer, self._pending = self._pending, None if key else pending
         try:
             for row in given:
+                if not pending.rows:  # A file would write now, before the iterator ends its cursor.
+                    unread.held = unread.snapshots()
                 pending.add(parameters_of(row, sql))
-        finally:
             self._pending = outer
-        yield from pending.flush()
+            yield from pending.flush()
+        finally:
+            self._pending, unread.held = outer, []
         results.rowcount = pending.rowcount
 
     def _flush(self) -> Steps[None]:

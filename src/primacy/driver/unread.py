@@ -24,6 +24,8 @@ class UnreadResults:
         """The number of the connection's latest transaction."""
         self._written_token = ""
         """Its last commit that changed data. Every snapshot advances to that, as on a file."""
+        self.held: list[tuple[str, int]] = []
+        """The snapshots from which rows of `executemany` may stem that have not been sent yet."""
         self._results: WeakSet[Results] = WeakSet()
 
     def add(self, results: Results, token: str) -> None:
@@ -34,19 +36,27 @@ class UnreadResults:
         if done.has_written:
             self._written_token = done.token
 
+    def snapshots(self) -> list[tuple[str, int]]:
+        found = []
+        for each in list(self._results):
+            if each.snapshot is not None and (each.rows or each.cursor):
+                found.append(each.snapshot)
+            else:
+                self._results.discard(each)
+        return found
+
     def read_at(self, *, is_in_transaction: bool) -> int | None:
         """Return the log index of the oldest snapshot, if there is one.
 
         A query of the open transaction does not count, since that holds the lock or repeats it.
         """
-        if not self._results:
+        if not (self._results or self.held):
             return None
-        places = []
-        for each in list(self._results):
-            if each.snapshot is None or not (each.rows or each.cursor):
-                self._results.discard(each)
-            elif not (is_in_transaction and each.snapshot[1] == self.transaction):
-                places.append(token_in(each.snapshot[0]).place)
+        places = [
+            token_in(token).place
+            for token, transaction in self.snapshots() + self.held
+            if not (is_in_transaction and transaction == self.transaction)
+        ]
         return max(min(places), token_in(self._written_token).place) if places else None
 
     def forget_transaction(self) -> None:

@@ -113,6 +113,27 @@ def test_a_loop_writes_until_another_client_commits(server, other, options, row_
     assert [n for _, n in other.execute(f"{QUERY} LIMIT 4")] == [102, 101, 101, 100]
 
 
+@pytest.mark.parametrize("row_count", [5, 2500])
+def test_executemany_cannot_write_rows_from_an_outdated_cursor(server, other, row_count):
+    def rows(*, deposits):
+        for key, n in looping.execute(QUERY):
+            if deposits and key == 3:
+                other.execute(DEPOSIT)
+            yield n + 1, key
+
+    fill(other, row_count)
+    update = "UPDATE t SET n = ? WHERE id = ?"
+    with closing(server.connect()) as looping:
+        cursor = looping.execute("SELECT n + 1, id FROM t")
+        other.execute(DEPOSIT)
+        for outdated in (cursor, rows(deposits=True)):
+            with pytest.raises(db.Conflict):
+                looping.executemany(update, outdated)
+        assert looping.executemany(update, rows(deposits=False)).rowcount == row_count
+        looping.commit()
+    assert other.execute("SELECT DISTINCT n FROM t").fetchall() == [(201,)]
+
+
 @pytest.mark.parametrize("between", ["BEGIN IMMEDIATE; COMMIT", "VACUUM"])
 def test_a_commit_that_changes_no_data_does_not_renew_the_snapshot(server, other, between):
     with closing(server.connect(isolation_level=None)) as looping:

@@ -113,6 +113,14 @@ def test_a_dump_loads_with_the_child_table_first(url, db, tmp_path, tool, route)
     assert_has_default_keys(db)
 
 
+def test_the_drivers_own_dump_leaves_foreign_keys_unset(db):
+    db.executescript(FAMILY)
+    dump = "\n".join(db.iterdump())
+    drop_everything(db)
+    db.executescript(dump)
+    assert_has_default_keys(db)
+
+
 def test_a_dump_over_its_own_database_stops_before_it_deletes_child_rows(db):
     db.executescript(FAMILY)
     with pytest.raises(sqlite3.OperationalError, match="DROP TABLE would delete"):

@@ -131,7 +131,12 @@ class ClientContext:
         if argument is not None:
             is_unchangeable = name == FOREIGN_KEYS and self.is_in_transaction  # As in SQLite.
             if name not in pragmas.FIXED and not is_unchangeable:
-                self._apply(self._pragmas | {name: pragmas.parse_value(name, argument)})
+                chosen = self._pragmas | {name: pragmas.parse_value(name, argument)}
+                if (
+                    name == FOREIGN_KEYS and argument.upper() == "DEFAULT"
+                ):  # A file takes it as off.
+                    del chosen[name]
+                self._apply(chosen)
             if name not in pragmas.ECHOED:
                 return Reply()
         # The reply is the client's own value, or else its default, or else the connection's.
