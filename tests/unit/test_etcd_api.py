@@ -251,6 +251,22 @@ async def test_quiet_watch_hears_of_a_revision_before_the_history_drops_its_last
             assert progress.header.revision > mirror.history.trimmed
 
 
+async def test_deletion_that_is_larger_than_the_history_ends_no_watch():
+    mirror = Mirror(MemoryStore(SystemClock()), SystemClock())
+    mirror.history = History(bytes_max=24_000)
+    caller = Caller(mirror)
+    async with background(mirror.run()):
+        for number in range(5):
+            await kv.put(caller, pb.PutRequest(key=b"big/%d" % number, value=bytes(10_000)))
+        async with watching(mirror, key=b"a/", range_end=b"a0") as receive:
+            request = pb.DeleteRequest(key=b"big/", range_end=b"big0")
+            assert (await kv.delete(caller, request)).deleted == 5
+            await kv.put(caller, pb.PutRequest(key=b"a/1"))
+            while not (response := await receive()).events:
+                assert not response.canceled
+            assert [each.kv.key for each in response.events] == [b"a/1"]
+
+
 async def test_only_clients_that_require_a_leader_are_told_that_there_is_none():
     class CutOffStore(MemoryStore):
         is_cut_off = False

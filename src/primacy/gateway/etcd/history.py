@@ -92,7 +92,8 @@ class History:
         if 4 * self._quarter_bytes > self._bytes_max:
             self.aging, self._quarter_began = self._quarter_began, after.mod_revision
             self._quarter_bytes = 0
-        while self._bytes_left < 0:
+        # The newest revision stays whatever it has deleted, or it would end every watch.
+        while self._bytes_left < 0 and self._updates[0].after.mod_revision < after.mod_revision:
             self._trim()
 
     def page(self, until: int) -> Page:
