@@ -254,6 +254,15 @@ def test_replace_and_drop_keep_child_rows_that_only_the_second_shard_has(group, 
     for sql in (replace_plan, "UPDATE OR REPLACE plans SET name = 'free'", "DROP TABLE plans"):
         with pytest.raises(Error, match="rows of subscribers"):
             db.execute(sql)
+    command(group, "table", "offers", "--reference")
+    db.execute("CREATE TABLE offers (id integer PRIMARY KEY, code)")
+    db.execute(
+        "CREATE TRIGGER offered AFTER INSERT ON offers"
+        " BEGIN UPDATE OR REPLACE plans SET name = 'free' WHERE id = 2; END"
+    )
+    with pytest.raises(Error, match="rows of subscribers"):
+        db.execute("INSERT INTO offers VALUES (1, 7)")
+    db.execute("DROP TRIGGER offered")
     assert db.execute("SELECT count(*) FROM subscribers, plans").fetchone() == (40,)
     assert command(group, "schema") == CLEAN
     with closing(primacy.connect(group.url, autocommit=True, foreign_keys="off")) as like_file:

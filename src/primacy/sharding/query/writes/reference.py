@@ -43,6 +43,7 @@ from primacy.sharding.sessions.results import CopyInput
 
 ACTION = "write on the first shard, and copy the changed rows"
 """How an explained plan names this step."""
+_REPLACES = r"(?i)(^|\b(INSERT|UPDATE)\s+OR\s+)REPLACE\b|\bREPLACE\s+INTO\b"
 _COPYING_NEEDS = (
     "The changed rows of a reference table are copied with the writer's privileges, which needs"
     " SELECT on all its columns, and the privileges for whatever its triggers and defaults change."
@@ -173,6 +174,11 @@ def _runs_on_copy(
     key = {each.name.lower() for each in table.key}
     changes_keys = bool(table.children and (write.replaces or write.assigned & key))
     is_required = any(each.is_virtual or (changes_keys and each.referenced) for each in tables)
+    # The copier would turn a trigger's REPLACE into a DELETE, whose cascade is not refused.
+    if context.engine == "sqlite" and any(each.referenced for each in tables if each is not table):
+        codes = [code for each in tables for code in triggers_of(context, each.relation)]
+        text = " ".join((write.text, *codes))
+        is_required |= bool(codes) and any(may_replace(context, it.relation, text) for it in tables)
     if not (is_required or changes_keys or fires_triggers):
         return False
     if is_required and not is_repeatable(context, write.text):
@@ -258,7 +264,7 @@ def may_replace(context: Context, relation: Relation, head: str) -> bool:
     """Whether a statement that starts with `head` may delete the rows with which it conflicts."""
     definition = context.catalog.definitions.get(f"table {relation.name}", "")
     is_default = context.engine == "sqlite" and re.search(r"(?i)CONFLICT\s+REPLACE", definition)
-    return bool(is_default or re.search(r"(?i)(^|\b(INSERT|UPDATE)\s+OR\s+)REPLACE\b", head))
+    return bool(is_default or re.search(_REPLACES, head))
 
 
 def may_change_key(context: Context, relation: Relation) -> bool:
