@@ -10,6 +10,7 @@ the fencing *token* or None, and its `wait` returns when another attempt is wort
 """
 
 import asyncio
+import logging
 import os
 import threading
 from collections.abc import Iterator
@@ -105,7 +106,7 @@ class Acquisition:
         self._is_idle = asyncio.Event()
         """Set unless a request that could take the lock is in flight."""
         self._is_idle.set()
-        self._is_abandoned = False
+        self._is_abandoned = self._is_won = False
         self._pid = os.getpid()
         self._failure: PrimacyError = Unavailable(
             "the store did not answer in time", hint="Try again."
@@ -152,11 +153,15 @@ class Acquisition:
                 self._task.exception()  # It was raised already, or came too late to matter.
 
     async def _release(self) -> None:
-        with suppress(Rejected, Conflict):
+        try:
             while True:
                 with suppress(Unavailable, OutcomeUnknown):
                     return await self._candidate.release()
                 await self._clock.sleep(POLL_S)
+        except (Rejected, Conflict) as error:
+            if self._is_won and isinstance(error, Rejected):
+                message = "%s was not released, and stays locked until it expires: %s"
+                logging.getLogger("primacy").warning(message, self._name, error)
 
     async def _try_until_won(self, timeout_s: float | None) -> tuple[int, float]:
         """Try until the lock is won. Return the token and when the winning request was sent.
@@ -173,6 +178,7 @@ class Acquisition:
                 if (token := await self._attempt()) is None:
                     await self._wait_for_turn(timeout_s)
                 elif clock.boottime_s() - sent_at_s < self._candidate.ttl_s / 2:
+                    self._is_won = True
                     return token, sent_at_s
                 has_answered, give_up_s = True, max(give_up_s, clock.now_s() + OUTAGE_S)
                 continue

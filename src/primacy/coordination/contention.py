@@ -23,7 +23,7 @@ from primacy.coordination.api import (
     absent,
 )
 from primacy.coordination.pagination import read_all
-from primacy.errors import Compacted, Conflict, InvariantBroken, LeaseLost, OutcomeUnknown
+from primacy.errors import Compacted, InvariantBroken, LeaseLost, OutcomeUnknown
 from primacy.model import Revision
 
 
@@ -61,15 +61,9 @@ class Contender:
                 return found.items[0].create
             raise InvariantBroken("a-put-is-read-back", f"{self.key} at {result.revision}")
 
-    async def wait_turn(self, *, is_patient: bool = True) -> None:
-        """Wait until this contender is first in the queue.
-
-        Raises `LeaseLost` if its key is deleted, and `Conflict` instead of waiting if `is_patient`
-        is false.
-        """
+    async def wait_turn(self) -> None:
+        """Wait to be first in the queue. Raises `LeaseLost` if this contender's key is deleted."""
         while not await self.is_first():
-            if not is_patient:
-                raise Conflict(f"another process holds {self._prefix}", hint="Try again later.")
             await self.wait_for_predecessor()
 
     async def is_first(self) -> bool:

@@ -84,7 +84,14 @@ class Election:
         """Wait to be elected, and resign when the block ends."""
         locks, clock, ttl_s = self._locks, self._clock, self._ttl_s
         claim = (
-            Claim(self._store, locks.prefix(self.name), clock=clock, ttl_s=ttl_s, value=value)
+            Claim(
+                self._store,
+                locks.prefix(self.name),
+                clock=clock,
+                ttl_s=ttl_s,
+                value=value,
+                name=self.name,
+            )
             if isinstance(locks, NativeStoreLocks)
             else ServiceClaim(locks, LockOptions(self.name, ttl_s, value=_as_text(value)), clock)
         )

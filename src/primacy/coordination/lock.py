@@ -48,11 +48,19 @@ class Claim:
     """A place in a queue and the lease that keeps it. Locks and elections are built on it."""
 
     def __init__(
-        self, store: DeclaredStore, prefix: str, *, clock: Clock, ttl_s: float, value: bytes
+        self,
+        store: DeclaredStore,
+        prefix: str,
+        *,
+        clock: Clock,
+        ttl_s: float,
+        value: bytes,
+        name: str = "",
     ) -> None:
         require(store, EXCLUSION, what="a lock or election")
         self._store = store
         self._prefix = prefix
+        self._name = name or prefix
         self._clock = clock
         self._ttl_s = ttl_s
         self._value = value
@@ -72,13 +80,13 @@ class Claim:
     def keeper(self) -> LeaseKeeper:
         """The lease keeper. Like `token`, it raises `Conflict` until the claim is won."""
         if self._keeper is None or not self._is_won:
-            raise _not_held_error(self._prefix)
+            raise _not_held_error(self._name)
         return self._keeper
 
     @property
     def token(self) -> Revision:
         if self._token is None or not self._is_won:
-            raise _not_held_error(self._prefix)
+            raise _not_held_error(self._name)
         return self._token
 
     @property
@@ -94,7 +102,7 @@ class Claim:
         Unless `is_patient`, it raises `Conflict` instead of waiting for another holder.
         """
         if self._is_in_use:
-            raise _in_use_error(self._prefix)
+            raise _in_use_error(self._name)
         self._owner = (id(self._store), self._prefix, asyncio.current_task())
         self._is_in_use = True
         self._is_won = False
@@ -116,7 +124,7 @@ class Claim:
             await self._clock.sleep(NESTED_WAIT_S)
             if outer_claim.is_held:
                 hint = "Locks are not re-entrant."
-                raise AlreadyHeld(f"this task already holds {self._prefix}", hint=hint)
+                raise AlreadyHeld(f"this task already holds {self._name}", hint=hint)
 
     async def _wait_in_line(self, *, is_patient: bool) -> None:
         """Join the queue under a new lease, and wait to be first. Any failure leaves it again."""
@@ -131,7 +139,10 @@ class Claim:
         try:
             async with keeper.guarding():
                 self._token = await contender.enter(self._value)
-                await contender.wait_turn(is_patient=is_patient)
+                if is_patient:
+                    await contender.wait_turn()
+                elif not await contender.is_first():
+                    raise Conflict(f"another process holds {self._name}", hint="Try again later.")
         except BaseException:
             await self._leave()
             raise
@@ -289,7 +300,7 @@ class Lock:
         """With `is_patient=False`, entering raises `Conflict` instead of waiting."""
         locks = locks_of(store, "locks", name, clock)
         self._claim = (
-            Claim(store, locks.prefix(name), clock=clock, ttl_s=ttl_s, value=b"")
+            Claim(store, locks.prefix(name), clock=clock, ttl_s=ttl_s, value=b"", name=name)
             if isinstance(locks, NativeStoreLocks)
             else ServiceClaim(locks, LockOptions(name, ttl_s), clock)
         )

@@ -1,12 +1,18 @@
 """Redis with its default settings gives a lock one holder, and other settings are refused."""
 
+import re
+import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.conformance.locks.support import WITHIN_S
 from tests.coordination_services import ACCEPT, HOST, DefaultRedis
 from tests.polling import until
+from tests.ports import free_ports
+from tests.servers import program
 
 import primacy
 from primacy.errors import LeaseLost, Rejected, Unavailable
@@ -21,8 +27,9 @@ def start(tmp_path):
     """Return a function that starts a server, and returns it with a client."""
     from redis import Redis
 
-    def start(name="primary"):
+    def start(name="primary", *options):
         server = DefaultRedis(tmp_path / name)
+        server.command += options
         stack.callback(server.close)
         server.start()
         return server, stack.enter_context(Redis(HOST, server.port, socket_timeout=60))
@@ -104,6 +111,97 @@ def test_primary_and_replica_are_refused_before_and_after_a_failover(start):
     before = token_of(f"{primary.url}?{ACCEPT}")
     primary.kill()
     to_replica.replicaof("NO", "ONE")
-    with pytest.raises(Rejected, match="a failover can lose a lock"):
+    with pytest.raises(Rejected, match=r"was promoted.*restart this server.*an hour"):
         token_of(replica.url)
     assert token_of(f"{replica.url}?{ACCEPT}") > before
+    replica.shut_down()
+    replica.start()
+    with pytest.raises(Unavailable, match="has just started"):
+        primacy.lock(replica.url, "job", timeout_s=2).__enter__()
+
+
+def test_holder_that_is_evicted_has_ended_before_the_next_begins(start, monkeypatch):
+    monkeypatch.setattr("primacy.coordination.backends.redis.TTL_MAX_S", TTL_MAX_S)
+    server, client = start()
+    with suppress(LeaseLost), primacy.lock(server.url, "job", 600, WITHIN_S) as first:
+        for _ in range(2):  # The second eviction must start the wait again.
+            client.set("cached", "", ex=600)
+            client.config_set("maxmemory-policy", "volatile-ttl")
+            client.config_set("maxmemory", 1)
+            until(lambda: not client.exists("job", "cached"))
+            evicted_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+            client.config_set("maxmemory", 0)
+            with pytest.raises(Unavailable, match="has evicted keys"):
+                primacy.lock(server.url, "job", timeout_s=2).__enter__()
+        with primacy.lock(server.url, "job", 60, WITHIN_S):
+            began_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+    assert began_s > evicted_s + first.ttl_s
+    with primacy.lock(server.url, "other", timeout_s=0) as later:
+        assert later.is_held
+
+
+def test_backup_is_no_replica_and_no_promotion(start, monkeypatch, tmp_path):
+    monkeypatch.setattr("primacy.coordination.backends.redis.TTL_MAX_S", 2)
+    server, client = start("primary", "--repl-diskless-sync-delay", "600")
+    command = [program("redis", "redis-cli"), "-h", HOST, "-p", str(server.port)]
+    with subprocess.Popen([*command, "--rdb", tmp_path / "backup.rdb"]) as backup:
+        try:
+            until(lambda: client.info()["connected_slaves"])
+            before = token_of(server.url)
+        finally:
+            client.config_set("repl-diskless-sync-delay", 0)
+    assert backup.returncode == 0
+    server.shut_down()
+    server.start()
+    assert client.info()["second_repl_offset"] != -1
+    assert token_of(server.url) > before
+
+
+def test_waiter_outlasts_a_refusal(start, monkeypatch, caplog):
+    monkeypatch.setattr("primacy.coordination.backends.redis.TTL_MAX_S", 2)
+    server, client = start()
+    token_of(server.url)
+    client.set("job", "another holder")
+    client.config_resetstat()
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(token_of, server.url)
+        until(lambda: evals(client))
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        client.config_set("maxmemory", "100mb")
+        client.delete("job")
+        client.config_resetstat()
+        until(lambda: waiter.done() or evals(client) > 2)
+        assert not waiter.done()
+        client.config_set("maxmemory", 0)
+        assert waiter.result()
+    assert caplog.text.count("maxmemory-policy to noeviction") == 1
+
+
+def evals(client):
+    return client.info("commandstats").get("cmdstat_eval", {"calls": 0})["calls"]
+
+
+def test_redis_cluster_is_called_unsupported(start, monkeypatch):
+    monkeypatch.setattr(DefaultRedis, "_probe", AsyncMock())  # The probe would be refused too.
+    (port,) = free_ports(1)
+    server, client = start("node", "--cluster-enabled", "yes", "--cluster-port", str(port))
+    client.execute_command("CLUSTER ADDSLOTSRANGE 0 16383")
+    for url in (server.url, server.url.removesuffix("0") + "1"):
+        with pytest.raises(Rejected, match="Redis Cluster, which is not supported"):
+            token_of(url)
+
+
+@pytest.mark.parametrize("command", ["eval", "set", "incr"])
+def test_user_without_a_command_is_told_which_are_needed(start, command):
+    server, client = start()
+    client.execute_command(f"ACL SETUSER app on >secret ~* +@all -{command}")
+    url = server.url.replace("//", "//app:secret@") + f"?{ACCEPT}"
+    with pytest.raises(Rejected, match=f"Allow .*{command.upper()}"):
+        token_of(url)
+
+
+def test_release_that_is_refused_is_logged(start, caplog):
+    server, client = start()
+    client.execute_command("ACL SETUSER app on >secret ~* +@all -del")
+    token_of(f"{server.url.replace('//', '//app:secret@')}?{ACCEPT}")
+    assert re.search("job was not released.*Allow .*DEL", caplog.text)

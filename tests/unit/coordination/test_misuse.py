@@ -101,6 +101,16 @@ async def test_nested_blocks_on_an_open_store_raise_conflict(monkeypatch):
                     pytest.fail("two holders")
 
 
+async def test_conflicts_of_the_lock_class_give_the_name_and_not_the_key(monkeypatch):
+    monkeypatch.setattr("primacy.coordination.lock.NESTED_WAIT_S", 0)
+
+    lock = partial(Lock, MemoryStore(CLOCK), "a/b", clock=CLOCK)
+    async with lock() as held:
+        for other in (lock(is_patient=False), lock(), held):
+            with pytest.raises(Conflict, match=r" a/b[. ]"):
+                await other.__aenter__()
+
+
 async def test_nested_read_behind_a_writer_raises_conflict(monkeypatch):
     monkeypatch.setattr("primacy.coordination.recipes.shared_locks.NESTED_WAIT_S", 0)
 

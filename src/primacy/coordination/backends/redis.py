@@ -9,18 +9,20 @@ Redis can forget a lock whose holder still relies on it, in three ways:
 - In a restart. No lock lasts longer than `TTL_MAX_S` without a renewal, and none is granted until
   the server has run for that long. By then, every forgotten holder has passed its deadline. Tokens
   are at least the server's time in microseconds, so they also rise if the counter was lost.
-- By eviction. A server that may evict keys is refused.
+- By eviction. A server that may evict keys is refused. If it has evicted any, the same wait applies
+  from when a client first sees that count of evictions.
 - In a failover, since replication is asynchronous. A server that takes part in replication is
-  refused. So is a promoted replica, because its primary may not have known of it.
+  refused. So is a promoted replica: its old primary may still renew locks, so no wait is enough.
 
 The script that takes the lock makes these checks, so no restart can come between the two. The
-option `accept_lost_leases` turns off the checks, the wait and the limit of the TTL.
+option `accept_lost_leases` turns off the checks, the waits and the limit of the TTL.
 
 The *token* is the fencing token, a number that rises with each new holder. A lock's key has the
 *owner*, a text that is unique to one attempt to hold it. Its counter is the key
 `primacy:token:NAME`, and the shared key is that prefix alone.
 """
 
+import logging
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -51,10 +53,11 @@ COUNTER_PREFIX = "primacy:token:"
 COUNTER_KEPT_MS = 86_400_000
 
 _TEMPORARY = re.compile(
-    r"\b(BUSY|NOREPLICAS|MISCONF|OOM|LOADING|MASTERDOWN|TRYAGAIN|CLUSTERDOWN)\b"
-    r"|OutOfMemoryError|BusyLoadingError|MasterDownError|TryAgainError|ClusterDownError"
+    r"\b(BUSY|NOREPLICAS|MISCONF|OOM|LOADING|MASTERDOWN)\b|(OutOfMemory|BusyLoading|MasterDown)Error"
 )
 """Error codes, and the classes that redis-py puts in their place."""
+_CLUSTER = re.compile("(ClusterCrossSlot|ClusterDown|Moved|Ask|TryAgain)Error|in cluster mode")
+_FORBIDDEN = re.compile("NoPermissionError|user executing the script|ACL failure")
 _REDIS_PY_OWNER = re.compile("[0-9a-f]{32}")
 """The value that redis-py's own `Lock` stores."""
 
@@ -62,8 +65,13 @@ _REFUSALS = {
     "denied": ("does not let this user run INFO and TIME", "Allow both commands."),
     "evicts": ("can evict a lock that is held", "Set its maxmemory-policy to noeviction."),
     "replicates": (
-        "takes part in replication or did so recently, and a failover can lose a lock",
+        "takes part in replication, and a failover can lose a lock",
         "Use a server without replicas, or another backend.",
+    ),
+    "promoted": (
+        "was promoted from a replica, and its old primary may still have locks",
+        "Stop that primary. Then restart this server, or wait for its repl-backlog-ttl, an hour"
+        " by default.",
     ),
 }
 
@@ -79,13 +87,14 @@ _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
     redis.call('set', KEYS[2], redis.call('get', KEYS[2]))
   end
 end """
-# This returns a key of `_REFUSALS`, or minus the seconds to wait. `pcall` returns an error as a
-# table with the field `err`. Redis keeps `second_repl_offset` from a promotion until it has had no
-# replica for `repl-backlog-ttl`.
+# This returns a key of `_REFUSALS`, or a reason to wait and the seconds. `pcall` returns an error
+# as a table with the field `err`. A backup is listed as a replica that has no port and acknowledges
+# nothing. Redis keeps `second_repl_offset` for `repl-backlog-ttl` after a promotion, but also sets
+# it when it loads a snapshot. The record of evictions has a key that no lock's name can produce.
 _CHECK_SERVER = r"""local time = redis.pcall('time')
 if ARGV[4] ~= '0' then
   local info = ''
-  for _, section in ipairs({'server', 'memory', 'replication'}) do
+  for _, section in ipairs({'server', 'memory', 'stats', 'replication', 'commandstats'}) do
     local text = redis.pcall('info', section)
     if type(text) == 'table' or time.err then return 'denied' end
     info = info .. text
@@ -94,10 +103,19 @@ if ARGV[4] ~= '0' then
   if field('maxmemory') ~= '0' and field('maxmemory_policy') ~= 'noeviction' then
     return 'evicts'
   end
-  if field('role') ~= 'master' or field('connected_slaves') ~= '0'
-    or field('second_repl_offset') ~= '-1' then return 'replicates' end
+  local without_backups = info:gsub('\nslave%d+:[^,]*,port=0,[^,]*,offset=0,', '')
+  if field('role') ~= 'master' or without_backups:find('\nslave%d') then return 'replicates' end
+  if field('second_repl_offset') ~= '-1'
+    and (field('cmdstat_replicaof') or field('cmdstat_slaveof')) then return 'promoted' end
   local wait = ARGV[4] + 1 - field('uptime_in_seconds')
-  if wait > 0 then return -wait end
+  if wait > 0 then return {'has just started', wait} end
+  if field('evicted_keys') ~= '0' then
+    local key, count = 'primacy:token:\tevicted', field('run_id') .. field('evicted_keys')
+    local seen = (redis.call('get', key) or ''):match('^' .. count .. ' (%d+)')
+    if not seen then redis.call('set', key, count .. ' ' .. time[1]) end
+    wait = ARGV[4] + 1 + (seen or time[1]) - time[1]
+    if wait > 0 then return {'has evicted keys', wait} end
+  end
 end
 """
 # The script takes the lock if it is free, and stops unless this owner then has it. It starts a
@@ -201,7 +219,17 @@ class _Locks(LockBackend):
         return reply
 
     def _translated(self, error: Exception) -> PrimacyError:
-        if _TEMPORARY.search(f"{type(error).__name__} {error}"):
+        text = f"{type(error).__name__} {error}"
+        if _CLUSTER.search(text):
+            what = f"{self.url} is part of a Redis Cluster, which is not supported"
+            return Rejected(what, hint="Use a single server, or another backend.")
+        if _FORBIDDEN.search(text):
+            return Rejected(
+                f"{self.url} does not let this user run a command or use a key: {error}",
+                hint="Allow SELECT, EVAL, GET, MGET, SET, DEL, INCR, PEXPIRE, PTTL, SCAN, INFO and"
+                f" TIME, with the lock's name and {COUNTER_PREFIX}* as keys.",
+            )
+        if _TEMPORARY.search(text):
             return Busy(f"{self.url} cannot serve requests now: {error}", hint="Retry.")
         if "WRONGTYPE" in str(error):
             return Rejected(
@@ -256,6 +284,8 @@ class _Candidate(Candidate):
     def __init__(self, request: LockRequest, clock: Clock, locks: _Locks) -> None:
         super().__init__(request, clock)
         self._locks = locks
+        self._is_waiting = False
+        self._refusal: str | None = None
 
     async def _run(self, script: str) -> Any:
         """Run a script on this lock. Return its result, or None if this is not the lock's owner."""
@@ -272,12 +302,20 @@ class _Candidate(Candidate):
     async def acquire(self) -> int | None:
         """Make one attempt, and return the token, or None if another process holds the lock."""
         url = self._locks.url
-        result: str | int | None = await self._run(_ACQUIRE)
+        result: str | list[Any] | int | None = await self._run(_ACQUIRE)
         if isinstance(result, str):
             problem, remedy = _REFUSALS[result]
-            raise Rejected(f"{url} {problem}", hint=f"{remedy} {ACCEPT_HINT}")
-        if result is not None and result < 0:
-            what = f"{url} has just started, and grants no lock for another {-result} s"
+            error = Rejected(f"{url} {problem}", hint=f"{remedy} {ACCEPT_HINT}")
+            if not self._is_waiting:
+                raise error
+            if result != self._refusal:  # A standby must still be there once the server is fixed.
+                logging.getLogger("primacy").warning("%s must wait: %s", self.request.name, error)
+            self._refusal = result
+            return None
+        self._is_waiting, self._refusal = True, None
+        if isinstance(result, list):
+            reason, wait_s = result
+            what = f"{url} {reason}, and grants no lock for another {wait_s} s"
             raise Busy(f"{what}, while those that it may have lost expire", hint="Retry.")
         return result
 
