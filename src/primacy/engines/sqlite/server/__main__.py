@@ -5,6 +5,7 @@ gives the reason.
 """
 
 import asyncio
+import os
 import signal
 import sys
 from contextlib import suppress
@@ -66,17 +67,19 @@ async def serve(spec: Spec) -> str:
 
 
 def _to_stderr(event: Event) -> None:
-    """Log an event. A write error, as on a full disk, loses only the event."""
-    with suppress(OSError):
-        sys.stderr.write(f"{log_time(SystemClock().wall_s())} {event}\n")
-        sys.stderr.flush()
+    _write_line(f"{log_time(SystemClock().wall_s())} {event}")
 
 
 def _report_exit(text: str, code: int) -> int:
     """Print the reason for exiting, and return the exit code."""
-    with suppress(OSError):
-        sys.stderr.write(f"primacy: {text}\n")
+    _write_line(f"primacy: {text}")
     return code
+
+
+def _write_line(line: str) -> None:
+    """On a full disk, only the line is lost. A buffer that is left would change the exit code."""
+    with suppress(OSError):
+        os.write(sys.stderr.fileno(), f"{line}\n".encode(errors="backslashreplace"))
 
 
 if __name__ == "__main__":
