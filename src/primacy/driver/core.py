@@ -119,7 +119,7 @@ class RunRequest(msgspec.Struct, frozen=True, gc=False):
 class Core:
     """A client's session with the cluster. It handles one call at a time."""
 
-    _last_number = 0
+    is_closed = False
     has_lost_temporary = False
     """A statement has failed because a temporary table or view was lost."""
 
@@ -136,6 +136,7 @@ class Core:
         self.callbacks = Callbacks(now_s)
         self.outstanding = 0
         """The number of the request that is awaiting its response, or 0."""
+        self._last_number = 0
         self.generation = 0
         """Increases with each new connection. A cursor is valid only in its own generation."""
         self.is_in_transaction = False
@@ -160,7 +161,6 @@ class Core:
         """The `generation` whose server knows `state`, or 0 if none does."""
         if target.foreign_keys is not None:
             self.set_pragmas({FOREIGN_KEYS: int(target.foreign_keys)})
-        self.is_closed = False
         self.cluster = ""
         self.trace: Callable[[Sequence[Statement]], None] | None = None
         self.token = ""

@@ -11,7 +11,9 @@ from primacy.sharding.client.maps import MapWatcher
 
 def test_stopping_starts_no_thread_that_could_meet_the_end_of_the_interpreter(monkeypatch):
     store = MemoryStore(SystemClock())
-    monkeypatch.setattr("primacy.sharding.client.maps.open_store", lambda _: nullcontext(store))
+    monkeypatch.setattr(
+        "primacy.sharding.client.maps.open_cluster_store", lambda _: nullcontext(store)
+    )
     watcher, started = MapWatcher(""), []
 
     async def use_executor(_store):

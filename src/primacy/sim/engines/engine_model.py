@@ -54,6 +54,8 @@ class ModelEngine(ModelServer):
     )
     follow_s = 0.0
     """The time that `follow` takes."""
+    needs_acknowledger = True
+    """Whether writes are enabled only once a replica acknowledges, as on MariaDB."""
 
     # ---- observation
 
@@ -366,7 +368,7 @@ class ModelEngine(ModelServer):
         await self._pass(POLL_S)
         self._require_running()
         waited_s = 0.0
-        while self.acks and not (self.sender.acknowledging_count() or self._sending().repeats_acks):
+        while self.needs_acknowledger and self.acks and not self.sender.acknowledging_count():
             if (waited_s := waited_s + POLL_S) > 1.0:
                 raise Unavailable("no replica acknowledges yet", hint="Try again.")
             await self._pass(POLL_S)

@@ -54,6 +54,7 @@ class SqliteModel(ModelEngine):
         alternative="",
     )
     files_type = SqliteFiles
+    needs_acknowledger = False
     sender_type = PullSource
     receiver_type = PullReceiver
     pipeline_type = Pipeline

@@ -226,19 +226,6 @@ def test_explain(group):
     assert command(group, "explain", "DROP TABLE users")["shards"] == ["s1", "s2"]
 
 
-def test_shard_that_is_down_gives_an_error(group, db):
-    """Last in this file, because the shard stays down."""
-    key = next(
-        n for n in count(1) if db.explain(f"SELECT 1 FROM users WHERE id = {n}")[0].shards == ["s1"]
-    )
-    group.members["s2"].kill()
-    with connect(group, timeout_s=2) as hurried:
-        for sql in ("SELECT * FROM users", "SELECT count(*) FROM users a JOIN users b USING (n)"):
-            with pytest.raises(Unavailable):
-                hurried.execute(sql)
-    assert db.execute("SELECT id FROM users WHERE id = ?", (key,)).fetchall() == [(key,)]
-
-
 @pytest.mark.only_on("sqlite")
 def test_replace_and_drop_keep_child_rows_that_only_the_second_shard_has(group, db):
     command(group, "table", "plans", "--reference")
@@ -271,3 +258,16 @@ def test_replace_and_drop_keep_child_rows_that_only_the_second_shard_has(group, 
     db.execute("PRAGMA foreign_keys = ON")
     db.execute(replace_plan)
     assert db.execute("SELECT count(*), count(p) FROM subscribers").fetchone() < (20, 0)
+
+
+def test_shard_that_is_down_gives_an_error(group, db):
+    """Last in this file, because the shard stays down."""
+    key = next(
+        n for n in count(1) if db.explain(f"SELECT 1 FROM users WHERE id = {n}")[0].shards == ["s1"]
+    )
+    group.members["s2"].kill()
+    with connect(group, timeout_s=2) as hurried:
+        for sql in ("SELECT * FROM users", "SELECT count(*) FROM users a JOIN users b USING (n)"):
+            with pytest.raises(Unavailable):
+                hurried.execute(sql)
+    assert db.execute("SELECT id FROM users WHERE id = ?", (key,)).fetchall() == [(key,)]

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 from tests.integration.sqlite.parity.foreign_key_scripts import compare
-from tests.integration.sqlite.serving import drop_everything
+from tests.integration.sqlite.serving import Served, drop_everything
 
 import primacy
 from primacy.cli.main import exit_code_of
@@ -38,6 +38,13 @@ DUMPS = {
     "emptying first": f"{LOANS} DELETE FROM loans; {LOAN} {MEMBERS} DELETE FROM members; {MEMBER}",
     "ineffective pragma": f"BEGIN; PRAGMA foreign_keys=OFF; {LOANS} {LOAN} {MEMBERS} {MEMBER} END;",
 }
+
+
+@pytest.fixture(scope="module")
+def shared_server(tmp_path_factory):
+    """Other files need a database without `sqlite_sequence`, which cannot be dropped."""
+    with Served(tmp_path_factory.mktemp("keys")) as served:
+        yield served
 
 
 @pytest.fixture

@@ -19,8 +19,6 @@ _TRANSIENT = {
 }
 """Hints for the errors after which nothing was applied and a retry may succeed."""
 
-_KEYS_ARE_ON = " Unlike in a file, foreign keys are on until PRAGMA foreign_keys = OFF."
-
 ERRORS = (apsw.Error, PrimacyError, KeyError, TypeError, ValueError, OverflowError)
 """The exceptions that a client's statement can raise. apsw raises the built-in ones for invalid
 parameters, such as a missing name or text that is not UTF-8.
@@ -113,12 +111,11 @@ def timed_out(limit_s: float) -> Rejected:
 def _sqlite_failure(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Failure:
     code = int(getattr(error, "extendedresult", 0) or 0)
     hint = _TRANSIENT.get(code & 0xFF)  # The low byte is the primary result code.
-    keys = _KEYS_ARE_ON if code == apsw.SQLITE_CONSTRAINT_FOREIGNKEY else ""
     return Failure(
         number,
         Branch.REJECTED if hint is None else Branch.UNAVAILABLE,
         str(error),
-        hint or f"The statement was not applied.{keys}",
+        hint or "The statement was not applied.",
         code,
         _name_of(code),
         is_in_transaction=is_in_transaction,
