@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from primacy.gateway.postgresql.connect import connect
+from primacy.gateway.postgresql.errors import SqlError
 from primacy.net.keepalive import LIBPQ_NAMES
 from primacy.sharding.sessions.errors import Disconnected
 
@@ -26,3 +27,20 @@ def test_the_systems_authorities_rule_out_a_connection_without_tls():
         with pytest.raises(Disconnected, match="does not offer TLS"):
             connect(options | {"user": "app", "password": "secret"}, {})
         assert received.result() == b""
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "sslcrl=revoked.pem",
+        "sslcrldir=revoked",
+        "require_auth=scram-sha-256",
+        "channel_binding=require",
+        "gssencmode=require",
+        "ssl_min_protocol_version=TLSv1.3",
+    ],
+)
+def test_a_check_that_the_gateway_cannot_make_is_refused_before_it_connects(option):
+    name, value = option.split("=")
+    with pytest.raises(SqlError, match=name):
+        connect({"host": "127.0.0.1", "port": 1, "connect_timeout": 1, name: value}, {})

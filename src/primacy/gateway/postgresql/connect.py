@@ -30,6 +30,16 @@ from primacy.sqlwire.scram import postgresql_saslprep
 ROW_BYTES_MAX = 256 << 20
 _TEMPORARY_CLASSES = ("08", "57")
 """The SQLSTATE classes of a failed connection, and of a server that is starting or stopping."""
+_HARMLESS_VALUES = {
+    "sslcrl": (),
+    "sslcrldir": (),
+    "require_auth": (),
+    "channel_binding": ("disable", "prefer"),
+    "gssencmode": ("disable", "prefer"),
+    "ssl_min_protocol_version": ("TLSv1", "TLSv1.1", "TLSv1.2"),
+    "ssl_max_protocol_version": ("TLSv1.3",),
+}
+"""With any other value, these options of libpq ask for a check that the gateway does not make."""
 Options = Mapping[str, Any]
 """The options of libpq in a shard's URL."""
 
@@ -89,6 +99,10 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
 
     Raises `Disconnected` if no host can be used as the primary.
     """
+    for name, harmless in _HARMLESS_VALUES.items():
+        if options.get(name, "") not in ("", *harmless):
+            what = f"a shard's URL has the option {name}, whose check the gateway cannot make"
+            raise SqlError("0A000", what, "Remove it with `primacy shard url`.")
     hosts = str(options.get("host", "")).split(",")
     ports = str(options.get("port", "")).split(",")
     names.wait_for_first(hosts)

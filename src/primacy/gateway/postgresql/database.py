@@ -329,7 +329,7 @@ def fetched_count(found: list[Token]) -> int:
             "a cursor can only move forward on a sharded database", "Use NEXT or a count."
         )
     # 19 digits already exceed any number of rows.
-    return ALL_ROWS if direction[1] == "ALL" else int((direction[1] or "1")[:19])
+    return ALL_ROWS if direction[1] == "ALL" else int((direction[1] or "1").lstrip("0")[:19])
 
 
 def discarded(found: list[Token]) -> str:
