@@ -102,7 +102,7 @@ def connect(options: Options, parameters: Mapping[bytes, bytes]) -> Server:
     for name, harmless in _HARMLESS_VALUES.items():
         if options.get(name, "") not in ("", *harmless):
             what = f"a shard's URL has the option {name}, whose check the gateway cannot make"
-            raise SqlError("0A000", what, "Remove it with `primacy shard url`.")
+            raise SqlError("0A000", what, "Record the URL without it: `primacy shard add`.")
     hosts = str(options.get("host", "")).split(",")
     ports = str(options.get("port", "")).split(",")
     names.wait_for_first(hosts)
