@@ -66,7 +66,7 @@ def test_node_page_and_metrics_count_connections(cluster):
         until(lambda: re.search(r"primacy_database_connections\S+ [1-9]", text("/metrics")))
         until(lambda: re.search(r'"Connections",[1-9]', text("/dashboard/api/node/a")))
     assert str(cluster.config.node("a").rw) in text("/dashboard/api/node/a")
-    assert text("/dashboard/api/used") == "[]"
+    assert text("/dashboard/api/used") == '["locks"]'
 
 
 def test_a_read_only_token_reads_and_tokens_rotate_without_a_restart(cluster):
