@@ -376,9 +376,8 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
         accepted(THREE_NODES).node("z")
 
 
-def test_the_path_comes_from_the_command_line_then_the_environment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_path_comes_from_the_command_line_then_the_environment(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # The checkout may have a local cluster.
     monkeypatch.setenv(CONFIG_VARIABLE, "/etc/other.toml")
     assert path_of(None) == Path("/etc/other.toml")
     assert path_of(Path("mine.toml")) == Path("mine.toml")
