@@ -6,6 +6,7 @@ from primacy.driver.core import RunRequest
 from primacy.driver.exceptions import Error, ProgrammingError
 from primacy.driver.received_rows import ReceivedRows
 from primacy.driver.rows import Described
+from primacy.driver.unread import Snapshot
 from primacy.sqlwire.protocol import Done, Row
 
 
@@ -25,8 +26,8 @@ class Results:
     """Why the remaining rows will not arrive. Every further fetch raises it."""
     resumable: tuple[RunRequest, ReceivedRows] | None = None
     """The query and its rows so far, if it may run again when the server's cursor is lost."""
-    snapshot: tuple[str, int] | None = None
-    """For `UnreadResults`: the token of what the query saw, and the number of its transaction."""
+    snapshot: Snapshot | None = None
+    """Set by `UnreadResults`."""
 
     def __init__(self) -> None:
         self.rows: deque[Row] = deque()

@@ -5,17 +5,25 @@ committed. Here each write names the oldest of these snapshots, and the server r
 """
 
 from collections import deque
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from weakref import WeakSet
 
 from primacy.sqlwire.protocol import Done, Row
 from primacy.sqlwire.tokens import token_in
 
 
+class Snapshot(NamedTuple):
+    """The state of the database that a query has seen."""
+
+    token: str
+    transaction: int
+    """The value of `UnreadResults.transaction` when the query ran."""
+
+
 class Results(Protocol):
     rows: deque[Row]
     cursor: int
-    snapshot: tuple[str, int] | None
+    snapshot: Snapshot | None
 
 
 class UnreadResults:
@@ -24,19 +32,19 @@ class UnreadResults:
         """The number of the connection's latest transaction."""
         self._written_token = ""
         """Its last commit that changed data. Every snapshot advances to that, as on a file."""
-        self.held: list[tuple[str, int]] = []
+        self.held: list[Snapshot] = []
         """The snapshots from which rows of `executemany` may stem that have not been sent yet."""
         self._results: WeakSet[Results] = WeakSet()
 
     def add(self, results: Results, token: str) -> None:
-        results.snapshot = token, self.transaction
+        results.snapshot = Snapshot(token, self.transaction)
         self._results.add(results)
 
     def note(self, done: Done) -> None:
         if done.has_written:
             self._written_token = done.token
 
-    def snapshots(self) -> list[tuple[str, int]]:
+    def snapshots(self) -> list[Snapshot]:
         found = []
         for each in list(self._results):
             if each.snapshot is not None and (each.rows or each.cursor):
@@ -62,5 +70,5 @@ class UnreadResults:
     def forget_transaction(self) -> None:
         """Keep the cursors of a lost transaction from hindering its next attempt."""
         for each in self._results:
-            if each.snapshot is not None and each.snapshot[1] == self.transaction:
+            if each.snapshot is not None and each.snapshot.transaction == self.transaction:
                 each.snapshot = None
