@@ -29,8 +29,7 @@ PARALLEL := -n $$(($(WORKERS) + 1)) --dist loadfile --no-loadscope-reorder
 PARALLEL_QUICK := $(subst + 1,+ 2,$(PARALLEL))
 QUICK := not servers and not soak
 FIRST_TESTS := tests/integration/test_smoke.py tests/tidy tests/unit
-# The pins must also hold on the oldest Python that a host may have.
-COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --custom-compile-command "make lock"
+COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --all-extras --custom-compile-command "make lock"
 INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
 # Installs the server for ENGINE, unless it is built in, and puts its programs on the path.
 WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\

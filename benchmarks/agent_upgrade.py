@@ -72,7 +72,7 @@ def place() -> Path:
     return root
 
 
-def writing(root: Path, database: MariaDbDemo) -> "subprocess.Popen[bytes]":
+def writing(root: Path, database: MariaDbDemo) -> subprocess.Popen[bytes]:
     spec = root / "writers.json"
     spec.write_bytes(msgspec.json.encode(database.writers()))
     return subprocess.Popen(

@@ -96,7 +96,7 @@ def measure_size(cluster: Cluster, sizes_mb: list[int]) -> None:
         print(json.dumps(figures), flush=True)
 
 
-def write(connect: str, url: str, row_count: int, commits: "Synchronized[int]") -> None:
+def write(connect: str, url: str, row_count: int, commits: Synchronized[int]) -> None:
     rng = random.Random()
     connection = resolve_name(connect)(url)
     while True:
@@ -106,7 +106,7 @@ def write(connect: str, url: str, row_count: int, commits: "Synchronized[int]") 
 
 
 async def rate(
-    config: Config, counters: list["Synchronized[int]"], *, for_s: float, is_on: bool
+    config: Config, counters: list[Synchronized[int]], *, for_s: float, is_on: bool
 ) -> float:
     """Commits per second. The comparison's processes have started before the clock does."""
     async with store_of(config) as store:

@@ -135,13 +135,13 @@ def _late_connections():
     loop_type = asyncio.selector_events.BaseSelectorEventLoop
     accept = loop_type._accept_connection2  # noqa: SLF001 - asyncio has no hook for this.
 
-    async def accept_or_close(loop, factory, connection, *arguments):
+    async def accept_or_close(loop, factory, connection, *arguments, **options):
         server = arguments[2]
         if not server.sockets:
             connection.close()
             return
         try:
-            await accept(loop, factory, connection, *arguments)
+            await accept(loop, factory, connection, *arguments, **options)
         finally:
             transport = loop._transports.get(connection.fileno())  # noqa: SLF001 - the same.
             if transport is not None and not server.sockets:

@@ -21,6 +21,6 @@ async def freeze(pid: int) -> None:
 def _runs(task: Path) -> bool:
     try:
         stat = (task / "stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):  # This thread has just ended.
+    except FileNotFoundError, ProcessLookupError:  # This thread has just ended.
         return False
     return stat.rpartition(")")[2].split()[0] != "T"

@@ -45,7 +45,7 @@ def source_archive(version):
     command = ["git", "-C", REPOSITORY, "archive", *options, COMMITS[version]]
     try:
         return subprocess.run(command, capture_output=True, check=True).stdout
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         raise LookupError(
             f"release {version} (commit {COMMITS[version]}) is not in this checkout. Run"
             " `git fetch --unshallow`, or run `python -m tests.releases DIR` in a full clone and"

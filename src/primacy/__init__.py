@@ -91,7 +91,7 @@ sys.meta_path.insert(0, MovedModules())
 _SHARDED = "primacy+shards:"
 
 
-def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "Connection":
+def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> Connection:
     """Open a DB-API connection to a SQLite cluster; see `primacy.driver.connect`.
 
     A `primacy+shards://` URL gives a `ShardedConnection`, on any engine.
@@ -109,7 +109,7 @@ def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "C
 
 async def connect_async(
     url: str, *, isolation_level: str | None = "", **options: Any
-) -> "AsyncConnection":
+) -> AsyncConnection:
     """Open an asyncio connection to a SQLite cluster or a sharded database."""
     if str(url).startswith(_SHARDED):
         from primacy.sharding.client import aio
@@ -121,7 +121,7 @@ async def connect_async(
     return await connect_async_(url, isolation_level=isolation_level, **options)
 
 
-def local_cluster(**options: Any) -> "AbstractContextManager[Cluster]":
+def local_cluster(**options: Any) -> AbstractContextManager[Cluster]:
     """Run a real cluster for a `with` block; see `primacy.local.cluster.local_cluster`."""
     from primacy.runtime.systems import require_linux
 

@@ -2,11 +2,9 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from primacy.engines.api import Observation
-
-R = TypeVar("R")
 
 
 class Watched(Protocol):
@@ -15,7 +13,7 @@ class Watched(Protocol):
     async def until(self, is_so: Callable[[Observation], bool]) -> Observation: ...
 
 
-async def until_it_waits(node: Watched, write: Coroutine[object, object, R]) -> asyncio.Task[R]:
+async def until_it_waits[R](node: Watched, write: Coroutine[object, object, R]) -> asyncio.Task[R]:
     """Start the write and return its task once it is waiting.
 
     Give the write a timeout longer than the test, or it may expire before the statement arrives.

@@ -327,7 +327,7 @@ class CountsFromReply(LeaseKeeper):
             await self._store.renew(self.lease)
         except LeaseLost as error:
             self._lose(error.what)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return
         else:
             self._extend(self._clock.boottime_s())

@@ -137,7 +137,7 @@ def test_tasks_of_killed_process_never_resume() -> None:
     loop.abandon()
 
 
-def start(task: "asyncio.Task[None]") -> None:
+def start(task: asyncio.Task[None]) -> None:
     task.add_done_callback(lambda done: done.exception())
 
 

@@ -43,7 +43,7 @@ def test_url_parsers_never_show_the_password(scheme, url):
     try:
         parsed = PARSERS[scheme](url.format(scheme))
         shown = f"{parsed} {parsed!r}"
-    except (Rejected, InterfaceError):
+    except Rejected, InterfaceError:
         shown = traceback.format_exc()
     assert "hunter2" not in shown
 

@@ -26,7 +26,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
@@ -63,8 +63,6 @@ FORMAT = 2
 LABEL = "archive.json"
 PART_BYTES = 8 << 20
 MARKS_MAX = 20
-
-R = TypeVar("R")
 
 
 class Label(msgspec.Struct, frozen=True, kw_only=True):
@@ -241,7 +239,7 @@ class Archive:
         self.storage.put(name, io.BytesIO(msgspec.json.encode(self.label)))
         self._label_problems = {k: v for k, v in self._label_problems.items() if k != name}
 
-    def load(self, name: str, kind: type[R]) -> R:
+    def load[R](self, name: str, kind: type[R]) -> R:
         try:
             return from_json(b"".join(self.read(name)), kind)
         except msgspec.DecodeError as error:

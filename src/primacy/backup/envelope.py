@@ -14,10 +14,10 @@ import hmac
 import itertools
 import secrets
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from functools import lru_cache
 from typing import IO
 
-import zstandard
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -71,9 +71,11 @@ class Envelope:
         head = MAGIC + secrets.token_bytes(SALT_BYTES)
         cipher = self._cipher(head)
         context = head + self._id + name.encode()
-        compressor = zstandard.ZstdCompressor(level=1)
+        compressor = zstd.ZstdCompressor(level=1)
         frames = (
-            compressor.compress(memoryview(piece)[start : start + FRAME_BYTES])
+            compressor.compress(
+                memoryview(piece)[start : start + FRAME_BYTES], compressor.FLUSH_FRAME
+            )
             for piece in pieces
             for start in range(0, len(piece), FRAME_BYTES)
         )
@@ -85,11 +87,10 @@ class Envelope:
 
     def decode(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
         """Yield the data of a stored object, frame by frame. Raises `Corrupt` if it is damaged."""
-        decompressor = zstandard.ZstdDecompressor()
         for frame in self.frames(name, file):
             try:
-                yield decompressor.stream_reader(frame).read(FRAME_BYTES)
-            except zstandard.ZstdError as error:
+                yield zstd.ZstdDecompressor().decompress(frame, FRAME_BYTES)
+            except zstd.ZstdError as error:
                 raise damaged(name, "a frame cannot be decompressed") from error
 
     def frames(self, name: str, file: IO[bytes]) -> Iterator[bytes]:

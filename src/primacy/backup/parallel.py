@@ -5,10 +5,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 TRANSFERS = 6
 """The requests for large objects that one backup or restore has in progress."""
@@ -16,7 +12,7 @@ SMALL_REQUESTS = 16
 """The same for small requests, such as those that read a manifest or test for an object."""
 
 
-def spawn(work: Callable[[], R]) -> Future[R]:
+def spawn[R](work: Callable[[], R]) -> Future[R]:
     """Start `work` in a new daemon thread, and return the future of its result."""
     result: Future[R] = Future()
 
@@ -31,7 +27,7 @@ def spawn(work: Callable[[], R]) -> Future[R]:
     return result
 
 
-def in_order(
+def in_order[T, R](
     work: Callable[[T], R],
     items: Iterable[T],
     width: int = TRANSFERS,

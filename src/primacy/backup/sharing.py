@@ -146,7 +146,7 @@ def _intact_index(archive: Archive, parent: Base) -> Index:
         # The manifest, `parent.name`, is the last object that a backup writes.
         complete_s = archive.storage.stat(parent.name).modified_s
         index = read_index(archive, parent)
-    except (Corrupt, NotFound):
+    except Corrupt, NotFound:
         # If the manifest is there, the fault lies with the index, which is part 0.
         if archive.storage.exists(parent.name):
             archive.mark([parent.part_name(0)])
@@ -263,6 +263,6 @@ class SharingWriter:
             head = archive.storage.head_of(name, segment.map_bytes + FRAME_OVERHEAD_BYTES)
             frame = next(archive.envelope.decode(name, io.BytesIO(head)), b"")
             return layers_by_hash(segment, frame)
-        except (Corrupt, NotFound):
+        except Corrupt, NotFound:
             archive.mark([name])
             raise

@@ -50,7 +50,7 @@ class Span(NamedTuple):
     offset: int = 0
 
 
-Spans = Generator[Span, bytes, None]
+Spans = Generator[Span, bytes]
 """A parser. It yields the next span, and is sent that span's bytes if it was a header."""
 
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from obstore.exceptions import BaseError
 
@@ -47,7 +47,6 @@ CREATION_PAUSE_S = 2 * SMALL_TIMEOUT_S
 Another process that also found the object missing has written it by then, so both read the same.
 """
 
-T = TypeVar("T")
 _REFUSAL = re.compile(r"401 Unauthorized|403 Forbidden|NoSuchBucket")
 _CLOCK = SystemClock()
 
@@ -209,7 +208,7 @@ class Storage:
         for count in itertools.accumulate(in_order(delete_batch, batches)):
             progress(count)
 
-    def _request(self, name: str, call: Callable[[float], T], size_bytes: int = 0) -> T:
+    def _request[T](self, name: str, call: Callable[[float], T], size_bytes: int = 0) -> T:
         """Run `call(timeout_s)`, and repeat it after transient failures.
 
         `name` is the object to mention if it is missing, or "" for the directory or bucket itself.

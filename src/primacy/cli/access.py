@@ -17,7 +17,7 @@ import msgspec
 from primacy.cli.current_nodes import current_singles
 from primacy.cli.options import loaded, run_to_end
 from primacy.clock import SystemClock
-from primacy.cluster.control.operations import AnswerT, BodyT, Call, Operation
+from primacy.cluster.control.operations import Call, Operation
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import ENGINES
@@ -34,7 +34,7 @@ REMOTE_SLACK_S = 15.0
 
 
 class ClusterAccess(Protocol):
-    async def call(
+    async def call[BodyT: msgspec.Struct, AnswerT: msgspec.Struct](
         self,
         operation: Operation[BodyT, AnswerT],
         body: BodyT,
@@ -55,7 +55,7 @@ class StoreAccess:
     context: ControlContext
     capabilities: Capabilities
 
-    async def call(
+    async def call[BodyT: msgspec.Struct, AnswerT: msgspec.Struct](
         self,
         operation: Operation[BodyT, AnswerT],
         body: BodyT,
@@ -70,9 +70,9 @@ class StoreAccess:
 class HttpAccess:
     """Has an agent run the operations."""
 
-    client: "ApiClient"
+    client: ApiClient
 
-    async def call(
+    async def call[BodyT: msgspec.Struct, AnswerT: msgspec.Struct](
         self,
         operation: Operation[BodyT, AnswerT],
         body: BodyT,
@@ -117,7 +117,7 @@ class AccessOptions:
             context = ControlContext(store, roster(config), SystemClock(), singles, examine)
             yield StoreAccess(context, ENGINES[config.cluster.engine])
 
-    def run(
+    def run[BodyT: msgspec.Struct, AnswerT: msgspec.Struct](
         self,
         operation: Operation[BodyT, AnswerT],
         body: BodyT,

@@ -48,7 +48,7 @@ GUARD_LATE_S = 0.02
 """How long after the time for SIGKILL this process steps in for a guard that has not acted."""
 
 _CLOCK = SystemClock()
-_RUNNING: set["Command"] = set()
+_RUNNING: set[Command] = set()
 
 
 class Command:
@@ -119,7 +119,7 @@ class Command:
         # As in a shell, death by signal N is reported as 128 + N.
         return code if code is None or code >= 0 else 128 - code
 
-    def _start_guard(self) -> tuple[socket.socket, "subprocess.Popen[bytes]"]:
+    def _start_guard(self) -> tuple[socket.socket, subprocess.Popen[bytes]]:
         if IS_LINUX:
             become_subreaper()
             self._strangers = children(os.getpid())
@@ -139,7 +139,7 @@ class Command:
     async def _supervise(
         self,
         channel: socket.socket,
-        guard: "subprocess.Popen[bytes]",
+        guard: subprocess.Popen[bytes],
         variables: Mapping[str, str | None],
     ) -> int | None:
         """Send the order and read the guard's reports until it exits.

@@ -19,7 +19,7 @@ PIPE_WIDTH = 180
 """The output width when stdout is not a terminal, wide enough that rows do not wrap."""
 
 
-def console() -> "Console":
+def console() -> Console:
     from rich.console import Console
 
     return Console(width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
@@ -31,7 +31,7 @@ def table(
     *,
     title: str = "",
     optional: Sequence[str] = (),
-) -> "FittedTable":
+) -> FittedTable:
     """Build a table. Cells are plain text and are never interpreted as markup.
 
     A narrow terminal loses the `optional` columns, in that order, until the table fits.

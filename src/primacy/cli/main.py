@@ -103,7 +103,7 @@ defines either a function of that name or a group called `app`. A module with a
 COMMANDS = {name: section for section, commands in SECTIONS.items() for name in commands}
 
 
-def application(wanted: str = "") -> "typer.Typer":
+def application(wanted: str = "") -> typer.Typer:
     """Build the command line. If `wanted` names a command, import only that one, because a
     restarted agent must be running before its lease ends.
     """
@@ -115,7 +115,7 @@ def application(wanted: str = "") -> "typer.Typer":
     return app
 
 
-def overview() -> "typer.Typer":
+def overview() -> typer.Typer:
     """Build a command line that can list the commands but not run them, without importing them."""
     from primacy.cli.root import root_command
     from primacy.cli.summaries import description
@@ -137,7 +137,7 @@ def _function_of(command: str) -> str:
     return "import_" if command == "import" else command
 
 
-def _add_command(app: "typer.Typer", name: str) -> None:
+def _add_command(app: typer.Typer, name: str) -> None:
     module = importlib.import_module(_module_of(name))
     if hasattr(module, "app"):
         app.add_typer(module.app, name=name, rich_help_panel=COMMANDS[name])
@@ -147,7 +147,7 @@ def _add_command(app: "typer.Typer", name: str) -> None:
         app.command(name, cls=kind, rich_help_panel=COMMANDS[name])(function)
 
 
-def _application_for(arguments: Sequence[str]) -> "typer.Typer":
+def _application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build as little of the command line as these arguments need."""
     if arguments == ["--version"]:
         from primacy.cli.root import root_command

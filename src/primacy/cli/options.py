@@ -3,14 +3,12 @@
 import asyncio
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import typer
 
 from primacy.cli.reach import reach
 from primacy.config import Config, load, path_of
-
-R = TypeVar("R")
 
 ConfigOption = Annotated[
     Path | None,
@@ -77,6 +75,6 @@ def loaded(config: Path | None) -> Config:
     return cluster
 
 
-def run_to_end(work: Coroutine[Any, Any, R]) -> R:
+def run_to_end[R](work: Coroutine[Any, Any, R]) -> R:
     """Run a command's coroutine on the standard event loop. Only daemons use uvloop."""
     return asyncio.run(work)

@@ -30,7 +30,7 @@ class _Messages(io.FileIO):
     def write(self, data: Any, /) -> int:
         try:
             return super().write(data)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return len(data)
 
 

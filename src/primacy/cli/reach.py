@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 WITHOUT_TUNNELS = (*LINUX_COMMANDS, "deploy", "certs init", "certs issue", "config fetch")
 """These commands run a node, use SSH in their own way, or need no node."""
 
-_TUNNELS: ContextVar["dict[Path, Tunnels] | None"] = ContextVar("tunnels", default=None)
+_TUNNELS: ContextVar[dict[Path, Tunnels] | None] = ContextVar("tunnels", default=None)
 """By the directory of their cluster. None while no tunnel may be opened."""
 
 
@@ -34,7 +34,7 @@ def allowing_tunnels(arguments: Sequence[str]) -> Iterator[None]:
             tunnels.close()
 
 
-def reach(config: "Config") -> None:
+def reach(config: Config) -> None:
     """Open tunnels to the nodes if they were deployed from here and none answers directly."""
     from primacy.config.loader import LOGINS_NAME
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import TypeVar
 from urllib.error import URLError
 
 import msgspec
@@ -17,8 +16,6 @@ from primacy.cluster.control.answers import Problem
 from primacy.config import ConfigRejected, token_in, token_problems
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.net.tunnels import routed_url
-
-T = TypeVar("T")
 
 READ_WITHIN_S = 15.0
 """Longer than an agent waits for a store majority before it responds without one."""
@@ -36,7 +33,7 @@ class ApiClient:
     context: ssl.SSLContext | None = None
 
     @classmethod
-    def at(cls, url: str, token_file: Path | None, ca_file: Path | None = None) -> "ApiClient":
+    def at(cls, url: str, token_file: Path | None, ca_file: Path | None = None) -> ApiClient:
         """Create a client. Raises `Rejected` for an invalid URL or token file."""
         parts = urllib.parse.urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or "@" in url:
@@ -48,11 +45,11 @@ class ApiClient:
         context = None if ca_file is None else ssl.create_default_context(cafile=ca_file)
         return cls(url.rstrip("/"), token, context)
 
-    def get(self, path: str, query: Mapping[str, str], kind: type[T]) -> T:
+    def get[T](self, path: str, query: Mapping[str, str], kind: type[T]) -> T:
         target = f"{path}?{urllib.parse.urlencode(query)}" if query else path
         return self._answer(self._request(target), kind, READ_WITHIN_S)
 
-    def post(self, path: str, body: Mapping[str, object], kind: type[T], within_s: float) -> T:
+    def post[T](self, path: str, body: Mapping[str, object], kind: type[T], within_s: float) -> T:
         request = self._request(path)
         request.data = msgspec.json.encode(body)
         request.add_header("Content-Type", "application/json")
@@ -64,7 +61,7 @@ class ApiClient:
             request.add_header("Authorization", f"Bearer {self.token}")
         return request
 
-    def _answer(self, request: urllib.request.Request, kind: type[T], within_s: float) -> T:
+    def _answer[T](self, request: urllib.request.Request, kind: type[T], within_s: float) -> T:
         is_change = request.data is not None
         # The usual opener would also give the token to a web proxy and to a redirect's target.
         opener = urllib.request.OpenerDirector()
@@ -101,7 +98,7 @@ def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyEr
     """Convert an error response to the matching exception, keeping the agent's message."""
     try:
         problem = msgspec.json.decode(raw, type=Problem)
-    except (msgspec.DecodeError, msgspec.ValidationError):
+    except msgspec.DecodeError, msgspec.ValidationError:
         problem = Problem(error=f"{url} answered {status}", hint="Check the --api URL.")
         if status in range(300, 400):
             return Rejected(f"{problem.error}, and redirects are not followed", hint=problem.hint)

@@ -25,7 +25,7 @@ class ActionBackoff:
     why: str = ""
     """The last error message."""
 
-    def again(self, why: str, now_s: float, *, wasted_s: float = 0.0) -> "ActionBackoff":
+    def again(self, why: str, now_s: float, *, wasted_s: float = 0.0) -> ActionBackoff:
         """Return the state after another failure, whose error message is `why`.
 
         `wasted_s` is the duration of heavy work that the failure has wasted, such as a copy. From

@@ -95,7 +95,7 @@ class Policy:
     handover_catch_up_s: float = 20.0
     """How long a target that lags has to catch up before the request is refused."""
 
-    def under(self, record: DurabilityPolicy | None) -> "Policy":
+    def under(self, record: DurabilityPolicy | None) -> Policy:
         """Return this policy with the operator's runtime overrides applied."""
         if record is None:
             return self
@@ -109,7 +109,7 @@ class Policy:
             absent_failover="refuse",
         )
 
-    def led_by(self, primary: NodeId) -> "Policy":
+    def led_by(self, primary: NodeId) -> Policy:
         """Return this policy with the nodes in the location of `primary` added to `passive`.
 
         This changes something only if acknowledgements must come from another location.

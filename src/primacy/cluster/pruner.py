@@ -77,5 +77,5 @@ class Pruner:
 def _text(value: bytes) -> str:
     try:
         return str(msgspec.msgpack.decode(value))
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return repr(value)

@@ -172,7 +172,7 @@ class DamageView:
     bad_donors: frozenset[NodeId] = frozenset()
     """The nodes whose copies have failed their check since the last successful clone."""
 
-    def with_unapplied(self, after: Position, until: Position) -> "DamageView":
+    def with_unapplied(self, after: Position, until: Position) -> DamageView:
         """Return this view with a stretch of the log that could not be applied.
 
         A replica goes on receiving while it is stuck, which does not widen a stretch that is known.

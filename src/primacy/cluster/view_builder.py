@@ -13,7 +13,6 @@ has its epoch.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 import msgspec
 
@@ -75,9 +74,6 @@ from primacy.replication.records import (
 from primacy.replication.restore import FIRST_EPOCH_KEY, RESTORE_KEY, RestoreRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
 from primacy.runtime.features import LEVEL_KEY, Level
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 ALARM_SHOWN_S = 600.0
 """How long an unexpected acknowledger stays in the status, since it may come back."""
@@ -513,7 +509,9 @@ def _seal_with_mod(item: KeyValue) -> tuple[SealNote, Revision]:
     return decoded(SealNote, item.value), item.mod
 
 
-def _put(held: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[KeyValue], V]) -> None:
+def _put[K, V](
+    held: dict[K, V], key: K, after: KeyValue | None, decode: Callable[[KeyValue], V]
+) -> None:
     """Store the decoded item under `key`, or remove the key if `after` is None."""
     if after is None:
         held.pop(key, None)

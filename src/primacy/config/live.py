@@ -8,7 +8,6 @@ A `Config` is frozen, so the `adopt_` functions write to it through `vars`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from primacy.config.changes import Changed, changes
 from primacy.config.node import Node
@@ -16,10 +15,8 @@ from primacy.config.sections import Config
 from primacy.coordination.url import is_same_store
 from primacy.model import NodeId
 
-V = TypeVar("V")
 
-
-class NodeMap(Mapping[NodeId, V]):
+class NodeMap[V](Mapping[NodeId, V]):
     """A read-only view with one value, usually an address, for each current node."""
 
     def __init__(

@@ -85,7 +85,7 @@ class Node(Section):
     """This node's data directory. The default is its name under `cluster.state_dir`."""
 
     @model_validator(mode="after")
-    def _derive_defaults(self) -> "Node":
+    def _derive_defaults(self) -> Node:
         # The model is frozen, so the derived values are written to its `__dict__`.
         if self.delay_s and not self.purpose:
             self.__dict__["purpose"] = "delayed"

@@ -252,7 +252,7 @@ class Config(Section):
     """The directory of the configuration file, for relative paths. It is not a key."""
 
     @model_validator(mode="after")
-    def _derive_defaults(self) -> "Config":
+    def _derive_defaults(self) -> Config:
         # Only `primacy promote` may make a node of the disaster-recovery site primary.
         for name in self.dr_nodes:
             self.nodes[name] = self.nodes[name].model_copy(update={"never_promote": True})

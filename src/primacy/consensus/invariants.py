@@ -174,7 +174,7 @@ class _Disk:
         is_in_log = 0 <= place < len(self._terms) and self._terms[place] == term
         return is_in_log or index <= self.snapshot
 
-    def lacks_after(self, earlier: "_Disk", unanswered: Sequence[Persist]) -> int | None:
+    def lacks_after(self, earlier: _Disk, unanswered: Sequence[Persist]) -> int | None:
         """Like `lacks_of`, but allow for any prefix of `unanswered` having reached the disk.
 
         Modifies `earlier`.
@@ -190,10 +190,10 @@ class _Disk:
             lost = self.lacks_of(earlier)
         return None if lost is None else first
 
-    def lacks_of(self, earlier: "_Disk") -> int | None:
+    def lacks_of(self, earlier: _Disk) -> int | None:
         """Return the first index of `earlier` that is missing or different here, if any."""
-        for place, term in enumerate(earlier._terms):  # noqa: SLF001 - of the same class
-            index = earlier._first + place  # noqa: SLF001 - of the same class
+        for place, term in enumerate(earlier._terms):
+            index = earlier._first + place
             if index > self.snapshot and not self.holds(index, term):
                 return index
         return None

@@ -8,15 +8,12 @@ The host carries out effects in order. After each step it reads `wake_at_s` and 
 that time. Early, late and repeated ticks are harmless.
 """
 
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
 from primacy.consensus.membership import Membership
 from primacy.model import LogIndex, NodeId, Term
-
-M = TypeVar("M")
-M_contra = TypeVar("M_contra", contravariant=True)
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -53,7 +50,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
 # ---- events ---------------------------------------------------------------------------------
 
 
-class Received(msgspec.Struct, Generic[M], frozen=True):
+class Received[M](msgspec.Struct, frozen=True):
     """A peer's message arrived. It may be late, repeated, or out of order."""
 
     sender: NodeId
@@ -126,7 +123,7 @@ class SnapshotReceived(msgspec.Struct, frozen=True):
 # ---- effects --------------------------------------------------------------------------------
 
 
-class Send(msgspec.Struct, Generic[M], frozen=True):
+class Send[M](msgspec.Struct, frozen=True):
     """Send a message once. It may be lost, but messages between two members keep their order."""
 
     to: NodeId
@@ -220,7 +217,7 @@ class Excluded(msgspec.Struct, frozen=True):
     reason: str
 
 
-Event = (
+type Event[M] = (
     Received[M]
     | Tick
     | Persisted
@@ -232,7 +229,7 @@ Event = (
     | SnapshotSent
     | SnapshotReceived
 )
-Effect = (
+type Effect[M] = (
     Send[M]
     | Persist
     | Apply
@@ -247,7 +244,7 @@ Effect = (
 )
 
 
-class Machine(Protocol[M]):
+class Machine[M](Protocol):
     """The interface through which hosts and simulators drive a consensus algorithm."""
 
     wake_at_s: float

@@ -7,7 +7,6 @@ and a majority of the outgoing ones.
 """
 
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -15,8 +14,6 @@ from primacy.model import NodeId
 
 ENTRY_PREFIX = b"\xc1members1"
 """Marks a configuration entry. No MessagePack value, and so no command, starts with 0xc1."""
-
-N = TypeVar("N", int, float)
 
 
 class Target(msgspec.Struct, frozen=True):
@@ -50,7 +47,7 @@ class Membership(msgspec.Struct, frozen=True):
         is_named = node in self.voters or node in self.outgoing
         return is_named and self.incarnations.get(node, incarnation) == incarnation
 
-    def reached(self, values: Mapping[NodeId, N]) -> N:
+    def reached[N: (int, float)](self, values: Mapping[NodeId, N]) -> N:
         """The greatest value that a quorum has reached, given a value for every voter."""
         value = _reached(self.voters, values)
         return min(value, _reached(self.outgoing, values)) if self.outgoing else value
@@ -70,6 +67,6 @@ def membership_in(data: bytes) -> Membership | None:
     return msgspec.msgpack.decode(data[len(ENTRY_PREFIX) :], type=Membership)
 
 
-def _reached(voters: tuple[NodeId, ...], values: Mapping[NodeId, N]) -> N:
+def _reached[N: (int, float)](voters: tuple[NodeId, ...], values: Mapping[NodeId, N]) -> N:
     """Return the greatest value that a majority of `voters` has reached, which is the median."""
     return sorted([values[voter] for voter in voters], reverse=True)[len(voters) // 2]

@@ -46,16 +46,16 @@ class Caller:
     """The thread or greenlet that enters a lock, and its task."""
 
     thread: int
-    task: "asyncio.Task[object] | None"
+    task: asyncio.Task[object] | None
     is_blocking: bool
-    enclosing: frozenset["Caller"]
+    enclosing: frozenset[Caller]
     """The callers that hold a lock in the same `contextvars` context.
 
     The thread alone does not show nesting, since a web framework lends one thread to many contexts.
     """
 
     @classmethod
-    def current(cls, *, is_blocking: bool) -> "Caller":
+    def current(cls, *, is_blocking: bool) -> Caller:
         """Describe the caller. `is_blocking` is true for `with`, and false for `async with`."""
         try:
             task = asyncio.current_task()
@@ -66,7 +66,7 @@ class Caller:
         _ENTERED.set(enclosing | {caller})
         return caller
 
-    def suspends(self, holder: "Caller") -> bool:
+    def suspends(self, holder: Caller) -> bool:
         """Whether `holder` cannot go on while this caller waits."""
         if self.thread != holder.thread:
             return False

@@ -3,16 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CANCEL_AGAIN_S = 0.05
 HURRIED_S = 1.0
 """How long cleanup may continue once its caller has been cancelled."""
 
 
-async def stop(task: "asyncio.Task[Any]") -> None:
+async def stop(task: asyncio.Task[Any]) -> None:
     """Cancel a task repeatedly until it ends. A cancellation of the caller is raised after that.
 
     Once is not enough, because `asyncio.wait_for` in Python 3.11 can swallow a cancellation.
@@ -52,7 +50,7 @@ async def finish(work: Callable[[], Coroutine[Any, Any, None]], *, within_s: flo
 
 
 @asynccontextmanager
-async def in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+async def in_background[T](work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
     """Run a task during a block. Unlike a task group, this does not wrap the block's errors."""
     task = asyncio.get_running_loop().create_task(work)
     try:

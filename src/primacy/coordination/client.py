@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.coordination.acquisition import AlreadyHeld, Caller
@@ -31,7 +31,6 @@ from primacy.coordination.turns import Turn
 from primacy.coordination.url import StoreUrl, parse_url
 from primacy.errors import Conflict, Unavailable
 
-F = TypeVar("F", bound=Callable[..., Any])
 # A held lock, and the means by which its holder is told of a loss.
 _Holding = tuple[HeldLock[asyncio.Event], LossNotice]
 
@@ -50,7 +49,7 @@ def lock(  # noqa: PLR0913 - the public arguments.
     value: str | None = None,
     on_lost: Callable[[str], object] | None = None,
     thread_safe: bool = False,
-) -> "LockContext":
+) -> LockContext:
     """Hold the lock `name` during a `with` or `async with` block, which receives a `HeldLock`.
 
     As a decorator, it holds the lock during each call of a function.
@@ -82,7 +81,7 @@ def election(  # noqa: PLR0913 - the public arguments.
     value: str | None = None,
     on_lost: Callable[[str], object] | None = None,
     thread_safe: bool = False,
-) -> "LockContext":
+) -> LockContext:
     """Wait to become the leader of `name`, and resign when the block ends.
 
     The arguments and errors are those of `lock`. Other processes read the leader's `value` with
@@ -161,7 +160,7 @@ class LockContext:
         finally:
             turn.leave()
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Hold the lock during each call, and while a resulting generator or context is in use."""
         thread_safe_lock = LockContext(self._url, self._kind, self._options, thread_safe=True)
         return decorated(function, thread_safe_lock)

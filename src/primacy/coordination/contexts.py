@@ -9,13 +9,10 @@ import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 
-def owned_context(
+def owned_context[**P, T](
     generator: Callable[P, AsyncIterator[T]],
 ) -> Callable[P, AbstractAsyncContextManager[T]]:
     """Like `asynccontextmanager`, but the event loop does not learn of the generators inside."""
@@ -28,7 +25,7 @@ def owned_context(
     return context
 
 
-class _Owned(AbstractAsyncContextManager[T]):
+class _Owned[T](AbstractAsyncContextManager[T]):
     """The context that `owned_context` returns. Like contextlib's, it can decorate a function."""
 
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> None:
@@ -41,11 +38,11 @@ class _Owned(AbstractAsyncContextManager[T]):
     async def __aexit__(self, *error: Any) -> bool | None:
         return await self._context.__aexit__(*error)
 
-    def __call__(self, function: Callable[P, Awaitable[Any]]) -> Callable[P, Awaitable[Any]]:
+    def __call__[**P](self, function: Callable[P, Awaitable[Any]]) -> Callable[P, Awaitable[Any]]:
         return inside_new_context(lambda: _Owned(self._make), function)
 
 
-def inside_new_context(
+def inside_new_context[**P, T](
     make: Callable[[], AbstractAsyncContextManager[object]], function: Callable[P, Awaitable[T]]
 ) -> Callable[P, Awaitable[T]]:
     """Decorate a coroutine function, so that each call runs inside a context of its own."""
@@ -59,7 +56,7 @@ def inside_new_context(
 
 
 @types.coroutine
-def _unregistered(work: Awaitable[T]) -> Generator[Any, Any, T]:
+def _unregistered[T](work: Awaitable[T]) -> Generator[Any, Any, T]:
     """Await `work`, with the loop's hook for new generators removed during each of its steps.
 
     This does by hand what `await` does: it passes on whatever `work` yields to the loop, and sends

@@ -9,15 +9,13 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from primacy.coordination.contexts import inside_new_context, owned_context
 from primacy.errors import Rejected
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def decorated(function: F, lock: Any) -> F:
+def decorated[F: Callable[..., Any]](function: F, lock: Any) -> F:
     """Wrap `function` so that its body runs under `lock`.
 
     `lock` must support `with` and `async with` from any number of threads and tasks.

@@ -11,7 +11,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from primacy.clock import Clock
 from primacy.coordination.acquisition import Acquisition, Caller, registered
@@ -22,8 +21,6 @@ from primacy.coordination.lease_keeper import LeaseKeeper, ignore_deadline
 from primacy.coordination.lock_backend import Candidate, Holder, LockBackend, LockRequest
 from primacy.coordination.loss_notice import LossNotice
 from primacy.errors import LeaseLost, Rejected, Unavailable
-
-E = TypeVar("E")
 
 VALUE_BYTES_MAX = 1024
 RELEASE_S = 5.0
@@ -60,7 +57,7 @@ class LockOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class HeldLock(Generic[E]):
+class HeldLock[E]:
     """A lock that has been acquired, or an election that has been won."""
 
     name: str
@@ -160,7 +157,7 @@ async def hold_for(
                     keeper.abandon()
                     notice.deliver()
                     notice.wake()
-    except (asyncio.CancelledError, Unavailable):
+    except asyncio.CancelledError, Unavailable:
         release_s = HURRIED_RELEASE_S
         raise
     finally:

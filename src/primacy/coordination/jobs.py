@@ -92,8 +92,8 @@ class Step:
     """One step of a job. `run` and `undo` must be safe to repeat after an interruption."""
 
     name: str
-    run: "Callable[[JobRun], Awaitable[None]]"
-    undo: "Callable[[JobRun], Awaitable[None]] | None" = None
+    run: Callable[[JobRun], Awaitable[None]]
+    undo: Callable[[JobRun], Awaitable[None]] | None = None
     """Called, last step first, if the job is cancelled after this step has started."""
     is_irreversible: bool = False
     """Once this step has started, the job cannot be cancelled."""
@@ -104,7 +104,7 @@ class Step:
 class JobRun:
     """What a step receives: the job's record, and the means to update it."""
 
-    def __init__(self, jobs: "Jobs", job: Job, claim: Claim, report: Report) -> None:
+    def __init__(self, jobs: Jobs, job: Job, claim: Claim, report: Report) -> None:
         self.job = job
         self.token: Revision = claim.token
         """A fencing token that grows with each runner."""

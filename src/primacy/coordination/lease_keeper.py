@@ -102,7 +102,7 @@ class LeaseKeeper:
         may_renew: Callable[[], bool] = always,
         on_extended: Callable[[float], None] = ignore_deadline,
         on_lost: Callable[[str], None] = ignore_loss,
-    ) -> "LeaseKeeper":
+    ) -> LeaseKeeper:
         """Acquire a new lease.
 
         Raises store errors and `LeaseLost`. After `OutcomeUnknown`, an unused lease may exist until

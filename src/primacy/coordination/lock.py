@@ -40,7 +40,7 @@ RELEASE_WITHIN_S = LAST_WORD_S = 1.0  # The second name is kept for programs wri
 
 _Owner = tuple[int, str, "asyncio.Task[object] | None"]
 """The id of a store, a prefix in it, and a task."""
-_WON_CLAIMS: WeakValueDictionary[_Owner, "Claim"] = WeakValueDictionary()
+_WON_CLAIMS: WeakValueDictionary[_Owner, Claim] = WeakValueDictionary()
 """The claims that this process has won, by which a task that waits for itself is recognised."""
 
 
@@ -201,7 +201,7 @@ class Claim:
             if contender is not None and self._token is not None:
                 await contender.leave(self._token)
             await keeper.release()
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             pass  # The lease is no longer renewed, so it will expire along with its key.
         except asyncio.CancelledError:
             await _release_quickly(keeper)
@@ -277,7 +277,7 @@ async def _release_quickly(keeper: LeaseKeeper) -> None:
     try:
         async with asyncio.timeout(RELEASE_WITHIN_S):
             await keeper.release()
-    except (Unavailable, OutcomeUnknown, TimeoutError):
+    except Unavailable, OutcomeUnknown, TimeoutError:
         return  # The lease will expire.
     except asyncio.CancelledError:
         if _cancel_count() > cancel_count:
@@ -330,7 +330,7 @@ class Lock:
         """Cancel the block and raise `LeaseLost` if the lock is lost or released elsewhere."""
         return self._claim.keeper.guarding()
 
-    async def __aenter__(self) -> "Lock":
+    async def __aenter__(self) -> Lock:
         """Wait for the lock. Use `asyncio.timeout` to limit the wait."""
         await self._claim.take(is_patient=self._is_patient)
         return self

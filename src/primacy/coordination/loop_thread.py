@@ -12,12 +12,10 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from primacy.coordination.threads import Flag, start_thread
 from primacy.errors import Unavailable
-
-T = TypeVar("T")
 
 END_WAIT_MAX_S = 15.0
 """How long a caller waits for the coroutine's cleanup, which has shorter limits of its own.
@@ -50,7 +48,7 @@ def may_block() -> bool:
     return threading.get_ident() not in _LOOP_THREADS and not sys.is_finalizing()
 
 
-class LoopThread(Generic[T]):
+class LoopThread[T]:
     """Entering starts the coroutine. Leaving cancels it, unless it was resumed, and waits for it.
 
     The coroutine can `pause` once, to let the calling thread work while the loop keeps running.

@@ -26,7 +26,7 @@ INHERITED_LOOK_S = 0.01
 
 _CLOCK = SystemClock()
 _LOG = logging.getLogger("primacy")
-_PENDING: set["LossNotice"] = set()
+_PENDING: set[LossNotice] = set()
 """The notices with a callback whose lock is held. A forked child delivers them too."""
 
 

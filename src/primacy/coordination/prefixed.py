@@ -74,7 +74,7 @@ class PrefixedStore:
         ):
             yield batches
 
-    async def _batches(self, inner: AsyncIterator[WatchBatch]) -> AsyncGenerator[WatchBatch, None]:
+    async def _batches(self, inner: AsyncIterator[WatchBatch]) -> AsyncGenerator[WatchBatch]:
         async for batch in inner:
             changes = (
                 Change(each.key.removeprefix(self._prefix), each.after and self._item(each.after))

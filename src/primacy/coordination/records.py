@@ -3,16 +3,12 @@
 A value that is not a record of the given type raises `msgspec.ValidationError`.
 """
 
-from typing import TypeVar
-
 from primacy.coordination.api import Store
 from primacy.model import Revision
 from primacy.runtime.decoding import from_msgpack
 
-R = TypeVar("R")
 
-
-async def read(
+async def read[R](
     store: Store, key: str, kind: type[R], *, is_serializable: bool = False
 ) -> tuple[R | None, Revision]:
     """Return the record at `key` and the revision that wrote it, or None and 0."""
@@ -21,7 +17,7 @@ async def read(
     return None, Revision(0)
 
 
-async def read_prefix(
+async def read_prefix[R](
     store: Store, prefix: str, kind: type[R], *, is_serializable: bool = False
 ) -> dict[str, R]:
     """Return the records under `prefix` in key order, each under the rest of its key."""

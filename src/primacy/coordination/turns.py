@@ -15,7 +15,7 @@ from primacy.coordination.threads import Flag
 class Turn:
     """One caller's place. Creating it joins `queue`, and the first in the queue has its turn."""
 
-    def __init__(self, queue: "deque[Turn]", caller: Caller) -> None:
+    def __init__(self, queue: deque[Turn], caller: Caller) -> None:
         self.caller = caller
         self._queue = queue
         self._has_come = Flag()

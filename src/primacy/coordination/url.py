@@ -99,7 +99,7 @@ class StoreUrl:
     def accepts_lost_leases(self) -> bool:
         return self.options.get(ACCEPT) == "true"
 
-    def accepting_lost_leases(self) -> "StoreUrl":
+    def accepting_lost_leases(self) -> StoreUrl:
         return replace(self, options={**self.options, ACCEPT: "true"})
 
     def require_store(self) -> float:

@@ -329,7 +329,7 @@ async def _finish_adoption(parts: Components, store: Store) -> None:
 async def _sync_security(parts: Components, store: Store) -> None:
     """Run the task that applies users, tokens and certificates. It is imported in a thread."""
 
-    def create() -> "NodeSync":
+    def create() -> NodeSync:
         from primacy.security.node_sync import NodeSync
 
         return NodeSync(parts.config, parts.node, store, parts.clock, parts.events)

@@ -23,7 +23,7 @@ USER = "demo"
 class Lock:
     """A table lock held by a dedicated session. It can be closed even if the server has died."""
 
-    def __init__(self, session: "pymysql.connections.Connection") -> None:
+    def __init__(self, session: pymysql.connections.Connection) -> None:
         self._session = session
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ class MariaDbDemo:
         with closing(self._root_session(node, *statements)):
             return
 
-    def _root_session(self, node: NodeId, *statements: str) -> "pymysql.connections.Connection":
+    def _root_session(self, node: NodeId, *statements: str) -> pymysql.connections.Connection:
         socket = self._cluster.nodes[node].state_dir / "run" / "db.sock"
         try:
             session = pymysql.connect(

@@ -274,7 +274,7 @@ class Demo:
 
     async def _start_writers(
         self, context: FaultContext, spec: WritersSpec
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         primary = context.observer.primary
         if primary is None:
             raise Unavailable(
@@ -337,7 +337,7 @@ class Demo:
         return 0 if ok else 1
 
 
-def _start_writers(spec: Path) -> "subprocess.Popen[bytes]":
+def _start_writers(spec: Path) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, "-m", "primacy.demo.writers", str(spec)],
         stdin=subprocess.PIPE,

@@ -498,7 +498,7 @@ def relay(*, path: str) -> None:
     sys.exit()
 
 
-def _interrupt_on_hangup(process: "subprocess.Popen[str]") -> None:
+def _interrupt_on_hangup(process: subprocess.Popen[str]) -> None:
     """End a task's waiting when the administrator has gone. It finishes a restart first."""
     select.select([sys.stdin], [], [])  # No request arrives before the task has ended.
     process.send_signal(signal.SIGINT)

@@ -119,7 +119,7 @@ def _free_ports(count: int) -> list[int]:
         return sorted({each.getsockname()[1] for each in listeners} - taken)[:count]
 
 
-def _wait_for(tunnels: Sequence["_Tunnel"]) -> None:
+def _wait_for(tunnels: Sequence[_Tunnel]) -> None:
     """Wait for the logins, and set `is_ready` on each tunnel whose login succeeds."""
     clock = SystemClock()
     deadline_s = clock.now_s() + LOGIN_WITHIN_S

@@ -47,22 +47,22 @@ class AsyncConnection(ConnectionAttributes):
         await wait_for_first(each.host for each in self._sql_session.core.target.hosts)
         await self.run(self._sql_session.open())
 
-    def cursor(self) -> "AsyncCursor":
+    def cursor(self) -> AsyncCursor:
         self._sql_session.core.check_open()
         return AsyncCursor(self, self._sql_session)
 
     async def execute(
         self, sql: str, parameters: Given = (), *, idempotency_key: str = ""
-    ) -> "AsyncCursor":
+    ) -> AsyncCursor:
         cursor = AsyncCursor(self, self._sql_session)
         return await cursor.execute(sql, parameters, idempotency_key=idempotency_key)
 
     async def executemany(
         self, sql: str, rows: Iterable[Given], *, idempotency_key: str = ""
-    ) -> "AsyncCursor":
+    ) -> AsyncCursor:
         return await self.cursor().executemany(sql, rows, idempotency_key=idempotency_key)
 
-    async def executescript(self, script: str) -> "AsyncCursor":
+    async def executescript(self, script: str) -> AsyncCursor:
         return await self.cursor().executescript(script)
 
     async def describe(self, sql: str) -> Description:
@@ -71,7 +71,7 @@ class AsyncConnection(ConnectionAttributes):
 
     async def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
-    ) -> "AsyncCursor":
+    ) -> AsyncCursor:
         """Run statements atomically in one round trip. The cursor has the last one's rows."""
         cursor = self.cursor()
         await cursor.take_batch(statements, idempotency_key)

@@ -10,7 +10,7 @@ use the *active* one. The *spare* one is only watched, and its loss ends the ses
 import asyncio
 import math
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from primacy.driver.effects import (
     Close,
@@ -36,8 +36,6 @@ from primacy.net.threads import open_transport
 from primacy.net.tls import TlsSession
 from primacy.net.tls_transport import start_tls
 
-T = TypeVar("T")
-
 READ_AHEAD_MAX = 1 << 20
 """With this many unread bytes, the socket is not read."""
 
@@ -45,7 +43,7 @@ READ_AHEAD_MAX = 1 << 20
 class _Stream(asyncio.Protocol):
     """One socket. A single timer serves all its waits, which is cheaper than one per request."""
 
-    def __init__(self, on_lost: Callable[["_Stream"], None]) -> None:
+    def __init__(self, on_lost: Callable[[_Stream], None]) -> None:
         self.transport: asyncio.Transport
         self.loop = asyncio.get_running_loop()
         self.unread = b""
@@ -123,7 +121,7 @@ class AsyncRunner:
         self._active: _Stream | None = None
         self._spare: _Stream | None = None
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Perform the effects of `steps`, and return its result.
 
         A cancellation is thrown into the steps, which then close the connection.

@@ -10,7 +10,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import TypeVar
 
 from primacy.driver.discovery import SILENCE
 from primacy.driver.effects import Effect, Exchange, Receive, Send, Steps, Unsolicited
@@ -34,7 +33,6 @@ from primacy.sqlwire.protocol import (
 )
 from primacy.wire import FrameDecoder
 
-M = TypeVar("M")
 Clock = Callable[[], float]
 
 
@@ -104,7 +102,9 @@ class Channel:
             raise NotSent(f"the connection failed: {error}") from error
         raise NotSent(self._final_message(data))
 
-    def expect(self, kind: type[M], *, deadline_s: float) -> Generator[Effect, bytes, M | Failure]:
+    def expect[M](
+        self, kind: type[M], *, deadline_s: float
+    ) -> Generator[Effect, bytes, M | Failure]:
         """Receive a message of type `kind` or a `Failure`. Any other raises `Lost`."""
         message = yield from self.receive(deadline_s=deadline_s)
         if isinstance(message, kind | Failure):

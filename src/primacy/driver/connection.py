@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from primacy.driver import bases, exceptions, stdlib
 from primacy.driver.attributes import (
@@ -44,8 +44,6 @@ from primacy.driver.target import Target, target_of
 from primacy.net.names import wait_for_first
 from primacy.net.tunnels import routed
 from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Description, Row, frame_of
-
-T = TypeVar("T")
 
 _ERROR_CLASSES = (
     *("Warning", "Error", "InterfaceError", "DatabaseError", "DataError", "OperationalError"),
@@ -160,7 +158,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
 
     # PEP 249 methods
 
-    def cursor(self, factory: "Callable[[Self], Cursor] | None" = None) -> "Cursor":
+    def cursor(self, factory: Callable[[Self], Cursor] | None = None) -> Cursor:
         self._check_usable()
         if factory is None:
             return Cursor(self, self._sql_session)
@@ -176,7 +174,7 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
             raise TypeError(f"factory must return a cursor, not {type(cursor).__name__}")
         return cursor
 
-    def _implicit_cursor(self) -> "Cursor":
+    def _implicit_cursor(self) -> Cursor:
         """sqlite3's `execute` ignores a subclass's `cursor`. The driver's own subclasses get it."""
         return Connection.cursor(self) if self.derives_from_sqlite3 else self.cursor()
 
@@ -209,15 +207,13 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
 
     # Extensions that sqlite3 also has
 
-    def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> "Cursor":
+    def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Cursor:
         return self._implicit_cursor().execute(sql, parameters, idempotency_key=idempotency_key)
 
-    def executemany(
-        self, sql: str, rows: Iterable[Given], *, idempotency_key: str = ""
-    ) -> "Cursor":
+    def executemany(self, sql: str, rows: Iterable[Given], *, idempotency_key: str = "") -> Cursor:
         return self._implicit_cursor().executemany(sql, rows, idempotency_key=idempotency_key)
 
-    def executescript(self, script: str) -> "Cursor":
+    def executescript(self, script: str) -> Cursor:
         return self._implicit_cursor().executescript(script)
 
     def getconfig(self, op: int, /) -> bool:
@@ -371,13 +367,13 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
 
     def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
-    ) -> "Cursor":
+    ) -> Cursor:
         """Run statements atomically in one round trip. The cursor has the last one's rows."""
         cursor = self._implicit_cursor()
         cursor.take_batch(statements, idempotency_key)
         return cursor
 
-    def _run_steps(self, steps: Steps[T]) -> T:
+    def _run_steps[T](self, steps: Steps[T]) -> T:
         """Execute the steps of one call, for cursors.
 
         This is reentrant, because a call may read its parameters from another cursor.
@@ -519,7 +515,7 @@ class Cursor(CursorAttributes, bases.CursorBase):
     def setoutputsize(self, _size: object, _column: object = None) -> None:
         """Does nothing. Required by PEP 249."""
 
-    def _run_steps(self, steps: Steps[T]) -> T:
+    def _run_steps[T](self, steps: Steps[T]) -> T:
         return self.connection._run_steps(steps)  # noqa: SLF001 - a subclass may replace `run`.
 
 

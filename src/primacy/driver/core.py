@@ -498,7 +498,7 @@ class Core:
                 answer = yield from self.callbacks.ask(channel, request, deadline_s)
             else:
                 answer = yield from channel.ask(request, deadline_s=deadline_s)
-        except (NotSent, Error):
+        except NotSent, Error:
             raise
         except Lost:
             self.abandoned.note(request, channel.greeting, is_in_transaction=self.is_in_transaction)

@@ -153,7 +153,7 @@ class DeferredTransaction:
         explain = Statement(f"EXPLAIN {statement.sql}", statement.rows)
         try:
             plan = yield from self._read(RunRequest([explain], is_read=True, is_internal=True))
-        except (StatementRefused, DataError):
+        except StatementRefused, DataError:
             return None  # Running it gives the right error.
         # A Transaction opcode whose operand P2 is not 0 begins a write.
         if plan.cursor or any(row[1] == "Transaction" and row[3] for row in plan.rows):

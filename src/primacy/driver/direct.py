@@ -67,7 +67,7 @@ class Shortcut:
                 return True
         except TimeoutError:
             _unreachable_until_s[address] = self._now_s() + RETRY_S
-        except (OSError, Lost, Rejected):
+        except OSError, Lost, Rejected:
             pass  # The router still serves the session.
         yield Swap(discard=True)
         return False

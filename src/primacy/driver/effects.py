@@ -13,7 +13,7 @@ The driver's logic does no I/O itself, so that a blocking and an asyncio *runner
 """
 
 from collections.abc import Generator
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -72,6 +72,5 @@ class Pause(NamedTuple):
     seconds: float
 
 
-Effect: TypeAlias = Connect | StartTls | Send | Receive | Exchange | Swap | Close | Pause
-T = TypeVar("T")
-Steps: TypeAlias = Generator[Effect, bytes, T]
+type Effect = Connect | StartTls | Send | Receive | Exchange | Swap | Close | Pause
+type Steps[T] = Generator[Effect, bytes, T]

@@ -48,7 +48,7 @@ _WITHOUT_ROWS = (
 )
 _INTERNAL_SQL = re.compile(r'(?:[A-Z]+ )+"?_primacy_')
 """A statement on one of primacy's own tables, such as `CREATE TABLE _primacy_receipts`."""
-_ANSWERS: "msgspec.msgpack.Decoder[Page | Batch | Blocked | Gap]" = msgspec.msgpack.Decoder(
+_ANSWERS: msgspec.msgpack.Decoder[Page | Batch | Blocked | Gap] = msgspec.msgpack.Decoder(
     Page | Batch | Blocked | Gap
 )
 

@@ -47,7 +47,7 @@ CATCH_UP_PAUSE_S = 0.003
 CATCH_UP_EVERY_S = 0.5
 HURRY_EVERY_S = 0.2
 
-_all: "weakref.WeakSet[LocalReads]" = weakref.WeakSet()
+_all: weakref.WeakSet[LocalReads] = weakref.WeakSet()
 
 
 class LocalReads:
@@ -222,7 +222,7 @@ class LocalReads:
                 self._map = mapped
                 self._generation = status.generation
                 self._resources = stack.pop_all()
-        except (OSError, ValueError, apsw.Error):
+        except OSError, ValueError, apsw.Error:
             return False
         return True
 

@@ -49,7 +49,7 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
     for name in sorted(given, key=str):
         try:
             values[str(name)] = value_of(given[name], f":{name}")
-        except (DataError, ProgrammingError):
+        except DataError, ProgrammingError:
             if not sql or any(each[1:] == name for each in parameter_names(sql)):
                 raise
     # A mapping such as `defaultdict` can supply names that it does not list. `name[1:]` is the name

@@ -14,7 +14,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from primacy.driver.connection import Connection, monotonic_s
 from primacy.driver.exceptions import (
@@ -30,8 +30,6 @@ from primacy.sqlwire import receipts
 if TYPE_CHECKING:
     from primacy.driver.aio import AsyncConnection
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 RETRYABLE = (Unavailable, OutcomeUnknown, TransactionAborted)
 TIMEOUT_S = 60.0
@@ -54,14 +52,14 @@ class Attempts:
         # The error of the latest attempt whose outcome is unknown, if there was one.
         self._unknown: Exception | None = None
 
-    def run(self, attempt: Callable[[], T]) -> T:
+    def run[T](self, attempt: Callable[[], T]) -> T:
         while True:
             try:
                 return attempt()
             except Exception as error:  # noqa: BLE001 - raised again unless a retry is safe.
                 time.sleep(self._pause_after(error))  # noqa: TID251 - in the application's thread.
 
-    async def run_async(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def run_async[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         import asyncio  # Blocking applications do not load it.
 
         while True:
@@ -112,7 +110,7 @@ def claim(connection: Connection, receipt: str) -> bool:
     return bool(cursor.fetchone()[0])
 
 
-async def claim_async(connection: "AsyncConnection", receipt: str) -> bool:
+async def claim_async(connection: AsyncConnection, receipt: str) -> bool:
     """As `claim`."""
     if hasattr(connection, "claim_receipt"):
         return bool(await connection.claim_receipt(receipt))
@@ -127,9 +125,9 @@ async def claim_async(connection: "AsyncConnection", receipt: str) -> bool:
 
 
 @overload
-def transactional(function: F, /) -> F: ...
+def transactional[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
-def transactional(*, timeout_s: float = TIMEOUT_S) -> Callable[[F], F]: ...
+def transactional[F: Callable[..., Any]](*, timeout_s: float = TIMEOUT_S) -> Callable[[F], F]: ...
 def transactional(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
     """Decorate a function or coroutine whose first argument is a connection.
 
@@ -143,12 +141,12 @@ def transactional(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> A
     return functools.wraps(function)(wrap(function, timeout_s))
 
 
-def _is_nested(connection: "Connection | AsyncConnection") -> bool:
+def _is_nested(connection: Connection | AsyncConnection) -> bool:
     """Whether a transaction is already in use. A sharded connection has only `in_transaction`."""
     return bool(getattr(connection, "_has_begun_work", connection.in_transaction))
 
 
-def _wrap(function: F, timeout_s: float) -> F:
+def _wrap[F: Callable[..., Any]](function: F, timeout_s: float) -> F:
     def run(connection: Connection, *args: Any, **kwargs: Any) -> Any:
         if _is_nested(connection):
             return function(connection, *args, **kwargs)
@@ -171,8 +169,8 @@ def _wrap(function: F, timeout_s: float) -> F:
     return cast(F, run)
 
 
-def _wrap_async(function: F, timeout_s: float) -> F:
-    async def run(connection: "AsyncConnection", *args: Any, **kwargs: Any) -> Any:
+def _wrap_async[F: Callable[..., Any]](function: F, timeout_s: float) -> F:
+    async def run(connection: AsyncConnection, *args: Any, **kwargs: Any) -> Any:
         if _is_nested(connection):
             return await function(connection, *args, **kwargs)
         attempts = Attempts(timeout_s)

@@ -493,7 +493,7 @@ class Session:
             received.add(done.rows, is_last=False)
             results.resumable = request, received
 
-    def _close_cursor_when_collected(self, results: Results, cursor: int) -> "weakref.ref[Results]":
+    def _close_cursor_when_collected(self, results: Results, cursor: int) -> weakref.ref[Results]:
         """Close the server's cursor when `results` is garbage-collected.
 
         Applications often drop a cursor after its first row, and the server has few readers.

@@ -16,7 +16,6 @@ import threading
 import time
 from collections.abc import Collection
 from inspect import GEN_CLOSED, getgeneratorstate
-from typing import TypeVar
 
 from primacy.driver.effects import (
     Close,
@@ -37,8 +36,6 @@ from primacy.net.names import create_connection
 from primacy.net.resets import reset_on_close
 from primacy.net.tls import Tls, TlsSession
 from primacy.net.tunnels import routed
-
-T = TypeVar("T")
 
 LAST_MESSAGE_S = 1.0
 """How long the active socket gets to deliver the message that ends a session."""
@@ -85,7 +82,7 @@ class BlockingRunner:
         self._poll: select.poll | None = None
         """Watches both sockets. It is made again after either has changed."""
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         """Run `steps` to completion.
 
         An interrupting exception is thrown into them first, so that they close the connection.
@@ -100,7 +97,7 @@ class BlockingRunner:
             # A signal handler raised it between two effects, so the steps have not seen it.
             return self._run(steps, thrown=error)
 
-    def _run(self, steps: Steps[T], *, thrown: BaseException | None = None) -> T:
+    def _run[T](self, steps: Steps[T], *, thrown: BaseException | None = None) -> T:
         try:
             effect = next(steps) if thrown is None else steps.throw(thrown)
             while True:

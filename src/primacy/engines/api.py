@@ -113,7 +113,7 @@ class Sending:
     commit.
     """
 
-    def has_released(self, earlier: "Sending") -> bool | None:
+    def has_released(self, earlier: Sending) -> bool | None:
         """Whether a commit has stopped waiting since `earlier`. None if only the log can tell."""
         if self.acknowledged_commits is not None:
             return self.acknowledged_commits != earlier.acknowledged_commits

@@ -13,7 +13,6 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from primacy.engines import clone_wire as wire
 from primacy.errors import PrimacyError, Rejected, Unavailable
@@ -23,8 +22,6 @@ from primacy.net.network import PLAIN, Admit, Network
 from primacy.net.tls import certificate_refusal
 from primacy.runtime.tasks import start_task
 from primacy.telemetry import Event, Sink
-
-H = TypeVar("H", bound=wire.Hello)
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -96,7 +93,7 @@ async def clone_listener(
             await asyncio.wait(serving)
 
 
-async def admitted(
+async def admitted[H: wire.Hello](
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: Ends, kind: type[H]
 ) -> tuple[H, wire.Challenge]:
     """Authenticate the receiver, and return its `Hello` and the challenge that it has answered.

@@ -7,7 +7,6 @@ incomplete. See `docs/contributors/formats/clone.md`.
 
 import asyncio
 import struct
-from typing import TypeVar
 
 import msgspec
 
@@ -63,9 +62,6 @@ class Trailer(msgspec.Struct, frozen=True, kw_only=True):
     error_message: str = msgspec.field(default="", name="words")  # Its name on the wire.
 
 
-S = TypeVar("S", bound=msgspec.Struct)
-
-
 def mac(secret: bytes, who: str, hello: Hello, challenge: Challenge) -> str:
     """Compute a proof. `who` is `receiver` or `donor`, so that a proof cannot be reflected."""
     transcript = msgspec.json.encode([who, hello, challenge])
@@ -83,7 +79,7 @@ async def send_piece(writer: asyncio.StreamWriter, piece: bytes) -> None:
     await writer.drain()
 
 
-async def receive(
+async def receive[S: msgspec.Struct](
     reader: asyncio.StreamReader, kind: type[S], *, within_s: float, limit: int = CONTROL_BYTES_MAX
 ) -> S:
     """Read a message. Raises `Unavailable` on a timeout and `Rejected` if it is not a `kind`."""

@@ -9,7 +9,6 @@ caller in `incoming`; `adopt` syncs it, and then renames `data` to `old-data` an
 import secrets
 import shutil
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -40,14 +39,11 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: Incarnation
 
 
-M = TypeVar("M", bound=Mark)
-
-
 def new_incarnation() -> Incarnation:
     return Incarnation(secrets.token_hex(16))
 
 
-class DataDirectory(Generic[M]):
+class DataDirectory[M: Mark]:
     """The data directory of one node. Its methods block, so call them in a thread.
 
     `marks` is the engine's class of `Mark`. `layout` has the paths of the three directories.
@@ -179,10 +175,10 @@ def has_lost_its_mark(layout: Layout) -> bool:
     return _read_mark(layout, Mark) is None
 
 
-def _read_mark(layout: Layout, marks: type[M]) -> M | None:
+def _read_mark[M: Mark](layout: Layout, marks: type[M]) -> M | None:
     try:
         return msgspec.json.decode((layout.data / MARK_NAME).read_bytes(), type=marks)
-    except (OSError, msgspec.DecodeError, UnicodeError):
+    except OSError, msgspec.DecodeError, UnicodeError:
         return None
 
 

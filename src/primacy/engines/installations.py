@@ -69,7 +69,7 @@ class Installations(msgspec.Struct, frozen=True, kw_only=True):
             "" if is_changed and series_name(program_version(server, owner)) == series else chosen
         )
 
-    def adding(self, configured: str, directories: dict[str, str]) -> "Installations":
+    def adding(self, configured: str, directories: dict[str, str]) -> Installations:
         """Return a copy that has these directories too, and records what is configured now."""
         return replace(self, configured=configured, directories=self.directories | directories)
 
@@ -78,7 +78,7 @@ def read_installations(state_dir: Path) -> Installations:
     path = state_dir / FILE_NAME
     try:
         installations = msgspec.json.decode(path.read_bytes(), type=Installations)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return Installations()
     except (msgspec.DecodeError, UnicodeError) as error:
         hint = "Remove it, and name the programs of the data's version in the configuration."
@@ -104,7 +104,7 @@ def program_version(program: str | Path, owner: Owner = None) -> str:
         info = Path(path).stat()
         identity = (info.st_ino, info.st_mtime_ns, info.st_size)
         return _printed_version(str(Path(path).absolute()), owner, identity)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

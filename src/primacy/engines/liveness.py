@@ -53,7 +53,7 @@ class LivenessTracker:
         for _ in range(HEALTH_FAILURES_MAX):
             try:
                 await probe()
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 self.missed()
                 continue
             self.note_answer()

@@ -84,7 +84,7 @@ def _spawn(
     environment: Mapping[str, str] | None = None,
     restrict: Callable[[], None] = lambda: None,
     **popen_options: Any,
-) -> "subprocess.Popen[Any]":
+) -> subprocess.Popen[Any]:
     """Start a program, as the user and group in `owner` if given.
 
     All programs start here and not through the event loop, because loops and their releases differ
@@ -117,7 +117,7 @@ def _spawn(
 
 def run_briefly(
     argv: Sequence[str], *, owner: Owner, environment: Mapping[str, str] | None = None
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a program that only answers a question. Raises `OSError` or `TimeoutExpired`. Blocks."""
     with _spawn(
         argv,
@@ -148,7 +148,7 @@ async def running(
     has_output: bool = False,
     environment: Mapping[str, str] | None = None,
     owner: Owner = None,
-) -> AsyncIterator["Program"]:
+) -> AsyncIterator[Program]:
     """Run a program, and kill it if it is still running when the context exits."""
     body_error: PrimacyError | OSError | None = None
     async with AsyncExitStack() as stack:
@@ -199,7 +199,7 @@ class Program:
     def __init__(
         self,
         name: str,
-        process: "subprocess.Popen[bytes]",
+        process: subprocess.Popen[bytes],
         stdin: socket.socket,
         stdout: asyncio.StreamReader,
         stderr: asyncio.StreamReader,
@@ -325,7 +325,7 @@ async def run_collecting(
     return process.returncode, output
 
 
-def _read_lines(process: "subprocess.Popen[str]", on_line: Callable[[str], None] | None) -> str:
+def _read_lines(process: subprocess.Popen[str], on_line: Callable[[str], None] | None) -> str:
     tail = ""
     with process:
         for line in process.stdout or ():
@@ -375,7 +375,7 @@ class BlockingProgram:
     """A running program and the file that collects its messages."""
 
     name: str
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     log: IO[bytes]
 
     def output(self) -> str:

@@ -169,7 +169,7 @@ class _BufferedCursor(_StreamingCursor):
         super().__init__(cursor)
         self._rows: deque[Any] = deque()
 
-    def execute(self, sql: str, parameters: Any = ()) -> "_BufferedCursor":
+    def execute(self, sql: str, parameters: Any = ()) -> _BufferedCursor:
         await_only(self._cursor.execute(sql, parameters))
         self._rows = deque(await_only(self._cursor.fetchall()))
         return self

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
@@ -36,8 +36,6 @@ from primacy.node.adapter import adapter_for
 from primacy.node.store.access import roster, store_of, store_url
 from primacy.node.tags import tag_url, tags
 from primacy.runtime.files import replace_file
-
-T = TypeVar("T")
 
 TIMEOUT_S = 180.0
 POLL_S = 0.1
@@ -364,7 +362,7 @@ def local_cluster(
         yield cluster
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a private event loop, leaving the caller's own loop untouched."""
 
     def run() -> T:

@@ -45,14 +45,14 @@ RELEASE_OPTION = f"-Xprimacy_release={RELEASE}"
 """Python ignores this option. It shows which release a running process belongs to."""
 
 
-def stable_address(config: "Config", *, is_read: bool = False, port: str = "") -> Address:
+def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> Address:
     """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     ports = served_ports("primacy.local.forwarder", config.directory / PORTS_FILE, len(PORTS))
     # As an index, `is_read` chooses between the first two ports.
     return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
-def replace_outdated(config: "Config") -> None:
+def replace_outdated(config: Config) -> None:
     """Restart a forwarder of another release, which does not know all settings and checks."""
     from primacy.local.processes import kill_all, processes_under
 
@@ -151,14 +151,14 @@ async def _refuse(
                     refusal.data_received(data)
 
 
-def _routers(config: "Config", port: str) -> list[Address]:
+def _routers(config: Config, port: str) -> list[Address]:
     listed = config.directory / UNREACHABLE_FILE
     skipped = listed.read_text().split() if listed.exists() else []
     return [getattr(node, port) for name, node in config.nodes.items() if name not in skipped]
 
 
 @lru_cache(maxsize=1)
-def _loaded(path: Path, _content: bytes) -> "Config":
+def _loaded(path: Path, _content: bytes) -> Config:
     """Parse the file only when it has changed, not for each of thousands of clients."""
     from primacy.config import load
 

@@ -20,7 +20,7 @@ PORT_FILE = "gateway.json"
 WORKERS = 2
 
 
-def postgres_url(shards: "list[Config]") -> str | None:
+def postgres_url(shards: list[Config]) -> str | None:
     """Start the gateway if needed. Returns None if the shards have no login in common."""
     from primacy.local.engines import DATABASE, password, user
     from primacy.local.forwarder import served_ports

@@ -53,10 +53,10 @@ class GroupKind(Protocol):
     def member_options(self, name: str, options: ClusterOptions) -> ClusterOptions:
         """Adjust or refuse the options of a member that is about to be created."""
 
-    def join(self, group: "Group", new: list[str]) -> None:
+    def join(self, group: Group, new: list[str]) -> None:
         """Connect the running members `new` to the others. Repeated if it was interrupted."""
 
-    def describe(self, group: "Group") -> dict[str, Any]:
+    def describe(self, group: Group) -> dict[str, Any]:
         """Return further fields for `primacy up --json`."""
 
 

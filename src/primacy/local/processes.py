@@ -39,7 +39,7 @@ def node_parts(state_dir: Path, node: str) -> dict[str, ProcessName]:
     try:
         raw = (state_dir / "guard" / "guard.json").read_bytes()
         status = msgspec.json.decode(raw, type=_GuardStatus)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeError:
         return parts
     if is_running(status.guard) and _is_ours(arguments_of(status.guard.pid), state_dir):
         parts["guard"] = status.guard

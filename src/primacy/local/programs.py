@@ -30,7 +30,7 @@ def run(argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S) -> 
 
 def tried(
     argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a program and return its result, whatever its exit code."""
     return subprocess.run(
         argv,

@@ -96,7 +96,7 @@ class Cuts:
 class Side(asyncio.Protocol):
     """One end of a relayed connection, with its buffered data and its state."""
 
-    def __init__(self, pair: "Pair", name: str) -> None:
+    def __init__(self, pair: Pair, name: str) -> None:
         self._pair = pair
         self.name = name
         self.transport: asyncio.Transport | None = None
@@ -164,7 +164,7 @@ class Side(asyncio.Protocol):
 class Pair:
     """One connection through the relay."""
 
-    def __init__(self, relay_port: RelayPort, relay: "Relay") -> None:
+    def __init__(self, relay_port: RelayPort, relay: Relay) -> None:
         self._relay_port = relay_port
         self._relay = relay
         self.client = Side(self, relay_port.client)
@@ -223,7 +223,7 @@ class Pair:
                     self._relay_port.port,
                     local_addr=(self._relay_port.source, 0),
                 )
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self._forget()
 
     def _forget(self) -> None:

@@ -126,7 +126,7 @@ async def _switch_over(
                 raise Rejected(error.what, hint=hint) from error
             note(f"no switchover is possible: {error.what}")
             return None
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             note("the store is unreachable, so no switchover is possible")
             return None
         if primary is None or primary.node != node:

@@ -29,7 +29,7 @@ class UnitCluster(LocalCluster):
     """The directory from which newly started agents import primacy."""
 
     @cached_property
-    def _launchers(self) -> "dict[NodeId, subprocess.Popen[bytes]]":
+    def _launchers(self) -> dict[NodeId, subprocess.Popen[bytes]]:
         return {}
 
     def placed(self, node: NodeId) -> UnitPaths:
@@ -50,7 +50,7 @@ class UnitCluster(LocalCluster):
             self._launchers[node] = self._run(node, guard_unit(self.placed(node), ()))
         self._agents[node] = self._run(node, agent_unit(self.placed(node), ()))
 
-    def _run(self, node: NodeId, unit: str) -> "subprocess.Popen[bytes]":
+    def _run(self, node: NodeId, unit: str) -> subprocess.Popen[bytes]:
         """Run the unit's ExecStart line with only the unit's environment."""
         parsed = configparser.ConfigParser(interpolation=None, strict=False)
         parsed.read_string(unit)

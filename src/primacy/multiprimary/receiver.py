@@ -106,7 +106,7 @@ class Receiver:
                 continue
             try:
                 self._receive()
-            except (PositionLost, PositionPurged):
+            except PositionLost, PositionPurged:
                 self._position = OLDEST
                 self._set_goal()
             except MergeStopped as error:

@@ -180,7 +180,7 @@ class Site:
         with self._transaction(read_only=False):
             return sum(self._apply_batch(each, cursor) for each in chain(first, batches))
 
-    def agrees_on_time(self, other: "Site") -> bool:
+    def agrees_on_time(self, other: Site) -> bool:
         """Whether the other site's clock is now ahead by no more than the limit for skew."""
         return other.wall_s() - self.wall_s() <= self._max_skew_s
 

@@ -6,15 +6,12 @@ A *site* is a cluster that accepts writes. Its *positions* say which changes it 
 
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import msgspec
 
 from primacy.clock import Clock
 from primacy.errors import PrimacyError, Unavailable
 from primacy.multiprimary.api import Fingerprint, SiteEngine
-
-T = TypeVar("T")
 
 POLL_S = 0.2
 
@@ -85,7 +82,7 @@ async def verify(
         await clock.sleep(POLL_S)
 
 
-def _at_each(urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
+def _at_each[T](urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
     """Call `read` with each site's URL in parallel, and return the results by site."""
 
     def named(site: str) -> T:

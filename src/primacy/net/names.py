@@ -131,7 +131,7 @@ class Name:
         _thread.start_new_thread(self._look_up, (lookup,))
         self.lookup = lookup
 
-    def _look_up(self, lookup: "Future[None]") -> None:
+    def _look_up(self, lookup: Future[None]) -> None:
         found: tuple[str, ...] = ()
         failure: OSError | None = None
         try:
@@ -256,7 +256,7 @@ def wait_for_first(hosts: Iterable[str], *, needs_majority: bool = False) -> Non
     names = list(map(refreshed, hosts))
     needed = len(names) // 2 + 1 if needs_majority else 1
 
-    def pending() -> list["Future[None]"]:
+    def pending() -> list[Future[None]]:
         lookups = (each.lookup for each in names if each.is_new and not each.addresses)
         return [each for each in lookups if each is not None]
 

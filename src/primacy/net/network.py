@@ -7,7 +7,7 @@ certificate. `names.py` resolves host names.
 import asyncio
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Literal, TypeVar, cast
+from typing import Literal, cast
 
 import msgspec
 
@@ -21,7 +21,6 @@ from primacy.net.tunnels import routed
 from primacy.net.unix_users import ANYONE, UnixUsers
 from primacy.telemetry import Event, Sink
 
-P = TypeVar("P", bound=asyncio.Protocol)
 Factory = Callable[[], asyncio.Protocol]
 
 Mode = Literal["off", "allow", "prefer", "require"]
@@ -132,7 +131,9 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
         port = _Port(self.tls, self.requires_tls, admit, factory, events, tls_required, keeps_nodes)
         return lambda: _Handshake(port)
 
-    async def connect(self, address: Address, protocol: P, *, tcp_s: float | None = None) -> P:
+    async def connect[P: asyncio.Protocol](
+        self, address: Address, protocol: P, *, tcp_s: float | None = None
+    ) -> P:
         """Connect `protocol` to a node. Raises `OSError`; the caller sets the overall timeout."""
         return await connect(address, protocol, self.client_tls, tcp_s=tcp_s)
 
@@ -140,7 +141,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
 PLAIN = Network()
 
 
-async def connect(
+async def connect[P: asyncio.Protocol](
     address: Address, protocol: P, tls: Tls | None = None, *, tcp_s: float | None = None
 ) -> P:
     """Connect `protocol` to `address`, over TLS if credentials are given.
@@ -201,7 +202,7 @@ class _Port(msgspec.Struct):
     events: Sink
     tls_required: bytes
     keeps_nodes: bool
-    pending: dict["_Handshake", asyncio.TimerHandle] = {}
+    pending: dict[_Handshake, asyncio.TimerHandle] = {}
     """The unfinished handshakes, oldest first, each with the timer that ends it."""
     quiet_until_s: float = 0.0
     """Until this time, no further refusal is logged."""

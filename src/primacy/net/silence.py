@@ -54,7 +54,7 @@ class SilenceWatch:
         try:
             info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmits, probes, unacked, acked_bytes, unsent_bytes = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):  # An emulated kernel may lack these fields.
+        except OSError, struct.error:  # An emulated kernel may lack these fields.
             return
         self._is_checking = False
         # A peer that only does not read still answers each probe, which resets their count.

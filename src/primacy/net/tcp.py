@@ -150,7 +150,7 @@ class TcpTransport:
         """The socket on which this member sends to each connected peer."""
         return {peer: link.socket for peer, link in self._outgoing.items()}
 
-    async def __aenter__(self) -> "TcpTransport":
+    async def __aenter__(self) -> TcpTransport:
         self._server = await self._network.listen(
             self._listen, lambda: _Incoming(self), name="peer", events=self._sink
         )
@@ -198,7 +198,7 @@ class TcpTransport:
             await self._clock.sleep(backoff_s * (0.5 + self._rng.random()))
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
-    async def _use(self, peer: NodeId, address: Address, link: "_Outgoing") -> None:
+    async def _use(self, peer: NodeId, address: Address, link: _Outgoing) -> None:
         """Send `Hello`, and then use the connection until it is lost."""
         recipient = "" if is_literal(address.host) else peer
         hello = Hello(VERSIONS.oldest, self._cluster, self._node, VERSIONS.newest, recipient)
@@ -215,7 +215,7 @@ class TcpTransport:
 
     # ---- incoming -----------------------------------------------------------------------
 
-    def accepted(self, connection: "_Incoming", transport: asyncio.Transport) -> bool:
+    def accepted(self, connection: _Incoming, transport: asyncio.Transport) -> bool:
         """Register a new connection. Return False if it must be closed."""
         if reason := self._network.unix_users.refusal(transport):
             if reason != GONE:
@@ -227,7 +227,7 @@ class TcpTransport:
         self._incoming.add(connection)
         return True
 
-    def lost(self, connection: "_Incoming") -> None:
+    def lost(self, connection: _Incoming) -> None:
         """Unregister a closed connection."""
         self._incoming.discard(connection)
 
@@ -295,7 +295,7 @@ class _Outgoing(asyncio.Protocol):
             for payload in self._decoder.feed(data):
                 accepted = msgspec.msgpack.decode(payload, type=Accepted)
                 self.version = VERSIONS.agree(accepted.version)
-        except (Rejected, msgspec.DecodeError):
+        except Rejected, msgspec.DecodeError:
             self.abort()
 
     def send(self, frame: bytes) -> None:

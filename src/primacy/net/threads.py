@@ -16,18 +16,14 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import ParamSpec, TypeVar
 
 from primacy.net import names
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 NEXT_ADDRESS_S = 0.1
 """How long one address of a host is tried alone, before the next is tried as well (RFC 8305)."""
 
 
-async def in_new_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_new_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, on a thread of its own. Cancellation does not stop `work`."""
     outcome: Future[T] = Future()
 
@@ -73,7 +69,7 @@ async def _wait_for_lookup(name: names.Name, within_s: float) -> None:
                 await asyncio.wrap_future(lookup)
 
 
-async def on_first_address(host: str, connect: Callable[[str], Awaitable[T]]) -> T:
+async def on_first_address[T](host: str, connect: Callable[[str], Awaitable[T]]) -> T:
     """Try `connect` on the IP addresses of a host in turn, and raise the last `OSError`.
 
     If they all fail, it tries those to which the name has moved meanwhile.

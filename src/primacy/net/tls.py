@@ -64,7 +64,7 @@ class Tls(msgspec.Struct, frozen=True):
     """If set, a server's certificate must also be valid for this host name."""
 
     @property
-    def database(self) -> "Tls":
+    def database(self) -> Tls:
         """The credentials of the node's database server. The file may not exist."""
         path = f"{self.cert_file.removesuffix('.pem')}.database.pem"
         return Tls(self.ca_file, path, cluster=self.cluster)

@@ -27,7 +27,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def __init__(
         self,
         session: TlsSession,
-        on_ready: Callable[["TlsTransport"], None],
+        on_ready: Callable[[TlsTransport], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
         super().__init__()

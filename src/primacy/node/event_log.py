@@ -30,7 +30,7 @@ REPEAT_AFTER_S = 10.0
 _PER_CONNECTION = ("router-held", "router-refused")
 _DURATION = re.compile(r"[\d.]+ s\b")
 
-_FILES: list["LogFile"] = []
+_FILES: list[LogFile] = []
 
 
 def event_sink(clock: Clock, node: NodeId, *, is_json: bool, state_dir: Path | None = None) -> Sink:

@@ -47,7 +47,7 @@ class ProcessLifecycle:
     def set_stop_callback(self, end: Callable[[], object]) -> None:
         self._end = end
 
-    def stop_first(self, slow: "asyncio.Task[None]") -> None:
+    def stop_first(self, slow: asyncio.Task[None]) -> None:
         """Have `end` cancel this task, and wait for it, before it stops everything else."""
         self._task_to_stop_first = slow
 
@@ -128,7 +128,7 @@ def read_pid_file(path: Path, matches: Callable[[list[str]], bool]) -> RunningPr
     try:
         number, *rest = path.read_text().split()
         pid = int(number)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     start_marks = [word for word in rest if word.startswith(STARTED)]
     started = process_start_time(pid)

@@ -7,7 +7,7 @@ when that key is deleted, as happens when the lease of the asking process ends.
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -37,10 +37,7 @@ class Order(Protocol):
     def is_answered(self) -> bool: ...
 
 
-OrderT = TypeVar("OrderT", bound=Order)
-
-
-async def ask(
+async def ask[OrderT: Order](
     store: Store,
     clock: Clock,
     orders: Sequence[OrderT],
@@ -87,7 +84,7 @@ async def ask(
     return answered
 
 
-async def serve(
+async def serve[OrderT: Order](
     store: Store,
     clock: Clock,
     work: Coroutine[object, None, OrderT],

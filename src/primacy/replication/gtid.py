@@ -71,14 +71,14 @@ class GtidSet:
     parts: tuple[tuple[str, Intervals], ...] = ()
 
     @classmethod
-    def of(cls, intervals: Mapping[str, Iterable[Interval]]) -> "GtidSet":
+    def of(cls, intervals: Mapping[str, Iterable[Interval]]) -> GtidSet:
         """Build a set from intervals that may be unordered and may overlap."""
         made = ((source, _merged(each)) for source, each in intervals.items())
         kept = [(source, each) for source, each in made if each]
         return cls(tuple(sorted(kept, key=lambda part: _order(part[0]))))
 
     @classmethod
-    def parse(cls, text: str) -> "GtidSet":
+    def parse(cls, text: str) -> GtidSet:
         """Parse the SQLite engine's or MySQL's notation. Empty text gives the empty set."""
         return cls.of(_read(text))
 
@@ -101,7 +101,7 @@ class GtidSet:
                 for number in range(first, last + 1):
                     yield Gtid(source, number)
 
-    def __or__(self, other: "GtidSet") -> "GtidSet":
+    def __or__(self, other: GtidSet) -> GtidSet:
         return self.of(
             {
                 source: chain(self.intervals_of(source), other.intervals_of(source))
@@ -109,15 +109,15 @@ class GtidSet:
             }
         )
 
-    def __sub__(self, other: "GtidSet") -> "GtidSet":
+    def __sub__(self, other: GtidSet) -> GtidSet:
         return self.of(
             {source: _without(each, other.intervals_of(source)) for source, each in self.parts}
         )
 
-    def __and__(self, other: "GtidSet") -> "GtidSet":
+    def __and__(self, other: GtidSet) -> GtidSet:
         return self - (self - other)
 
-    def __le__(self, other: "GtidSet") -> bool:
+    def __le__(self, other: GtidSet) -> bool:
         """Whether this is a subset of `other`."""
         return not self - other
 

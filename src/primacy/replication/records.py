@@ -34,7 +34,7 @@ Switchover, failover and task requests are bound to a lease, so they expire afte
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -294,7 +294,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     wall_s: float = 0.0
     """The time of publication, for display."""
 
-    def has_newest_heartbeat_of(self, primary: "NodeStatus") -> bool:
+    def has_newest_heartbeat_of(self, primary: NodeStatus) -> bool:
         """Whether this node has the primary's latest heartbeat, regardless of its age.
 
         A primary writes none while a client holds its writer or commits wait, and that is not lag.
@@ -518,7 +518,7 @@ class HistoryTotals(msgspec.Struct, frozen=True, kw_only=True):
     """By "KIND/STEP", how often the step was measured and how many seconds it took in all."""
     lost_count: int = 0
 
-    def including(self, history: Iterable[HistoryRecord]) -> "HistoryTotals":
+    def including(self, history: Iterable[HistoryRecord]) -> HistoryTotals:
         changes, steps, lost_count = dict(self.changes), dict(self.steps), self.lost_count
         for record in history:
             changes[record.kind] = changes.get(record.kind, 0) + 1
@@ -545,7 +545,7 @@ class SessionCounts(msgspec.Struct, frozen=True, kw_only=True):
     moved: dict[str, int] = {}
     ended: dict[str, int] = {}
 
-    def __add__(self, other: "SessionCounts") -> "SessionCounts":
+    def __add__(self, other: SessionCounts) -> SessionCounts:
         return SessionCounts(
             moved=dict(Counter(self.moved) + Counter(other.moved)),
             ended=dict(Counter(self.ended) + Counter(other.ended)),
@@ -587,14 +587,11 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     """The `ReasonCode` of the reason."""
 
 
-R = TypeVar("R")
-
-
 def encoded(record: msgspec.Struct | Epoch) -> bytes:
     return msgspec.msgpack.encode(record)
 
 
-def decoded(kind: type[R], value: bytes) -> R:
+def decoded[R](kind: type[R], value: bytes) -> R:
     """Raises `msgspec.ValidationError` for bytes that are not this record."""
     return msgspec.msgpack.decode(value, type=kind)
 

@@ -69,7 +69,7 @@ class Link(Side):
         self.byte_count -= len(received)
         self._receive(received)
 
-    def pair(self, other: "Link | None") -> None:
+    def pair(self, other: Link | None) -> None:
         """Make `other` the opposite socket, in place of any earlier one. None only unpairs.
 
         Each of the two is then read only while the other can be written.

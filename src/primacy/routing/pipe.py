@@ -65,7 +65,7 @@ class Gate(Protocol):
     async def run(self) -> None: ...
 
     # If it returns False, the gate keeps the chunk and delivers it later through `resume_with`.
-    def admits(self, server: "Side", data: bytes) -> bool: ...
+    def admits(self, server: Side, data: bytes) -> bool: ...
 
     # Waits for the end of the gate's next commit of its own.
     async def after_barrier(self) -> None: ...
@@ -257,7 +257,7 @@ class ClientSide(Side):
         """Close at once if no server has answered yet: the client has given up its place."""
         return self.early is None and super().eof_received()
 
-    def join(self, server: "ServerSide", preface: bytes) -> None:
+    def join(self, server: ServerSide, preface: bytes) -> None:
         """Link the two sockets, and send `preface`, any PROXY header, and then the early bytes."""
         server.write(preface)
         if self.early:
@@ -295,7 +295,7 @@ class ServerOwner(Protocol):
         """Whether the next chunk may be sent to the client."""
         ...
 
-    def on_connected(self, server: "ServerSide") -> None:
+    def on_connected(self, server: ServerSide) -> None:
         """Link the two sockets immediately, since the server's greeting may arrive next."""
         ...
 

@@ -446,7 +446,7 @@ class Router:
         try:
             async with asyncio.timeout(within_s):
                 primary = await self._store.range(PRIMARY_KEY)
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             self._set_view(self._view)
         else:
             self._set_view(confirmed(self._view, primary, sent_at_s=sent_at_s))

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar, assert_never
+from typing import Protocol, assert_never
 
 from primacy.clock import Clock
 from primacy.model import Address, Epoch, NodeId
@@ -70,8 +70,6 @@ RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 0.5
 """Bounds of the delay before retrying a server that refused. A view change ends the delay."""
 
-ClientT = TypeVar("ClientT", bound=Side)
-
 
 class Permits(Protocol):
     """The deadline page of this host."""
@@ -91,7 +89,7 @@ class SessionContext:
     """How long a client may wait for a database."""
     send_proxy_header: bool
     encode_refusal: RefusalEncoder
-    session_type: "type[Session]"
+    session_type: type[Session]
     network: Network
     secret: bytes = field(repr=False)
     databases: Mapping[NodeId, Address]
@@ -149,7 +147,7 @@ class Outcome:
     cut: str | None = None
 
 
-class BaseSession(ABC, Generic[ClientT]):
+class BaseSession[ClientT: Side](ABC):
     """Finds a server for a client. One task runs `run`, and `review` may be called at any time."""
 
     def __init__(self, client: ClientT, arrival: Arrival, context: SessionContext) -> None:

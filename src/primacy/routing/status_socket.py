@@ -101,6 +101,6 @@ async def _read(path: Path) -> RouterStatus | None:
             reader, writer = await asyncio.open_unix_connection(sock=sock)
             with contextlib.closing(writer):
                 return msgspec.json.decode(await reader.read(ANSWER_BYTES_MAX), type=RouterStatus)
-    except (OSError, TimeoutError, msgspec.DecodeError):
+    except OSError, TimeoutError, msgspec.DecodeError:
         sock.close()
         return None

@@ -17,7 +17,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 import msgspec
 from msgspec import structs
@@ -41,8 +40,6 @@ from primacy.routing.session import SessionContext
 from primacy.routing.siblings import Parcel
 from primacy.runtime.features import Level
 from primacy.telemetry import Event
-
-T = TypeVar("T")
 
 PAGE_ITEMS = 40
 TEXT_CHARS_MAX = 100
@@ -182,5 +179,5 @@ async def _report(session: Kept) -> SessionReport:
     )
 
 
-def _pages(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def _pages[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + PAGE_ITEMS] for start in range(0, len(items), PAGE_ITEMS))

@@ -13,7 +13,6 @@ switchover. A *seal* is a replica's note that it has stopped following the old p
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import msgspec
 
@@ -46,9 +45,6 @@ from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
 from primacy.routing.reports import SURVEYS_PREFIX, Survey
 from primacy.runtime.features import FIRST_LEVEL, LEVEL_KEY
-
-K = TypeVar("K")
-R = TypeVar("R")
 
 NEVER_S = float("-inf")
 
@@ -285,7 +281,7 @@ def _changed(
                     history[record.epoch] = record
             else:
                 view = _with_record(view, key, item, as_of=as_of, now_s=now_s)
-        except (msgspec.ValidationError, msgspec.DecodeError):
+        except msgspec.ValidationError, msgspec.DecodeError:
             unreadable.append(key)
     if history:
         lossless = dict(view.lossless)
@@ -350,12 +346,12 @@ def _with_switchover(view: RouterView, item: KeyValue | None, *, now_s: float) -
     )
 
 
-def _with(known: Mapping[K, R], key: K, value: R | None) -> Mapping[K, R]:
+def _with[K, R](known: Mapping[K, R], key: K, value: R | None) -> Mapping[K, R]:
     others = {each: known[each] for each in known if each != key}
     return others if value is None else {**others, key: value}
 
 
-def _record(kind: type[R], item: KeyValue | None) -> R | None:
+def _record[R](kind: type[R], item: KeyValue | None) -> R | None:
     return None if item is None else decoded(kind, item.value)
 
 
@@ -365,7 +361,7 @@ def _with_primary(view: RouterView, item: KeyValue | None, *, as_of: Revision) -
     if item is not None:
         try:
             primary = decoded(PrimaryRecord, item.value)
-        except (msgspec.ValidationError, msgspec.DecodeError):
+        except msgspec.ValidationError, msgspec.DecodeError:
             view = replace(view, unreadable=(*view.unreadable, PRIMARY_KEY))
     mod = Revision(0) if item is None else item.mod
     return replace(view, primary=primary, primary_mod=mod, primary_as_of=as_of)

@@ -22,7 +22,7 @@ class Activity(NamedTuple):
     io_bytes: int = 0
     cpu_ticks: int = 0
 
-    def has_advanced(self, before: "Activity") -> bool:
+    def has_advanced(self, before: Activity) -> bool:
         """Whether a noticeable amount of work lies between the two.
 
         The totals can also fall, when a child exits, which counts too.

@@ -7,11 +7,8 @@ do not write it, so a file without it is accepted.
 
 import re
 import zlib
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 _CHECKED = re.compile(rb'(?P<text>.*),"checksum":"(?P<checksum>.*)"}', re.DOTALL)
 
@@ -21,7 +18,7 @@ def encode(record: msgspec.Struct) -> bytes:
     return b'%b,"checksum":"%b"}' % (text, _checksum(text))
 
 
-def decode(content: bytes, kind: type[T]) -> T:
+def decode[T](content: bytes, kind: type[T]) -> T:
     """Raises `msgspec.DecodeError` if the content is damaged."""
     match = _CHECKED.fullmatch(content)
     if match is not None and match["checksum"] != _checksum(match["text"]):

@@ -8,20 +8,18 @@ thread at a time examine a type.
 import threading
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
-
-T = TypeVar("T")
 
 _EXAMINING = threading.Lock()
 
 
-def from_json(data: bytes | str, kind: type[T]) -> T:
+def from_json[T](data: bytes | str, kind: type[T]) -> T:
     return cast(T, _decoder(msgspec.json.Decoder, cast(Any, kind))(data))
 
 
-def from_msgpack(data: bytes | msgspec.Raw, kind: type[T]) -> T:
+def from_msgpack[T](data: bytes | msgspec.Raw, kind: type[T]) -> T:
     return cast(T, _decoder(msgspec.msgpack.Decoder, cast(Any, kind))(data))
 
 

@@ -73,7 +73,7 @@ class FeatureGate:
         if self._level < NEWEST_LEVEL:
             try:
                 self._level = max(self._level, int(self._path.read_bytes()))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return self._level
         return self._level
 
@@ -111,6 +111,6 @@ def declared_level(pid_file: Path, pid: int) -> int:
     """The level that `declare_process` noted for this process."""
     try:
         declared_pid, level = map(int, pid_file.with_suffix(".level").read_bytes().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return FIRST_LEVEL
     return level if declared_pid == pid else FIRST_LEVEL

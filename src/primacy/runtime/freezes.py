@@ -86,7 +86,7 @@ class FreezeWatch:
             self._trust_until(math.inf)
             started.set()
 
-    def _watch(self, sleeper: "_Sleeper", started: threading.Event) -> None:
+    def _watch(self, sleeper: _Sleeper, started: threading.Event) -> None:
         """Check for a freeze every `CHECK_EVERY_S`, and mark the waiting input after one.
 
         The sleeper is read before the earlier reading of the clock and again after the later one,
@@ -187,7 +187,7 @@ class ClientInput:
         try:
             info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             return _TCP_INFO.unpack(info)
-        except (OSError, ValueError, struct.error):  # It is closed, or the kernel is emulated.
+        except OSError, ValueError, struct.error:  # It is closed, or the kernel is emulated.
             return 0, 0
 
 

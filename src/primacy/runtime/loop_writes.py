@@ -5,11 +5,8 @@ loop, for as long as the disk is fast and the loop has no client to keep waiting
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from primacy.clock import Clock
-
-T = TypeVar("T")
 
 SLOW_WRITE_S = 0.02
 SLOW_FOR_S = 10.0
@@ -30,7 +27,7 @@ class LoopWrites:
     def are_allowed(self) -> bool:
         return self._clock.now_s() >= self._slow_until_s and self._may_block()
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Call `work` on the event loop. If it is slow, disallow such writes for `SLOW_FOR_S`."""
         began_s = self._clock.now_s()
         try:

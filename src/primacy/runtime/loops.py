@@ -4,11 +4,8 @@ import asyncio
 import concurrent.futures
 import gc
 from collections.abc import Callable, Coroutine
-from typing import TypeVar
 
 from primacy.runtime.priority import share_priority
-
-T = TypeVar("T")
 
 TIMER_SLACK_S = 0.0015
 """uvloop counts whole milliseconds, so its timers may fire this much too early."""
@@ -38,7 +35,7 @@ def call_not_before(delay_s: float, callback: Callable[[], object]) -> asyncio.T
     )
 
 
-def run(main: Coroutine[object, object, T]) -> T:
+def run[T](main: Coroutine[object, object, T]) -> T:
     """Like `asyncio.run`, but first freeze existing objects to shorten garbage collections."""
     gc.freeze()
     gc.set_threshold(min(gc.get_threshold()[0], COLLECT_AFTER))

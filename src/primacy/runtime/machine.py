@@ -25,7 +25,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     cards: tuple[str, ...] = ()
     """The permanent addresses of its built-in network cards."""
 
-    def may_be(self, other: "Machine") -> bool:
+    def may_be(self, other: Machine) -> bool:
         """Whether nothing that is known of both tells them apart. Cards may come and go."""
         pairs = ((self.name, other.name), (self.uuid, other.uuid))
         if any(own and others and own != others for own, others in pairs):

@@ -62,7 +62,7 @@ def cut_outgoing(
             if _is_to(each, to, own_port) and (each.undelivered_bytes or not only_undelivered)
         }
         return sum(_shut(process, number, wanted) for number in _descriptors(process, wanted))
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0  # It has exited meanwhile.
 
 

@@ -68,7 +68,7 @@ class PortBlocks:
         self._reservations.clear()
         self._unused_ports.clear()
 
-    def __enter__(self) -> "PortBlocks":
+    def __enter__(self) -> PortBlocks:
         return self
 
     def __exit__(

@@ -145,7 +145,7 @@ class Watched:
 
         await asyncio.shield(self.exit_future(asyncio.get_running_loop()))
 
-    def exit_future(self, loop: "asyncio.AbstractEventLoop") -> "asyncio.Future[None]":
+    def exit_future(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         """Return a future that completes on exit, or is cancelled by `close`.
 
         Every call must pass the same loop.
@@ -165,7 +165,7 @@ class Watched:
         os.close(self._pidfd)
         self._pidfd = -1
 
-    def _listen(self, loop: "asyncio.AbstractEventLoop") -> "asyncio.Future[None]":
+    def _listen(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         future: asyncio.Future[None] = loop.create_future()
 
         def on_readable() -> None:
@@ -227,7 +227,7 @@ def _entry(pid: int) -> _Entry | None:
     """Parse /proc/PID/stat. Return None if the process is gone or hidden."""
     try:
         text = read_proc_file(pid, "stat")
-    except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last with `hidepid`.
+    except FileNotFoundError, ProcessLookupError, PermissionError:  # The last with `hidepid`.
         return None
     fields = text[text.rindex(b")") + 2 :].split()
     return _Entry(

@@ -37,5 +37,5 @@ def noted_release(beside: Path) -> str:
     """Return what `note_release` recorded, or "" if the process is of an earlier release."""
     try:
         return beside.with_suffix(NOTE_SUFFIX).read_text()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""

@@ -142,7 +142,7 @@ def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
             ),
             files,
         )
-    except (KeyError, TypeError, AttributeError, ValueError):
+    except KeyError, TypeError, AttributeError, ValueError:
         return None, files
 
 

@@ -66,7 +66,7 @@ class StallMeter:
         self._sink = sink
         self._handle: asyncio.TimerHandle | None = None
 
-    def __enter__(self) -> "StallMeter":
+    def __enter__(self) -> StallMeter:
         self._schedule()
         return self
 

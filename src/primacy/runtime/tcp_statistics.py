@@ -69,7 +69,7 @@ def sent_and_lost_packets(sock: socket.socket) -> tuple[int, int] | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         _, resent, _, sent, unnecessary = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return sent, resent - unnecessary
 

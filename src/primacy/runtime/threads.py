@@ -2,13 +2,9 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-async def to_its_end(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def to_its_end[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but delay cancellation until the thread has finished.
 
     Use it for work that changes files. A thread cannot be cancelled, so it would otherwise race

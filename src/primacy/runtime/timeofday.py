@@ -8,7 +8,6 @@ A mark that only moves forward, such as the last tick of a schedule, may still b
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 STEP_S = 10.0
 """A smaller change of the wall clock against the monotonic one is followed at once."""
@@ -19,7 +18,7 @@ TRUSTED_AFTER_S = 3600.0
 GAPS_KEPT = 8
 """This many of the newest gaps are kept, and as many of the widest."""
 
-Gaps: TypeAlias = tuple[tuple[int, int], ...]
+type Gaps = tuple[tuple[int, int], ...]
 """Intervals that exclude both of their ends, oldest first."""
 
 

@@ -2,22 +2,20 @@
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, overload
+from typing import overload
 
 from primacy.clock import Clock
 
-T = TypeVar("T")
-
 
 @overload
-async def wait_until(
+async def wait_until[T](
     probe: Callable[[], Awaitable[T]], clock: Clock, *, within_s: float, every_s: float
 ) -> T: ...
 @overload
-async def wait_until(
+async def wait_until[T](
     probe: Callable[[], T], clock: Clock, *, within_s: float, every_s: float
 ) -> T: ...
-async def wait_until(
+async def wait_until[T](
     probe: Callable[[], Awaitable[T] | T], clock: Clock, *, within_s: float, every_s: float
 ) -> T:
     """Call `probe` until it returns a true value or `within_s` have passed; return its last value.

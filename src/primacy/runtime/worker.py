@@ -8,9 +8,8 @@ import asyncio
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _Call = tuple[Callable[[], Any], asyncio.Future[Any]]  # Any: each call has its own result type.
 
 
@@ -22,7 +21,7 @@ class Worker:
         self._name = name
         self._thread: threading.Thread | None = None
 
-    def run(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def run[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a call, and return a future of its result. Cancelling it does not stop the call."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.put((work, future))

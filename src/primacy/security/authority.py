@@ -98,7 +98,7 @@ class Authority:
 
     @classmethod
     def create(
-        cls, cluster: str, previous: "Authority | None" = None, *, has_separate_keys: bool = False
+        cls, cluster: str, previous: Authority | None = None, *, has_separate_keys: bool = False
     ) -> Self:
         """Create a self-signed CA. `previous`, if given, signs it too, which gives its `links`."""
         key = new_key()
@@ -177,7 +177,7 @@ class Authority:
         return self.certify(holder, key.public_key(), hosts, days) + key_pem(key)
 
 
-def _subject(cluster: str, unit: str, name: str, *marks: "x509.NameAttribute[str]") -> x509.Name:
+def _subject(cluster: str, unit: str, name: str, *marks: x509.NameAttribute[str]) -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),

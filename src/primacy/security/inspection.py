@@ -85,7 +85,7 @@ def is_valid(tls: Tls) -> bool:
     """Whether a node's credentials are readable, in date and from a CA that is still trusted."""
     try:
         return _verified_holder(tls) is not None
-    except (Rejected, ssl.SSLError):
+    except Rejected, ssl.SSLError:
         return False
 
 
@@ -126,7 +126,7 @@ def admin_expiry_s(config: Config) -> float:
     )
 
 
-def certificates_in(path: Path) -> list["Certificate"]:
+def certificates_in(path: Path) -> list[Certificate]:
     """Return the certificates in a PEM file, or an empty list if it cannot be read."""
     from primacy.security.authority import read_certificates  # Slow to import at startup.
 
@@ -136,7 +136,7 @@ def certificates_in(path: Path) -> list["Certificate"]:
         return []
 
 
-def valid_until_s(chain: Sequence["Certificate"], trusted: Sequence["Certificate"]) -> float:
+def valid_until_s(chain: Sequence[Certificate], trusted: Sequence[Certificate]) -> float:
     """Return the earliest expiry on the way from a holder's certificate to a trusted CA.
 
     `chain` begins with the holder's own. The result is 0 if it is empty.

@@ -105,7 +105,7 @@ class NodeSync:
         stored = stored or UserChanges()
         try:
             local = await asyncio.to_thread(read_changes, path)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             local = None
         if local and local.version > stored.version:  # The store was rebuilt, or lost the record.
             put = records.put(USERS_KEY, local)
@@ -125,7 +125,7 @@ class NodeSync:
         stored = stored or Tokens()
         try:
             local = await asyncio.to_thread(read_tokens, path)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             local = None
         if local is not None and local.version > stored.version:  # As for the users.
             put = records.put(TOKENS_KEY, local)

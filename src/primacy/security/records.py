@@ -8,7 +8,7 @@ import hmac
 import os
 from collections.abc import Callable, Collection
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,7 +19,6 @@ from primacy.model import NodeId, Revision
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-T = TypeVar("T")
 
 PREFIX = "cluster/security/"
 USERS_KEY = PREFIX + "users"
@@ -68,7 +67,7 @@ class Records:
         self._key = hmac.digest(secret, b"security-records", "sha256")
 
     @cached_property
-    def _cipher(self) -> "AESGCM":
+    def _cipher(self) -> AESGCM:
         # An agent that never meets such a record need not load this library.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -80,7 +79,7 @@ class Records:
         ciphertext = self._cipher.encrypt(nonce, msgspec.msgpack.encode(record), key.encode())
         return Put(key, nonce + ciphertext, lease)
 
-    async def get(self, key: str, kind: type[T]) -> tuple[T | None, Revision]:
+    async def get[T](self, key: str, kind: type[T]) -> tuple[T | None, Revision]:
         """Return the record, or None if it is missing or forged, and the key's revision."""
         items = (await self.store.range(key)).items
         if not items:
@@ -91,7 +90,7 @@ class Records:
         mod = items[0].mod
         try:
             plain = self._cipher.decrypt(value[:_NONCE_BYTES], value[_NONCE_BYTES:], key.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None, mod
         return msgspec.msgpack.decode(plain, type=kind), mod
 

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import Compare, Store
@@ -28,8 +28,6 @@ from primacy.sharding.map.model import Shard, ShardMap
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.query.catalog import Catalog, load_catalog
 from primacy.sharding.sessions import LockTimeout, ShardSession, open_session
-
-T = TypeVar("T")
 
 LOCK_WAIT_S = 0.5
 EVICT_AFTER_S = 5.0
@@ -59,7 +57,7 @@ class Control:
         """By shard, since when every attempt in `locking` has timed out."""
         self._failing_since_s: float | None = None
 
-    def call(self, request: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, request: Coroutine[Any, Any, T]) -> T:
         """Run a request to the store in the event loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(request, self._loop).result()
 
@@ -160,7 +158,7 @@ class Control:
             hint = "End the shard's long transactions, and see `primacy shard status`."
             raise Unavailable(f"shard {shard}: {error.what}", hint=hint) from error
 
-    def retry(self, work: Callable[[], T], report: Callable[[str], None] = lambda _: None) -> T:
+    def retry[T](self, work: Callable[[], T], report: Callable[[str], None] = lambda _: None) -> T:
         """Repeat idempotent work until it succeeds or has made no progress for `RETRY_FOR_S`."""
         is_outer_failing = self._failing_since_s is not None
         while True:
@@ -197,7 +195,7 @@ def close_sessions(sessions: dict[str, ShardSession]) -> None:
         sessions.popitem()[1].close()
 
 
-async def operate(
+async def operate[T](
     store: Store, url: ShardedUrl, work: Callable[[Control], T], initial: ShardMap | None = None
 ) -> T:
     """Run `work` in a thread. After a cancellation it ends at its next `check_running`."""

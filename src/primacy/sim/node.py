@@ -139,7 +139,7 @@ class Node:
             witness=self._witness,
         )
 
-    def connect(self, nodes: "dict[NodeId, Node]") -> None:
+    def connect(self, nodes: dict[NodeId, Node]) -> None:
         self.member.peers = {name: node.member for name, node in nodes.items()}
         self.engine.fleet = {name: node.engine for name, node in nodes.items()}
 

@@ -337,7 +337,7 @@ class Run:
         task = self._loop.create_task(write_once(self._store, clock, "client", NUMBERS_EVERY_S))
         task.add_done_callback(self._client_ended)
 
-    def _client_ended(self, task: "asyncio.Task[None]") -> None:
+    def _client_ended(self, task: asyncio.Task[None]) -> None:
         """Fail the run if a client ended with a violation or another error."""
         error = task.exception()
         if isinstance(error, InvariantBroken):

@@ -18,7 +18,6 @@ repaired, and if the run `is_converging`, a write must then succeed.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import TypeVar
 
 import msgspec
 
@@ -47,8 +46,6 @@ PAIRS_MAX = 4
 
 NO_DEAD_END = "no-dead-end"
 """The one invariant that breaks only after the repair."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +157,7 @@ class Shrinker:
         self._on_run(self._pass, outcome if is_same else None, self.effort)
         return outcome if is_same else None
 
-    def _fewer(
+    def _fewer[T](
         self,
         best: Outcome,
         items_of: Callable[[Choices], tuple[T, ...]],

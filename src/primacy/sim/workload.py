@@ -218,12 +218,12 @@ async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float
                 await store.txn(Txn(then=(Put(f"{ONCE_PREFIX}{name}/{number}", b"x"),)))
                 if number % 4 == 0:
                     await store.range(f"{ONCE_PREFIX}{name}/{number}")
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             await clock.sleep(every_s)
         await clock.sleep(every_s)
 
 
-async def write_in_order(store: Store, clock: Clock, requests: "asyncio.Queue[Op]") -> None:
+async def write_in_order(store: Store, clock: Clock, requests: asyncio.Queue[Op]) -> None:
     """Apply queued writes in order, retrying each until it succeeds, as an operator would.
 
     The store refuses an abandoned attempt once a later write has been applied.

@@ -39,5 +39,5 @@ def decode_status(raw: bytes) -> LocalStatus | None:
         # The frame begins with the length of its payload, by which the padding is cut off.
         (payload,) = FrameDecoder().feed(raw[: HEAD_BYTES + int.from_bytes(raw[:4], "little")])
         return msgspec.msgpack.decode(payload, type=LocalStatus)
-    except (Corrupt, ValueError, msgspec.DecodeError):
+    except Corrupt, ValueError, msgspec.DecodeError:
         return None

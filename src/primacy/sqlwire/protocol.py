@@ -12,7 +12,7 @@ transaction has not written yet, and so holds no write lock.
 """
 
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
@@ -76,12 +76,12 @@ INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
 
 if TYPE_CHECKING:
-    Value: TypeAlias = int | float | str | bytes | None
+    type Value = int | float | str | bytes | None
 else:
     Value = Any  # msgspec cannot tell str from bytes in a union: `_check_values` does.
-Parameters: TypeAlias = list[Value] | dict[str, Value]
-Row: TypeAlias = tuple[Value, ...]
-Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
+type Parameters = list[Value] | dict[str, Value]
+type Row = tuple[Value, ...]
+type Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 
 class ServerRole(Enum):
@@ -249,8 +249,8 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     """One row of parameters per execution. Use `[[]]` for a statement without parameters."""
 
 
-FunctionKind: TypeAlias = Literal["scalar", "aggregate", "window"]
-Method: TypeAlias = Literal["call", "step", "inverse", "value", "finalize"]
+type FunctionKind = Literal["scalar", "aggregate", "window"]
+type Method = Literal["call", "step", "inverse", "value", "finalize"]
 
 OPERATORS = {"like": (2, 3), "regexp": (2,)}
 """The only functions of the server that a client can replace, and their numbers of arguments."""
@@ -412,15 +412,14 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     """With number 0: the session has ended, and no request with a higher number will run."""
 
 
-Request: TypeAlias = Run | End | Fetch | Settle
-FromClient: TypeAlias = Login | Proof | Attach | Request | CloseCursor | Cancel | Return
-FromServer: TypeAlias = Greeting | Challenge | Welcome | Done | Failure | Call | Progress
+type Request = Run | End | Fetch | Settle
+type FromClient = Login | Proof | Attach | Request | CloseCursor | Cancel | Return
+type FromServer = Greeting | Challenge | Welcome | Done | Failure | Call | Progress
 
-M = TypeVar("M")
 
 _encoder = msgspec.msgpack.Encoder()
-_from_client: "msgspec.msgpack.Decoder[FromClient]" = msgspec.msgpack.Decoder(FromClient)
-_from_server: "msgspec.msgpack.Decoder[FromServer]" = msgspec.msgpack.Decoder(FromServer)
+_from_client: msgspec.msgpack.Decoder[FromClient] = msgspec.msgpack.Decoder(FromClient)
+_from_server: msgspec.msgpack.Decoder[FromServer] = msgspec.msgpack.Decoder(FromServer)
 
 
 def frame_of(message: FromClient | FromServer, *, size_max: int = ANSWER_BYTES_MAX) -> bytes:
@@ -462,7 +461,7 @@ def login_transcript(greeting: Greeting, login: Login, challenge: Challenge) -> 
     )
 
 
-def _decoded(payload: bytes, decoder: "msgspec.msgpack.Decoder[M]") -> M:
+def _decoded[M](payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
     try:
         return decoder.decode(payload)
     except (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError) as error:

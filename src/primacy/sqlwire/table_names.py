@@ -20,7 +20,7 @@ class TableName(NamedTuple):
     def quoted(self) -> str:
         return ".".join(f"`{part.replace('`', '``')}`" for part in self if part)
 
-    def within(self, schema: str) -> "TableName":
+    def within(self, schema: str) -> TableName:
         return TableName(self.schema or schema, self.name)
 
 

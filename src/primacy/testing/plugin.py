@@ -18,7 +18,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture
-def primacy_cluster(request: pytest.FixtureRequest) -> Iterator["Cluster"]:
+def primacy_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A new three-node SQLite cluster. Configure it with `@pytest.mark.primacy_cluster(...)`."""
     marker = request.node.get_closest_marker("primacy_cluster")
     with local_cluster(**(marker.kwargs if marker else {})) as cluster:

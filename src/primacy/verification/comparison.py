@@ -26,7 +26,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import NodeId
@@ -34,8 +34,6 @@ from primacy.runtime.worker import Worker
 from primacy.verification.differences import Difference, difference_in, disputed_rows
 from primacy.verification.model import ALL_DEFINITIONS, Certainty, Range, RowHashes, TableName
 from primacy.verification.orders import Answer, Copy, Order, Outcome
-
-T = TypeVar("T")
 
 HASHED_AT_ONCE = 32
 LISTED_AT_ONCE = 8
@@ -249,7 +247,7 @@ class Comparison:
         smaller = (node for group in difference.groups[1:] for node in group)
         self._counts.update((node, part.table) for node in (*smaller, *difference.damaged))
 
-    def _counted(self, part: Range, by_node: Mapping[NodeId, T]) -> dict[NodeId, T]:
+    def _counted[T](self, part: Range, by_node: Mapping[NodeId, T]) -> dict[NodeId, T]:
         """Leave out the nodes that have reached `DIFFERENCES_PER_TABLE` in this table."""
         return {
             node: each

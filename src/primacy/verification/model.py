@@ -9,7 +9,7 @@ engines. `comparison.py` has the steps.
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -26,12 +26,12 @@ KEY_BYTES_MAX = 4096
 
 SHOWN_KEY_MAX = 80
 
-Value: TypeAlias = int | float | str | bytes
+type Value = int | float | str | bytes
 
-Key: TypeAlias = tuple[str, ...]
+type Key = tuple[str, ...]
 """The values of a key, each as a letter for its type and its text, so that JSON preserves them."""
 
-RowHashes: TypeAlias = frozenset[tuple[str, str]]
+type RowHashes = frozenset[tuple[str, str]]
 """The displayed key and the hash of each row."""
 
 

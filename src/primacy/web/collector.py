@@ -120,28 +120,28 @@ class FactCollector:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return await site_status(self._member, self._clock.wall_s(), is_serializable=True)
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             return None
 
     async def _backup(self) -> BackupState | None:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return await read_state(self._member, is_serializable=True)
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             return None
 
     async def _comparison(self) -> Summary | None:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return (await read(self._member, SUMMARY_KEY, Summary, is_serializable=True))[0]
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             return None
 
     async def _member_status(self) -> StoreStatus | None:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return await self._member.status()
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             return None
 
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import AbstractContextManager
 from http import HTTPStatus
-from typing import TypeVar
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -26,8 +25,6 @@ from primacy.errors import (
 )
 from primacy.web.health import FILTERS, REPLICA_CHECKS, Check, Mode
 from primacy.web.lag import LagMax, lag_max
-
-T = TypeVar("T")
 
 BODY_BYTES_MAX = 16 * 1024
 BODY_WITHIN_S = 5.0
@@ -80,7 +77,7 @@ async def wait_for_disconnect(receive: Receive) -> None:
         continue
 
 
-async def cancel_on_disconnect(request: Request, work: Awaitable[T]) -> T:
+async def cancel_on_disconnect[T](request: Request, work: Awaitable[T]) -> T:
     """Await `work`, and cancel it if the client disconnects.
 
     As with Ctrl-C on the command line, an abandoned request must not take effect later. Read the

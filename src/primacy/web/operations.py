@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -28,8 +28,6 @@ from primacy.web.exchange import (
 )
 
 Endpoint = Callable[[Request], Awaitable[Response]]
-
-B = TypeVar("B")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +79,7 @@ class Operations:
             self.events(Event("api-refused", {"path": path_of(request), "reason": error}))
             raise Refused(status, error, hint)
 
-    async def body(self, request: Request, kind: type[B]) -> B:
+    async def body[B](self, request: Request, kind: type[B]) -> B:
         """Authorize a change and decode its JSON body."""
         self.admit(request)
         if request.headers.get("content-type", "").split(";")[0].strip().lower() != JSON:

@@ -6,7 +6,6 @@ import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 from tests.conformance.engine.harness import MEMBERS, SPARES, A, Answer, B, C, Harness
 from tests.freezing import freeze
@@ -16,8 +15,6 @@ from primacy.engines.mariadb import stalled_receiver
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Epoch, NodeId, Position
-
-T = TypeVar("T")
 
 UNTIL_S = 20.0
 LEASE_S = 3600.0
@@ -102,7 +99,7 @@ class EngineCluster:
         return row
 
     @asynccontextmanager
-    async def writing(self, node: NodeId) -> AsyncIterator[tuple[int, "asyncio.Task[Answer]"]]:
+    async def writing(self, node: NodeId) -> AsyncIterator[tuple[int, asyncio.Task[Answer]]]:
         """Start a write that waits for an acknowledgement, and yield its row and task.
 
         The write is abandoned if it is still waiting on exit.
@@ -117,7 +114,7 @@ class EngineCluster:
             task.cancel()
             await asyncio.wait([task])
 
-    async def released(self, answer: "asyncio.Task[Answer]") -> None:
+    async def released(self, answer: asyncio.Task[Answer]) -> None:
         """Wait for the acknowledgement of a write on `a`, after a replica has been admitted.
 
         A replica of MariaDB or MySQL does not acknowledge on a new connection what it received on
@@ -378,7 +375,7 @@ class EngineCluster:
             if self.leader != A:
                 others = [node for node in (B, C) if node != self.leader]
                 await self.hand_over(self.leader, A, *others)
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             await self._rebuild()
         await self._settled()
 
@@ -427,13 +424,13 @@ class EngineCluster:
                 await asyncio.sleep(0.01)
 
 
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+async def patiently[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry the call, because work started by a cancelled call may still be running."""
     async with asyncio.timeout(UNTIL_S):
         while True:
             try:
                 return await call()
-            except (Unavailable, Conflict):
+            except Unavailable, Conflict:
                 await asyncio.sleep(0.05)
 
 

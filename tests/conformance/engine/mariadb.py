@@ -107,7 +107,7 @@ class MariaDbHarness:
             await session.run(
                 lambda c: rows(c, f"INSERT INTO {TABLE} VALUES (%s)", row), within_s=within_s
             )
-        except (Conflict, Rejected):
+        except Conflict, Rejected:
             return Answer.REFUSED
         except PrimacyError:
             return Answer.UNKNOWN

@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.conformance.engine.cluster import EngineCluster
 from tests.conformance.engine.conftest import MAKERS
@@ -27,8 +27,6 @@ from tests.integration.mariadb.conftest import folder_for_all
 from primacy.engines.api import ServerState
 from primacy.errors import Conflict, PrimacyError
 from primacy.model import ORIGIN, Incarnation, NodeId, Position
-
-T = TypeVar("T")
 
 WRITERS = 3
 ROUND_S = 90.0
@@ -260,7 +258,7 @@ class Breaker:
         self._sealed[node] = seen.received
         return seen.received
 
-    async def _twice(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _twice[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make the call, sometimes after a first attempt that is cancelled."""
         if self._rng.random() < 0.3:
             task = asyncio.create_task(call())
@@ -432,12 +430,12 @@ class Breaker:
             await cluster.attach(primary, node)
 
 
-async def patiently_a_while(call: Callable[[], Awaitable[T]]) -> T:
+async def patiently_a_while[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry the call for a few seconds, as an agent would."""
     for _ in range(40):
         try:
             return await call()
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             await asyncio.sleep(0.05)
     return await call()
 

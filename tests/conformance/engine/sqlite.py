@@ -98,7 +98,7 @@ class SqliteHarness:
             return Answer.REFUSED
         try:
             await connection.execute(f"INSERT INTO {TABLE} VALUES (?)", (row,))
-        except (db.Unavailable, db.Conflict):
+        except db.Unavailable, db.Conflict:
             return Answer.REFUSED
         except db.OutcomeUnknown:
             return Answer.UNKNOWN

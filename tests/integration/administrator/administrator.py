@@ -37,7 +37,7 @@ class Action:
     """The finding that `status` must show. Its remedy is followed before the fault."""
 
     @contextmanager
-    def in_effect(self, admin: "Administrator") -> Iterator[None]:
+    def in_effect(self, admin: Administrator) -> Iterator[None]:
         if inspect.isgeneratorfunction(self.run):
             yield from self.run(admin)
         else:
@@ -87,7 +87,7 @@ class Administrator(ABC):
     def any_replica(self) -> str:
         return self.rng.choice(self.cluster.replicas)
 
-    def primacy(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def primacy(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `primacy` command, which may fail but not crash."""
         done = subprocess.run(
             [sys.executable, "-m", "primacy.cli.main", *arguments, "-c", self.cluster.config_path],

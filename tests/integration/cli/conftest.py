@@ -133,7 +133,7 @@ class Shop:
         return Ended(done.returncode, done.stdout, done.stderr)
 
     @contextmanager
-    def running(self, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
+    def running(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
         """Run a command in the background until the block exits."""
         process = subprocess.Popen(
             self.line(*arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -152,7 +152,7 @@ class Stop:
 
     ready: threading.Event = field(default_factory=threading.Event)
     loop: asyncio.AbstractEventLoop | None = None
-    task: "asyncio.Task[None] | None" = None
+    task: asyncio.Task[None] | None = None
     thread: threading.Thread | None = None
 
     def ask(self) -> None:

@@ -54,7 +54,7 @@ class World:
 
     pid: int
 
-    def run(self, *command: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         entering = ["nsenter", "-t", str(self.pid), "-m", "-p", "-i", "-u", "-C"]
         return subprocess.run(
             [*entering, *command],
@@ -96,7 +96,7 @@ def systemd_world(folder: Path) -> Iterator[World]:
                 unshared.kill()  # This kills process 1, and therefore all the others.
 
 
-def _ready(unshared: "subprocess.Popen[bytes]", log: Path) -> World:
+def _ready(unshared: subprocess.Popen[bytes], log: Path) -> World:
     deadline_s = time.monotonic() + READY_WITHIN_S
     children = Path(f"/proc/{unshared.pid}/task/{unshared.pid}/children")
     while time.monotonic() < deadline_s and unshared.poll() is None:

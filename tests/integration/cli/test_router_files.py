@@ -121,7 +121,7 @@ def test_router_serves_with_full_disk(tmp_path: Path, full_disk: Path) -> None:
         assert (full_disk / "router.pid").read_text().split()[0].isdigit()
 
 
-def wait_for(port: int, router: "subprocess.Popen[bytes]") -> None:
+def wait_for(port: int, router: subprocess.Popen[bytes]) -> None:
     deadline_s = time.monotonic() + WITHIN_S
     while router.poll() is None and time.monotonic() < deadline_s:
         try:

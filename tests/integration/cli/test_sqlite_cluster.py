@@ -67,7 +67,7 @@ class Cluster:
         )
         log.close()
 
-    def run(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, "-m", "primacy.cli.main", *arguments, "--config", str(self.path)],
             capture_output=True,
@@ -83,7 +83,7 @@ class Cluster:
     def pid(self, node: NodeId, part: str) -> int:
         return int((self.config.state_dir(node) / "run" / f"{part}.pid").read_text().split()[0])
 
-    def sql(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def sql(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         password = str(self.folder / "app.password")
         return self.run("sql", "--user", "app", "--password-file", password, *arguments)
 
@@ -107,7 +107,7 @@ class Cluster:
             for part in ("router", "db"):
                 try:
                     os.kill(self.pid(node, part), signal.SIGKILL)
-                except (OSError, ValueError):
+                except OSError, ValueError:
                     continue  # The process is not running.
             sqlite_settings(self.config, node).page.unlink(missing_ok=True)
 

@@ -124,9 +124,7 @@ class Live:
         )
         return done.stdout + done.stderr
 
-    def command(
-        self, *arguments: str, within_s: float = 120.0
-    ) -> "subprocess.CompletedProcess[str]":
+    def command(self, *arguments: str, within_s: float = 120.0) -> subprocess.CompletedProcess[str]:
         """`primacy ...` against this cluster."""
         return subprocess.run(
             [

@@ -89,7 +89,7 @@ class Watcher:
     errors_on_new: list[str] = field(default_factory=list)
     errors_in_session: list[str] = field(default_factory=list)
 
-    def connect(self) -> "pymysql.connections.Connection":
+    def connect(self) -> pymysql.connections.Connection:
         return pymysql.connect(
             host=self.host,
             port=self.port,

@@ -39,7 +39,7 @@ class Cluster:
         self._tasks = asyncio.TaskGroup()
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator["Cluster"]:
+    async def running(self) -> AsyncIterator[Cluster]:
         async with self._tasks:
             for node in self.nodes:
                 await self.start(node)

@@ -21,7 +21,7 @@ class Causes:
 
     elections: int = 0
     """How many elections the faults permit in any case."""
-    interruptions: list["Interruption"] = field(default_factory=list)
+    interruptions: list[Interruption] = field(default_factory=list)
     stopped: dict[str, float] = field(default_factory=dict)
     """The nodes whose databases were stopped or cut off, and the first time at which they were."""
     fenced: set[str] = field(default_factory=set)

@@ -94,7 +94,7 @@ def is_doomed(name: ProcessName) -> bool:
     """
     try:
         status = Path(f"/proc/{name.pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     pending = [int(line.split()[1], 16) for line in status.splitlines() if "Pnd:" in line]
     return any(each >> (signal.SIGKILL - 1) & 1 for each in pending)

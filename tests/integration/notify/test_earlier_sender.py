@@ -72,7 +72,9 @@ def test_sender_of_release_0_5_0_can_take_turns_with_this_one(tmp_path):
             check=True,
         )
         kinds, *rewritten = msgspec.msgpack.decode(done.stdout)
-        return kinds, *map(decoded, (Ledger, Decision, NodeStatus, EndReport), rewritten)
+        return kinds, *map(
+            decoded, (Ledger, Decision, NodeStatus, EndReport), rewritten, strict=False
+        )
 
     timeline = Timeline()
     kinds, timeline.ledger, decision, earlier_status, report = run_earlier(b"")

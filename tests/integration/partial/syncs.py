@@ -101,7 +101,7 @@ def _install_filter() -> int:
 def _receive(listener: int) -> tuple[int, Path] | None:
     try:
         notification = fcntl.ioctl(listener, RECEIVE, bytes(NOTIFICATION.size))
-    except (FileNotFoundError, InterruptedError):  # A signal has interrupted one of the two sides.
+    except FileNotFoundError, InterruptedError:  # A signal has interrupted one of the two sides.
         return None
     call, thread, descriptor = NOTIFICATION.unpack(notification)
     try:

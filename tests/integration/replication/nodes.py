@@ -71,7 +71,7 @@ class Node:
         return Log.open(self.directory, limits=self.log_limits, events=self.events.append)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator["Node"]:
+    async def running(self) -> AsyncIterator[Node]:
         async with AsyncExitStack() as parts:
             parts.callback(self.log.close)
             self.pull_server = await parts.enter_async_context(
@@ -128,7 +128,7 @@ class Node:
 
     async def follow(
         self,
-        upstream: "Node",
+        upstream: Node,
         epoch: int,
         *,
         acknowledge: bool = True,
@@ -165,7 +165,7 @@ class Node:
     def said(self, name: str) -> list[Event]:
         return [each for each in self.events if each.name == name]
 
-    def last_ack(self, node: "Node | str") -> int:
+    def last_ack(self, node: Node | str) -> int:
         """The index that `node` has acknowledged here."""
         name = node if isinstance(node, str) else node.name
         found = (each[2].received.index for each in reversed(self.acks) if each[0].node == name)
@@ -203,7 +203,7 @@ class Wire:
         self.passed = 0
 
     @asynccontextmanager
-    async def up(self) -> AsyncIterator["Wire"]:
+    async def up(self) -> AsyncIterator[Wire]:
         server = await asyncio.start_server(self._serve, self.address.host, self.address.port)
         try:
             yield self

@@ -218,7 +218,7 @@ class World:
         self._running: list[asyncio.Task[None]] = []
         self._clients: list[Client] = []
 
-    async def __aenter__(self) -> "World":
+    async def __aenter__(self) -> World:
         for database in self.databases.values():
             database.is_greeting.set()
             database.is_reading.set()

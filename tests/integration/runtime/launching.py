@@ -13,7 +13,7 @@ WITHIN_S = 20.0
 
 
 @contextmanager
-def launcher(path: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def launcher(path: Path) -> Iterator[subprocess.Popen[bytes]]:
     process = subprocess.Popen(
         [sys.executable, "-S", "-P", "-m", "primacy.runtime.launcher", str(path)],
         env={"PYTHONPATH": str(SOURCES)},

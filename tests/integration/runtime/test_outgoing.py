@@ -45,7 +45,7 @@ print("heard", accepted.recv(10), flush=True)
 
 
 @contextmanager
-def child(program: str, *arguments: object) -> Iterator[tuple["subprocess.Popen[str]", Watched]]:
+def child(program: str, *arguments: object) -> Iterator[tuple[subprocess.Popen[str], Watched]]:
     """Start a child process and wait for its first line of output."""
     with subprocess.Popen(
         [sys.executable, "-c", program, *map(str, arguments)], stdout=subprocess.PIPE, text=True
@@ -59,7 +59,7 @@ def child(program: str, *arguments: object) -> Iterator[tuple["subprocess.Popen[
             watched.close()
 
 
-def line_of(process: "subprocess.Popen[str]") -> str:
+def line_of(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 

@@ -54,7 +54,7 @@ def reply_to(port, message, tls):
             sock = tls.context(is_server=False).wrap_socket(sock)
         sock.sendall(message)
         return sock.recv(1000)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return b""
     finally:
         sock.close()

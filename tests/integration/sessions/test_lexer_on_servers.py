@@ -53,7 +53,7 @@ def test_server_agrees_with_the_lexer(engine):
                     while cursor.nextset():
                         rows.append(cursor.fetchone())
                 return [each for each in rows if each is not None]
-            except (psycopg.Error, pymysql.Error):
+            except psycopg.Error, pymysql.Error:
                 return None
 
         version = None

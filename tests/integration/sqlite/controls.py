@@ -61,7 +61,7 @@ class Line:
         """Send the requests so that the server receives them in one iteration of its loop."""
         numbers = [self._number + place for place in range(1, len(requests) + 1)]
         self._number += len(requests)
-        self.socket.sendall(b"".join(map(request_frame, numbers, requests)))
+        self.socket.sendall(b"".join(map(request_frame, numbers, requests, strict=False)))
         return numbers
 
     def receive(self, number: int) -> Reply:
@@ -112,7 +112,7 @@ class Controlled:
 
     # ---- lifecycle
 
-    def start(self) -> "Controlled":
+    def start(self) -> Controlled:
         with (self.folder / "events").open("ab") as events:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "primacy.engines.sqlite.server", str(self._path)],
@@ -179,7 +179,7 @@ class Controlled:
         return reply
 
     def follow(
-        self, leader: "Controlled", epoch: int, *, acknowledge: bool = True, apply_until: int = 0
+        self, leader: Controlled, epoch: int, *, acknowledge: bool = True, apply_until: int = 0
     ) -> None:
         request = Follow(
             upstream=leader.name,
@@ -192,7 +192,7 @@ class Controlled:
         )
         self.do(request)
 
-    def lead(self, epoch: int, *others: "Controlled", acks: int, ack_on: AckOn = "received") -> int:
+    def lead(self, epoch: int, *others: Controlled, acks: int, ack_on: AckOn = "received") -> int:
         """Write the epoch row, attach the replicas, set `acks` and enable writes."""
         row = self.do(BecomePrimary(epoch=Epoch(epoch)))
         self.do(SetAcks(acks=acks, ack_on=ack_on))

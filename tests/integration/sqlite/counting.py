@@ -176,7 +176,7 @@ class Client:
                 tally.repeats += 1
                 await self._close()
                 await self._clock.sleep(away.for_s)
-            except (db.OutcomeUnknown, db.Unavailable):
+            except db.OutcomeUnknown, db.Unavailable:
                 tally.repeats += 1
                 await self._close()
                 await self._clock.sleep(PAUSE_S)

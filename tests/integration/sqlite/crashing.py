@@ -186,7 +186,7 @@ class Clients:
             connection.commit()
         except db.OutcomeUnknown:
             return
-        except (db.Unavailable, db.IntegrityError, db.Conflict):
+        except db.Unavailable, db.IntegrityError, db.Conflict:
             self.ledger.refused_transfers.append(number)
             with contextlib.suppress(db.Error):
                 connection.rollback()

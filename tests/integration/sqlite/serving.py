@@ -69,7 +69,7 @@ class Served:
             )
         return process
 
-    def start(self) -> "Served":
+    def start(self) -> Served:
         process = self.spawn()
         deadline_s = time.monotonic() + START_S
         while time.monotonic() < deadline_s:
@@ -106,7 +106,7 @@ class Served:
     def connect(self, options: str = "", **named: Any) -> Connection:
         return primacy.connect(f"{self.url}{options}", **named)
 
-    def __enter__(self) -> "Served":
+    def __enter__(self) -> Served:
         return self.start()
 
     def __exit__(self, *_exception: object) -> None:
@@ -136,7 +136,7 @@ class Raw:
             self._inbox.extend(from_server(each) for each in self._decoder.feed(data))
         return self._inbox.pop(0)
 
-    def __enter__(self) -> "Raw":
+    def __enter__(self) -> Raw:
         return self
 
     def __exit__(self, *_exception: object) -> None:

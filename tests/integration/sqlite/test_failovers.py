@@ -44,7 +44,7 @@ class Traffic:
             number = next(self._numbers)
             try:
                 await mine.execute("INSERT INTO t VALUES (?)", (number,))
-            except (db.OutcomeUnknown, db.Unavailable):
+            except db.OutcomeUnknown, db.Unavailable:
                 continue
             self.answered.add(number)
         await mine.close()

@@ -94,7 +94,7 @@ class Harness:
         assert self.on_loop(self.pipeline.inbox.put_held, asked.job)
         return asked
 
-    def submit(self, sql: str, *, begin: Access = Access.NONE, owner: object = None) -> "Asked":
+    def submit(self, sql: str, *, begin: Access = Access.NONE, owner: object = None) -> Asked:
         asked = Asked(Run(1, [Statement(sql, [[]])], begin=begin), owner)
         assert self.on_loop(self.pipeline.inbox.put, asked.job)
         return asked

@@ -94,7 +94,7 @@ def test_every_acknowledged_write_is_there_after_kills_and_each_key_took_effect_
                 number = next(numbers)
                 try:
                     connection.execute("INSERT INTO plain VALUES (?)", (number,))
-                except (db.OutcomeUnknown, db.Unavailable):
+                except db.OutcomeUnknown, db.Unavailable:
                     continue
                 acknowledged.append(number)
             connection.close()

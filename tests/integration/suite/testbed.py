@@ -31,7 +31,7 @@ TIMEOUT_S = 600.0
 
 
 @contextmanager
-def started(engine: str, folder: Path, more_settings: dict | None = None) -> Iterator["Testbed"]:
+def started(engine: str, folder: Path, more_settings: dict | None = None) -> Iterator[Testbed]:
     """Start three nodes with backups and the defaults of a new cluster, but a long lease."""
     section = {}
     if engine == "mysql":

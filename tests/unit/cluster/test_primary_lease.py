@@ -72,7 +72,7 @@ class Held:
             events=self.events.append,
         )
 
-    async def begin(self) -> "asyncio.Task[None]":
+    async def begin(self) -> asyncio.Task[None]:
         running = asyncio.get_running_loop().create_task(self.holding.run(lambda: None))
         await self.holding.take(TTL_S)
         self.holding.claimed_epoch = E1

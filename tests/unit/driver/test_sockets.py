@@ -8,7 +8,7 @@ from primacy.driver.effects import Close, Effect, Receive, Steps
 from primacy.driver.sockets import BlockingRunner
 
 
-class Interrupted(Generator[Effect, bytes, None]):
+class Interrupted(Generator[Effect, bytes]):
     """Steps that a signal handler interrupts just before they resume."""
 
     gi_running, gi_suspended, gi_state = False, True, "GEN_SUSPENDED"

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from primacy.driver.effects import (
     Close,
@@ -32,8 +31,6 @@ from primacy.sqlwire.protocol import (
     from_client,
 )
 from primacy.wire import FrameDecoder
-
-T = TypeVar("T")
 
 
 class Gone(Exception):
@@ -134,7 +131,7 @@ class World:
         if self._server is not None:
             self._server.is_in_transaction = False
 
-    def run(self, steps: Generator[Effect, bytes, T]) -> T:
+    def run[T](self, steps: Generator[Effect, bytes, T]) -> T:
         try:
             effect = next(steps)
             while True:

@@ -104,7 +104,7 @@ def test_an_undeclared_child_can_be_written_while_its_parent_is_on_the_first_sha
 
 @pytest.mark.parametrize(
     ("sql", "hint"),
-    [("DELETE FROM a WHERE CURRENT OF c", "primary key"), ("TABLE a ORDER BY n USING >", "DESC")],
+    [("DELETE FROM a WHERE CURRENT OF c", "primary key"), ("TABLE a ORDER BY n USING ~>~", "DESC")],
 )
 def test_valid_syntax_that_cannot_be_routed_has_its_own_hint(sql, hint):
     with pytest.raises(NotSupportedError, match=hint):

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Annotated
 
+import msgspec
 import typer
 
 from primacy.cli.access import AccessOptions
@@ -23,7 +24,7 @@ from primacy.cluster.control.answers import (
     as_json,
 )
 from primacy.cluster.control.display import steps, when
-from primacy.cluster.control.operations import AnswerT, BodyT, Operation
+from primacy.cluster.control.operations import Operation
 from primacy.cluster.left_behind import named
 from primacy.errors import Unavailable
 
@@ -86,7 +87,7 @@ def why(
         echo(line)
 
 
-async def _read(
+async def _read[BodyT: msgspec.Struct, AnswerT: msgspec.Struct](
     options: AccessOptions, operation: Operation[BodyT, AnswerT], query: BodyT
 ) -> AnswerT:
     """Run a read. If the store cannot be read, report the cause that `status` finds."""

@@ -172,7 +172,7 @@ def _postgresql_cluster(path: Path | None) -> Config:
 
 
 @contextmanager
-def _target(config: Config, database: str) -> Iterator["Target"]:
+def _target(config: Config, database: str) -> Iterator[Target]:
     """Yield the cluster as the import's target, reached as the superuser through a local socket."""
     from primacy.cli.admin_client import admin_socket
     from primacy.operations.importing.servers import Target
@@ -188,7 +188,7 @@ def _target(config: Config, database: str) -> Iterator["Target"]:
 
 def _record(
     directory: Path, url: str | None, password_file: Path | None, choices: Mapping[str, Any]
-) -> tuple["Record", bool]:
+) -> tuple[Record, bool]:
     """Return the record, and whether it is new because no readable one exists.
 
     Once an import has begun, only the password and the TLS options can change. Other differences
@@ -204,7 +204,7 @@ def _record(
     given = replace(Record(source=parse_source(url) | password, is_offline=False), **choices)
     try:
         begun = read_record(directory)
-    except (NotFound, Corrupt):  # The checks will find an import that is under way.
+    except NotFound, Corrupt:  # The checks will find an import that is under way.
         return given, True
     is_same_login = (begun.address, begun.source["user"]) == (given.address, given.source["user"])
     if not is_same_login or replace(begun, **choices) != begun:
@@ -217,7 +217,7 @@ def _record(
 
 
 def _dry_run_command(
-    record: "Record", verdict: "Verdict", password_file: Path | None, config: Path | None
+    record: Record, verdict: Verdict, password_file: Path | None, config: Path | None
 ) -> str | None:
     """Return the command with the suggested options, if there are any. It has no password."""
     if not verdict.suggested_options:
@@ -236,7 +236,7 @@ def _dry_run_command(
 
 
 def _print_verdict(
-    verdict: "Verdict", command: str | None, *, as_json: bool, is_dry_run: bool
+    verdict: Verdict, command: str | None, *, as_json: bool, is_dry_run: bool
 ) -> None:
     """Print the findings of the checks, and exit unless the import is to begin."""
     findings = verdict.findings
@@ -267,7 +267,7 @@ def _confirm(*, yes: bool, is_offline: bool) -> None:
         raise Rejected("nothing was changed", hint="To begin without being asked, pass --yes.")
 
 
-def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
+def _cut_over(work: Import, *, is_offline: bool, as_json: bool) -> None:
     """Run the cutover, after the copy if the import is offline. Then clean up and report."""
     try:
         if is_offline:
@@ -285,7 +285,7 @@ def _cut_over(work: "Import", *, is_offline: bool, as_json: bool) -> None:
         echo_json({"state": "done", **msgspec.to_builtins(result)})
 
 
-def _print_status(status: "Status", *, as_json: bool) -> None:
+def _print_status(status: Status, *, as_json: bool) -> None:
     """Print the progress, and exit with status 1 if there are problems."""
     if as_json:
         echo_json(msgspec.to_builtins(status))
@@ -308,7 +308,7 @@ def _print_status(status: "Status", *, as_json: bool) -> None:
     raise typer.Exit(1 if status.problems else 0)
 
 
-def _print_cutover(result: "Cutover", show: Callable[[str], None]) -> None:
+def _print_cutover(result: Cutover, show: Callable[[str], None]) -> None:
     show("The cluster accepts writes. The source refuses them.")
     if result.table_count:
         show(f"All {result.table_count} tables are equal. The pause took {result.pause_s:.1f} s.")
@@ -316,7 +316,7 @@ def _print_cutover(result: "Cutover", show: Callable[[str], None]) -> None:
         show(printable(f"These roles cannot log in until they have a password: {names}"))
 
 
-def _cancel(work: "Import", *, as_json: bool) -> None:
+def _cancel(work: Import, *, as_json: bool) -> None:
     work.cancel()
     if as_json:
         echo_json({"state": "cancelled"})

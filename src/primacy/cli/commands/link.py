@@ -7,7 +7,7 @@ runs the links. They are *drained* when every site has applied the changes of al
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import typer
@@ -25,8 +25,6 @@ from primacy.operations.links.control import SiteControl, check_name, site_contr
 from primacy.operations.links.credentials import Credentials, credentials_of
 from primacy.operations.links.pairing import link_both, link_to
 from primacy.textfile import read_first_line
-
-T = TypeVar("T")
 
 app = typer.Typer(help="Link clusters for multi-primary replication.", no_args_is_help=True)
 
@@ -257,7 +255,7 @@ def _credentials(url: str, password_file: Path | None) -> Credentials:
     return credentials_of(url, read_first_line(password_file) if password_file else "")
 
 
-def _run(
+def _run[T](
     config: Path | None, work: Callable[[SiteControl], Awaitable[T]], own: Credentials | None = None
 ) -> T:
     """Run `work` on the site of this configuration. `own` is its login to its own database."""

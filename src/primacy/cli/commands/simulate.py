@@ -49,7 +49,7 @@ def run(
 
     done = 0
 
-    def report_progress(verdict: "Verdict") -> None:
+    def report_progress(verdict: Verdict) -> None:
         nonlocal done
         done += 1
         if verdict.broken is not None:
@@ -146,7 +146,7 @@ def shrink(  # noqa: PLR0913 - one parameter per option.
         echo(line)
 
 
-def _choices_in(path: Path, seed: int) -> "Choices":
+def _choices_in(path: Path, seed: int) -> Choices:
     from primacy.sim.core.choices import decoded
 
     choices = decoded(path.read_bytes(), str(path))
@@ -162,7 +162,7 @@ def _replay_command(seed: int, path: Path) -> str:
     return f"primacy sim replay {seed} --choices {path} --trace"
 
 
-def report_json(report: "Report") -> dict[str, Json]:
+def report_json(report: Report) -> dict[str, Json]:
     return {
         "engine": report.engine,
         "seeds": report.verdicts_count,
@@ -179,7 +179,7 @@ def report_json(report: "Report") -> dict[str, Json]:
     }
 
 
-def verdict_json(verdict: "Verdict") -> dict[str, Json]:
+def verdict_json(verdict: Verdict) -> dict[str, Json]:
     return {
         "seed": verdict.seed,
         "engine": verdict.setup.engine,

@@ -7,7 +7,7 @@ kept. A *store user* has a certificate, and rights on prefixes of the store's ke
 import secrets
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -25,8 +25,6 @@ from primacy.security import users
 from primacy.security.records import Records
 from primacy.sqlwire.scram import verifier_of
 from primacy.textfile import read_first_line
-
-T = TypeVar("T")
 
 app = typer.Typer(help="Manage SQL users and store users.", no_args_is_help=True)
 
@@ -235,7 +233,7 @@ def _change_grants(
         echo(f"{name}: {_described(grants)}")
 
 
-def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
+def _run[T](config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     async def run() -> T:
         async with store_of(config) as store:
             return await work(Records(store, config.base_secret(), SystemClock()))

@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -17,8 +17,6 @@ from primacy.clock import Clock
 from primacy.cluster.control.answers import ChangeAnswer
 from primacy.coordination.api import TXN_PARTS_MAX, Delete, Put, Range, Store, Txn, TxnResult
 from primacy.replication.records import PREFIX, decoded, encoded
-
-S = TypeVar("S", bound=Store)
 
 AUDIT_PREFIX = "cluster/audit/"
 ENTRIES_MAX = 500
@@ -47,7 +45,7 @@ def acting(who: str, action: str) -> Iterator[None]:
         _CALL.reset(token)
 
 
-def audited(store: S, clock: Clock) -> S:
+def audited[S: Store](store: S, clock: Clock) -> S:
     """Wrap a store so that it records the caller named by `acting`."""
     return cast(S, _AuditedStore(store, clock))
 

@@ -8,7 +8,7 @@ in `bodies`, its answer in `answers`, and its row below.
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -30,9 +30,6 @@ from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId
 
-BodyT = TypeVar("BodyT", bound=msgspec.Struct)
-AnswerT = TypeVar("AnswerT", bound=msgspec.Struct)
-
 RESTART_STEPS_MAX = 50
 """A whole rolling restart may take at most this many times the timeout of one step."""
 
@@ -51,7 +48,7 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Operation(Generic[BodyT, AnswerT]):
+class Operation[BodyT: msgspec.Struct, AnswerT: msgspec.Struct]:
     """One request that an operator can make."""
 
     name: str

@@ -161,7 +161,7 @@ async def restart_with(  # noqa: PLR0913 - the last four are options.
 @dataclass(frozen=True, slots=True)
 class _RollingRestart:
     context: ControlContext
-    watch: "RecordWatch"
+    watch: RecordWatch
     parts: tuple[tasks.Kind, ...]
     expected: frozenset[NodeId]
     """The nodes that must be back in the sync set, or be the primary, after each restart."""

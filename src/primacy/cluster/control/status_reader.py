@@ -104,7 +104,7 @@ async def read_snapshot(
     try:
         async with asyncio.timeout(READ_WITHIN_S):
             return snapshot_of(base, await read_items(store))
-    except (Unavailable, OutcomeUnknown, TimeoutError):
+    except Unavailable, OutcomeUnknown, TimeoutError:
         return await _read_stale_copy(base, singles)
 
 
@@ -127,7 +127,7 @@ async def poll_members(
                 stores[node] = await singles[node].status()
         except Untrusted as error:
             untrusted[node] = str(error).rstrip(".")
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             pass  # A member without an entry is shown as unreachable.
 
     async with asyncio.TaskGroup() as tasks:
@@ -143,7 +143,7 @@ async def _read_stale_copy(base: ClusterStatus, singles: Mapping[NodeId, Store])
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 items = await read_items(singles[status.node], is_serializable=True)
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             continue
         return replace(snapshot_of(base, items), has_majority=False, source=status.node)
     return replace(base, has_majority=False)

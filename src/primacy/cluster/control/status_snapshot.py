@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import msgspec
 
@@ -43,8 +42,6 @@ from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord, curren
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
 from primacy.verification.display import as_of_now
 from primacy.verification.records import SUMMARY_KEY, Summary
-
-R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,7 +203,7 @@ def _undismissed(items: Sequence[KeyValue]) -> tuple[DivergedRecord, ...]:
     return tuple(sorted(left, key=lambda each: (each.wall_s, each.ident)))
 
 
-def _read(kind: type[R], item: KeyValue) -> R:
+def _read[R](kind: type[R], item: KeyValue) -> R:
     try:
         return decoded(kind, item.value)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
@@ -216,5 +213,5 @@ def _read(kind: type[R], item: KeyValue) -> R:
         ) from error
 
 
-def _read_if(kind: type[R], item: KeyValue | None) -> R | None:
+def _read_if[R](kind: type[R], item: KeyValue | None) -> R | None:
     return None if item is None else _read(kind, item)

@@ -6,7 +6,6 @@ that the wrong node is leading.
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -14,14 +13,12 @@ from primacy.consensus.machine import Effect, Event, LeaderChanged, Received, Se
 from primacy.consensus.raft.timing import Timing
 from primacy.model import NodeId, Term
 
-M = TypeVar("M")
-
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True):
     """The sender considers itself the leader."""
 
 
-class Elector(ABC, Generic[M]):
+class Elector[M](ABC):
     """One participant. `nodes` is ordered from the lowest rank to the highest.
 
     A peer that does not answer within `timing.heartbeat_s` is taken to be down.

@@ -38,7 +38,7 @@ class Timing:
         return self.election_timeout_min_s / 4
 
     @classmethod
-    def for_lease(cls, ttl_s: float) -> "Timing":
+    def for_lease(cls, ttl_s: float) -> Timing:
         """Derive timeouts with which an election takes much less than `ttl_s`."""
         return cls(
             heartbeat_s=ttl_s / 20,

@@ -129,11 +129,11 @@ class EtcdStore:
 
     def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision
-    ) -> aclosing[AsyncGenerator[WatchBatch, None]]:
+    ) -> aclosing[AsyncGenerator[WatchBatch]]:
         check_request(Range(key, is_prefix))
         return aclosing(self._batches(messages.span(key, is_prefix=is_prefix), from_revision))
 
-    async def _batches(self, span: Json, start: int) -> AsyncGenerator[WatchBatch, None]:
+    async def _batches(self, span: Json, start: int) -> AsyncGenerator[WatchBatch]:
         """Yield the changes to the keys from revision `start` on, reconnecting after failures.
 
         `span` is etcd's form of a key or a prefix. Raises `Compacted` if `start` is no longer kept.
@@ -154,7 +154,7 @@ class EtcdStore:
                             yield batch
             await self._clock.sleep(POLL_S)
 
-    async def _stream(self, request: Json) -> AsyncGenerator[Json, None]:
+    async def _stream(self, request: Json) -> AsyncGenerator[Json]:
         """Yield the replies to one watch request until its member fails."""
         await self._probe()
         http, base = self._http, self._http.base

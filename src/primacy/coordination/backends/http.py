@@ -77,7 +77,7 @@ class Http:
             raise Rejected("the token contains control characters", hint="It must be one line.")
         return {"Authorization": value} if value else {}
 
-    def other_hosts(self) -> list["Http"]:
+    def other_hosts(self) -> list[Http]:
         """Return a client without a login for each host besides the current one."""
         return [Http(self.url, [each], self.session) for each in self._bases if each != self.base]
 

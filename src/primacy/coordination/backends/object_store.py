@@ -92,7 +92,7 @@ class _Call:
 @asynccontextmanager
 async def object_store(
     register: Register, service: str, clock: Clock
-) -> AsyncIterator["ObjectStore"]:
+) -> AsyncIterator[ObjectStore]:
     store = ObjectStore(register, service, clock)
     async with in_background(store.run()):
         yield store
@@ -155,10 +155,10 @@ class ObjectStore:
 
     def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision
-    ) -> aclosing[AsyncGenerator[WatchBatch, None]]:
+    ) -> aclosing[AsyncGenerator[WatchBatch]]:
         return aclosing(self._batches(Range(key, is_prefix), from_revision))
 
-    async def _batches(self, keys: Range, start: Revision) -> AsyncGenerator[WatchBatch, None]:
+    async def _batches(self, keys: Range, start: Revision) -> AsyncGenerator[WatchBatch]:
         """Yield a watch's batches. One without matching keys is yielded empty, to show progress."""
         self._watch_count += 1
         self._wake.set()

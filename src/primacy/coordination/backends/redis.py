@@ -262,7 +262,7 @@ class _Locks(LockBackend):
                 names = [key.removeprefix(COUNTER_PREFIX) for key in keys]
                 values = await self.call("MGET", *names, *keys)
                 # The first half of `values` has the owners, and the second half the counters.
-                holders += map(_holder, names, values, values[len(names) :])
+                holders += map(_holder, names, values, values[len(names) :], strict=False)
             if not cursor:
                 return by_name(holders)
 

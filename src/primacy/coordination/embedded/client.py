@@ -125,7 +125,7 @@ class _Attempts:
         self._until_s = clock.now_s() + within_s
         self._count = 0
 
-    def __aiter__(self) -> "_Attempts":
+    def __aiter__(self) -> _Attempts:
         return self
 
     async def __anext__(self) -> None:
@@ -194,7 +194,7 @@ class StoreClient:
     def guarantees(self) -> frozenset[Guarantee]:
         return ALL
 
-    async def __aenter__(self) -> "StoreClient":
+    async def __aenter__(self) -> StoreClient:
         return self
 
     async def __aexit__(
@@ -387,7 +387,7 @@ class StoreClient:
         async with aclosing(self._batches(WatchKeys(key, is_prefix, from_revision))) as batches:
             yield batches
 
-    async def _batches(self, asked: WatchKeys) -> AsyncGenerator[WatchBatch, None]:
+    async def _batches(self, asked: WatchKeys) -> AsyncGenerator[WatchBatch]:
         """Yield a watch's batches, moving to the next member whenever one fails.
 
         A watch that falls behind on a shared connection continues on a connection of its own.
@@ -500,7 +500,7 @@ class StoreClient:
         nodes = self._nodes
         return nodes[(nodes.index(node) + 1) % len(nodes)] if node in nodes else nodes[0]
 
-    def _attempts(self) -> "_Attempts":
+    def _attempts(self) -> _Attempts:
         return _Attempts(self._clock, self._delays_s(), self._within_s, self._is_futile)
 
     def _is_futile(self, attempts: int) -> bool:

@@ -202,7 +202,7 @@ class Connection(asyncio.Protocol):
             self._patient_count -= is_patient
             self._waiting.pop(number, None)
 
-    async def watch(self, asked: WatchKeys) -> AsyncGenerator[Watched | Failure, None]:
+    async def watch(self, asked: WatchKeys) -> AsyncGenerator[Watched | Failure]:
         """Yield a watch's messages until the connection is lost or idle for too long.
 
         The caller must stop after a `Failure`.

@@ -215,7 +215,7 @@ def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | Non
 
 def batch_of(revision: Revision, changes: dict[str, KeyValue | None]) -> WatchBatch:
     """Build a watch's batch from the new state of each changed key, which is None if deleted."""
-    return WatchBatch(revision, tuple(map(Change, changes, changes.values())))
+    return WatchBatch(revision, tuple(map(Change, changes, changes.values(), strict=False)))
 
 
 def put_bytes(ops: Sequence[Put]) -> int:

@@ -114,7 +114,7 @@ class _Watch:
 class Connection(asyncio.Protocol):
     """One client's connection, with its requests and watches."""
 
-    def __init__(self, listener: "StoreListener") -> None:
+    def __init__(self, listener: StoreListener) -> None:
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._writer: BatchWriter
@@ -245,7 +245,7 @@ class StoreListener:
         self.cut_count = 0
         """The number of connections closed for not reading their watches."""
 
-    async def __aenter__(self) -> "StoreListener":
+    async def __aenter__(self) -> StoreListener:
         """Start listening. Raises `Rejected` if the address is in use."""
         self._server = await self.network.listen(
             self._address,

@@ -7,7 +7,6 @@ leases is reserved for the cluster. All checks happen before a request enters th
 
 import re
 from collections import deque
-from typing import Generic, TypeVar
 
 from primacy.coordination.api import Delete, Put, Quota
 from primacy.coordination.embedded.access import CLUSTER_PREFIX
@@ -17,8 +16,6 @@ from primacy.coordination.embedded.kv import Kv
 from primacy.coordination.embedded.leases import LEASES_MAX
 from primacy.coordination.embedded.requests import Read, RequestBody
 from primacy.coordination.embedded.usage import key_quota
-
-T = TypeVar("T")
 
 APPLICATION_SHARE = 0.9
 CONSUMER_SHARE = 0.92
@@ -95,7 +92,7 @@ def quotas_of(kv: Kv) -> dict[str, Quota]:
     }
 
 
-class WorkQueue(Generic[T]):
+class WorkQueue[T]:
     """Releases requests in order of arrival while less than `ACTIVE_COST_MAX` is in progress."""
 
     def __init__(self) -> None:

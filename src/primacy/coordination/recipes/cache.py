@@ -11,7 +11,7 @@ from primacy.coordination.recipes.operations import background, checked_bytes, r
 from primacy.errors import Compacted, Rejected
 from primacy.model import Revision
 
-Snapshots = AsyncGenerator[dict[str, KeyValue], None]
+Snapshots = AsyncGenerator[dict[str, KeyValue]]
 
 
 def snapshots(store: Store, prefix: str, first: RangeResult | None = None) -> aclosing[Snapshots]:

@@ -122,7 +122,7 @@ async def claimed_ticks(
     *,
     on_error: Callable[[PrimacyError], None] = lambda _: None,
     clock: Clock = CLOCK,
-) -> AsyncGenerator[Tick, None]:
+) -> AsyncGenerator[Tick]:
     """Yield the ticks that this caller wins. A tick is skipped once the next one is due."""
     key = line_prefix("cron", name)
     await get(store, key)  # Report a wrong address or name now, not at the first tick.

@@ -3,15 +3,12 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.cleanup import in_background
 from primacy.errors import Compacted, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Revision
-
-T = TypeVar("T")
 
 CLOCK = SystemClock()
 RETRY_S = 0.2
@@ -29,7 +26,7 @@ async def get(store: Store, key: str) -> KeyValue | None:
     return next(iter((await store.range(key)).items), None)
 
 
-async def retried(call: Callable[[], Awaitable[T]]) -> T:
+async def retried[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat an idempotent call until the store answers."""
     while True:
         with suppress(Unavailable, OutcomeUnknown, Compacted):

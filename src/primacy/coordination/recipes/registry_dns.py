@@ -93,7 +93,7 @@ class Zone:
             # Every client accepts 512 bytes over UDP, and 65,535 over TCP.
             size = min(max(query.payload, 512), UDP_BYTES_MAX) if is_udp else 65535
             return response.to_wire(max_size=size, prefer_truncation=True)
-        except (DNSException, ValueError):
+        except DNSException, ValueError:
             return None
 
     def _fill(self, query: message.Message, response: message.Message) -> rcode.Rcode:

@@ -36,7 +36,7 @@ paused, or that runs release 0.3.0, does not say that it has entered."""
 Rule = Callable[[bytes, list[bytes]], bool]
 """Whether a contender may enter, given its value and those of the earlier contenders."""
 
-_OWNERS: dict[str, tuple["asyncio.Task[object] | None", Callable[[], bool]]] = {}
+_OWNERS: dict[str, tuple[asyncio.Task[object] | None, Callable[[], bool]]] = {}
 """For each key that this process holds, its task and whether only that task can release it."""
 
 

@@ -41,7 +41,7 @@ async def sync_feature_level(parts: Components, store: Store, agent: str) -> Non
                 announced_support = support
             level = await features.raise_level(store, parts.config.members)
             await asyncio.to_thread(gate.record, level)
-        except (PrimacyError, OSError):
+        except PrimacyError, OSError:
             await parts.clock.sleep(RETRY_AFTER_S)  # Other tasks report the store and the disk.
             continue
         gate.check_supported()

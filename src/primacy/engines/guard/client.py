@@ -57,7 +57,7 @@ class Client(asyncio.Protocol):
         self._decode = msgspec.json.Decoder(GuardState).decode
 
     @classmethod
-    async def connect(cls, path: Path) -> "Client":
+    async def connect(cls, path: Path) -> Client:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
             connect(sock, path)
@@ -71,7 +71,7 @@ class Client(asyncio.Protocol):
         _, client = await loop.create_unix_connection(cls, sock=sock)
         return client
 
-    def send(self, operation: str, fields: dict[str, int]) -> "asyncio.Future[GuardState]":
+    def send(self, operation: str, fields: dict[str, int]) -> asyncio.Future[GuardState]:
         """Send a request. The future gets the answer, or fails with `OutcomeUnknown`."""
         number = next(self._ids)
         future: asyncio.Future[GuardState] = asyncio.get_running_loop().create_future()
@@ -125,7 +125,7 @@ class Client(asyncio.Protocol):
                 future.set_exception(unanswered())
 
 
-async def confirmed_state(future: "asyncio.Future[GuardState]") -> GuardState:
+async def confirmed_state(future: asyncio.Future[GuardState]) -> GuardState:
     """Await the answer to a request. Raises `Conflict` for a refusal, or `OutcomeUnknown`."""
     try:
         async with asyncio.timeout(ANSWER_WITHIN_S):

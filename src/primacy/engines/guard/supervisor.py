@@ -165,7 +165,7 @@ class GuardSupervisor:
         try:
             async with asyncio.timeout(KILL_ANSWER_WITHIN_S):
                 await self._request("kill")
-        except (TimeoutError, OutcomeUnknown, Conflict):
+        except TimeoutError, OutcomeUnknown, Conflict:
             # The guard is frozen, dead or controlled by another agent. Its watchdog takes over.
             self.guard.kill()
         await self.gone()
@@ -205,7 +205,7 @@ class GuardSupervisor:
         self.notes = guard_state.notes
         return guard_state
 
-    def _on_exit(self, reason: str, exit_future: "asyncio.Future[None]") -> None:
+    def _on_exit(self, reason: str, exit_future: asyncio.Future[None]) -> None:
         if not exit_future.cancelled():
             self.exit_reason = self.exit_reason or reason
             self.exited.set()
@@ -253,7 +253,7 @@ async def attach(state_dir: Path, page_path: Path | None = None) -> GuardSupervi
         return None
     try:
         return await _handshake(guard, spec)
-    except (OutcomeUnknown, Unavailable):
+    except OutcomeUnknown, Unavailable:
         if not await _exits(guard):
             guard.close()
             raise
@@ -434,7 +434,7 @@ async def _clear(spec: GuardSpec) -> None:
         status = msgspec.json.decode(
             await asyncio.to_thread(spec.status_path.read_bytes), type=_Status
         )
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeError:
         return  # No guard recorded a database. If one was forked, it died with its guard.
     if status.boot == boot_id().hex():
         await see_off(status.guard, status.database)

@@ -40,7 +40,7 @@ RECENT_S = 2.0
 class Witness:
     """An idle child process. Create it while all signals are blocked."""
 
-    def __init__(self, *, leads_group: bool, outer: "Witness | None" = None) -> None:
+    def __init__(self, *, leads_group: bool, outer: Witness | None = None) -> None:
         """With `leads_group` it founds a process group, and otherwise it stays in the caller's.
 
         `outer` is in primacy's group, if the command is not.

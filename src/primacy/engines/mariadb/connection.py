@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 import pymysql
 import pymysql.cursors
@@ -33,14 +33,13 @@ from primacy.net.keepalive import (
 from primacy.net.names import create_connection
 from primacy.net.tls import Tls
 
-T = TypeVar("T")
 Row = Mapping[str, object]
 if TYPE_CHECKING:  # Generic in the stubs only.
-    Connection: TypeAlias = pymysql.connections.Connection[pymysql.cursors.DictCursor]
+    type Connection = pymysql.connections.Connection[pymysql.cursors.DictCursor]
 else:
     Connection = pymysql.connections.Connection
 # A query is any function that uses the connection. It may run several statements.
-Query = Callable[[Connection], T]
+type Query[T] = Callable[[Connection], T]
 
 LOCK_WAIT_S = 86400
 """A statement waits for a lock until its caller's deadline, so that it is seen to be waiting."""
@@ -193,7 +192,7 @@ class Session:
         """Whether a statement from an earlier call is still running."""
         return self._worker is not None and self._worker.is_busy
 
-    async def run(self, query: Query[T], *, within_s: float) -> T:
+    async def run[T](self, query: Query[T], *, within_s: float) -> T:
         """Call `query` with the connection, in the session's thread.
 
         Raises `Unavailable` on a timeout. The statement may still have taken effect, so the caller
@@ -201,7 +200,7 @@ class Session:
         """
         return await self.end(self.begin(query), within_s=within_s)
 
-    def begin(self, query: Query[T]) -> "asyncio.Future[T]":
+    def begin[T](self, query: Query[T]) -> asyncio.Future[T]:
         """Start `query` without waiting for it. The returned future must be passed to `end`."""
         if self._keeps_waiting and self.is_busy:
             raise Unavailable(
@@ -214,7 +213,7 @@ class Session:
             worker = self._worker = _Worker(self._purpose, self._target)
         return worker.ask(query, asyncio.get_running_loop())
 
-    async def end(self, answer: "asyncio.Future[T]", *, within_s: float) -> T:
+    async def end[T](self, answer: asyncio.Future[T], *, within_s: float) -> T:
         """Wait for the result of `begin`. Raises `Unavailable` on a timeout."""
         try:
             async with asyncio.timeout(within_s):
@@ -244,7 +243,7 @@ class Session:
 @dataclass(frozen=True, slots=True)
 class _Job:
     ask: Query[object]
-    answer: "asyncio.Future[object]"
+    answer: asyncio.Future[object]
     loop: asyncio.AbstractEventLoop
 
 
@@ -267,7 +266,7 @@ class _Worker:
     def is_busy(self) -> bool:
         return self._finished_count < self._queued_count
 
-    def ask(self, ask: Query[T], loop: asyncio.AbstractEventLoop) -> "asyncio.Future[T]":
+    def ask[T](self, ask: Query[T], loop: asyncio.AbstractEventLoop) -> asyncio.Future[T]:
         answer: asyncio.Future[object] = loop.create_future()
         # This retrieves the exception, so that asyncio does not log it as unhandled. The caller of
         # `begin` may fail before it waits, for example because the server has died.
@@ -332,7 +331,7 @@ class _Worker:
         if connection is not None and connection.open:
             try:
                 connection.close()
-            except (pymysql.MySQLError, OSError):
+            except pymysql.MySQLError, OSError:
                 return  # The connection was already lost.
 
 
@@ -349,7 +348,7 @@ def _has_ended(sock: socket.socket) -> bool:
     return bool(poller.poll(0))
 
 
-def _settle(answer: "asyncio.Future[object]", outcome: object, error: Exception | None) -> None:
+def _settle(answer: asyncio.Future[object], outcome: object, error: Exception | None) -> None:
     """Pass a job's outcome to its caller. This runs on the event loop."""
     if answer.done():
         return  # The caller's deadline has passed.

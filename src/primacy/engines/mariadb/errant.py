@@ -29,7 +29,7 @@ class Author:
     number: int
 
     @classmethod
-    def of(cls, node: NodeId, server_id: int) -> "Author":
+    def of(cls, node: NodeId, server_id: int) -> Author:
         """Identify the author from any server ID that the node has used."""
         return cls(node, server_id // SERVER_IDS_PER_NODE)
 

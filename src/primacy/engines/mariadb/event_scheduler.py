@@ -129,7 +129,7 @@ class Scheduler:
         """Switch the scheduler on."""
         await self._run(_switch_on)
 
-    async def _run(self, query: Query[T]) -> T:
+    async def _run[T](self, query: Query[T]) -> T:
         """Use the maintenance account, because controlling the scheduler needs SUPER."""
         return await run_as_maintenance(self._settings, query)
 

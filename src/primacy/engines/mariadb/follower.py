@@ -32,7 +32,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from pymysql.converters import escape_string
@@ -66,8 +65,6 @@ from primacy.model import Address, Epoch, NodeId, Position
 from primacy.net.names import is_literal
 from primacy.net.threads import resolve
 from primacy.replication.gtid import GtidSet
-
-T = TypeVar("T")
 
 HEARTBEAT_S = 0.5
 """The replication heartbeat period of an idle primary: a quarter of `slave_net_timeout`."""
@@ -339,7 +336,7 @@ class Follower:
         self._accepted_versions[peer] = version
         return peer_history
 
-    async def _query_peer(
+    async def _query_peer[T](
         self,
         peer: NodeId,
         version: int,

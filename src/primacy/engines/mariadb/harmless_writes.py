@@ -94,7 +94,7 @@ class HarmlessWrites:
                     " log was restarted",
                     remedy="Use FLUSH LOCAL on replicas.",
                 )
-        except (PrimacyError, OSError):
+        except PrimacyError, OSError:
             self._is_errant = True
 
     async def _are_harmless(self, status: Status) -> bool:

@@ -240,7 +240,7 @@ class Lifecycle:
         """Return the settings with which the server last started, or None if they are unknown."""
         try:
             return msgspec.json.decode(self._working_file.read_bytes(), type=Tuning)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
 
     async def _ready(self) -> None:

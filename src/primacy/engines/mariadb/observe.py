@@ -22,7 +22,7 @@ from typing import Literal
 import pymysql
 
 from primacy.engines.mariadb.accounts import node_of_account
-from primacy.engines.mariadb.connection import Connection, Row, T, is_mariadb, rows
+from primacy.engines.mariadb.connection import Connection, Row, is_mariadb, rows
 from primacy.engines.mariadb.errant import Author, errant
 from primacy.engines.mariadb.errors import (
     ACCESS_DENIED,
@@ -342,7 +342,7 @@ def is_read_only(variable: object) -> bool:
     return str(variable) not in ("0", "OFF")
 
 
-def unless_missing(query: Callable[[], T]) -> T | None:
+def unless_missing[T](query: Callable[[], T]) -> T | None:
     """Call `query`, and return None if a table is missing.
 
     Loading a dump drops and recreates tables, including the server's system tables.
@@ -359,7 +359,7 @@ def read_tables(connection: Connection, *, waits: bool) -> Tables:
     """Read whatever can be read. If it `waits`, a lock timeout is raised."""
     damaged: list[str] = []
 
-    def read(query: str, convert: Callable[[list[Row]], T]) -> T | None:
+    def read[T](query: str, convert: Callable[[list[Row]], T]) -> T | None:
         try:
             return convert(
                 rows(connection, query if waits else _without_lock_wait(connection, query))

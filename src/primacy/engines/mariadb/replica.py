@@ -135,7 +135,7 @@ class Receiver:
                 await self._cut_receiver(stopping, upstream.address)
         await self._server.end(stopping)
 
-    async def _cut_receiver(self, stopping: "asyncio.Future[None]", upstream: Address) -> None:
+    async def _cut_receiver(self, stopping: asyncio.Future[None], upstream: Address) -> None:
         """Shut down the sockets of a stopping receiver that is waiting for an unresponsive host.
 
         It no longer reads or acknowledges. This only wakes it, as its timeout would; it has not
@@ -439,7 +439,7 @@ def _with_received(status: Status, end_text: str) -> Status:
     return replace(status, upstream=replace(status.upstream, received_text=end_text))
 
 
-async def _ends(answer: "asyncio.Future[None]", *, within_s: float) -> bool:
+async def _ends(answer: asyncio.Future[None], *, within_s: float) -> bool:
     done, _ = await asyncio.wait([answer], timeout=within_s)
     return bool(done)
 

@@ -15,7 +15,6 @@ from primacy.engines.mariadb.connection import (
     Connection,
     Query,
     Session,
-    T,
     Target,
     connect,
     integer,
@@ -72,7 +71,7 @@ def connect_as_maintenance(settings: MariaDbSettings) -> Connection:
         raise
 
 
-async def run_as_maintenance(settings: MariaDbSettings, query: Query[T]) -> T:
+async def run_as_maintenance[T](settings: MariaDbSettings, query: Query[T]) -> T:
     """Run one step on a new connection that has all privileges."""
     session = maintenance_session(settings, "maintenance", read_s=settings.timing.command_s)
     try:
@@ -216,15 +215,15 @@ class LocalServer:
     def _read_status(self, connection: Connection, *, waits: bool) -> Status:
         return read_status(connection, self._node, waits=waits)
 
-    async def run(self, query: Query[T], *, within_s: float | None = None) -> T:
+    async def run[T](self, query: Query[T], *, within_s: float | None = None) -> T:
         """Run `query` on the command connection."""
         return await self._command_session.run(query, within_s=within_s or self._timing.command_s)
 
-    def begin(self, query: Query[T]) -> "asyncio.Future[T]":
+    def begin[T](self, query: Query[T]) -> asyncio.Future[T]:
         """Start `query` on the command connection. Pass the returned future to `end`."""
         return self._command_session.begin(query)
 
-    async def end(self, answer: "asyncio.Future[T]") -> T:
+    async def end[T](self, answer: asyncio.Future[T]) -> T:
         """Wait for the result of `begin`."""
         return await self._command_session.end(answer, within_s=self._timing.command_s)
 
@@ -269,7 +268,7 @@ class LocalServer:
             if connection.open:
                 rows(connection, "DO RELEASE_LOCK(%s)", name)
 
-    async def run_on_second_session(self, query: Query[T]) -> T:
+    async def run_on_second_session[T](self, query: Query[T]) -> T:
         """Run `query` on a second connection, for use while the command connection is busy."""
         return await self._second_session.run(query, within_s=self._timing.command_s)
 

@@ -330,7 +330,7 @@ class Source:
         before = await self._log_end()
         try:
             await self._server.marker_session.run(_mark, within_s=MARKER_WAIT_S)
-        except (Unavailable, OutcomeUnknown, Conflict):  # Its table may also be damaged.
+        except Unavailable, OutcomeUnknown, Conflict:  # Its table may also be damaged.
             return max(before, await self._log_end())
         return await self._log_end()
 

@@ -95,7 +95,7 @@ class GtidNotes(msgspec.Struct, frozen=True, kw_only=True):
     """The last complete transaction of the relay log at each start. A seal must include them."""
 
     @classmethod
-    def load(cls, layout: Layout) -> "GtidNotes":
+    def load(cls, layout: Layout) -> GtidNotes:
         path = layout.data / "primacy-gtids.json"
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)

@@ -378,7 +378,7 @@ async def _interruptible(
             return None, error
         return row[0] if row else None, None
 
-    def discard(done: "asyncio.Task[Any]") -> None:
+    def discard(done: asyncio.Task[Any]) -> None:
         if not done.cancelled():
             done.exception()
         connection.pgconn.finish()

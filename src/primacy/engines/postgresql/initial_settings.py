@@ -48,7 +48,7 @@ def initial_settings(pgdata: Path) -> dict[str, str]:
     path = pgdata / FILE_NAME
     try:
         kept = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return {}
     except (msgspec.DecodeError, UnicodeError) as error:
         raise Corrupt(f"{path} cannot be read: {error}", hint="Copy it from a replica.") from error

@@ -205,7 +205,7 @@ class Server:
         if await self.process.attach():
             try:
                 self.role = read_role(self.settings)
-            except (OSError, IndexError, msgspec.DecodeError):
+            except OSError, IndexError, msgspec.DecodeError:
                 await self.kill()  # A server in an unknown role cannot be managed.
                 return False
             return True

@@ -72,7 +72,7 @@ def data_version(pgdata: Path) -> int:
     """Return the major version of a data directory, or 0 if there is none."""
     try:
         return int((pgdata / "PG_VERSION").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -132,7 +132,7 @@ class PostgresLayout(Layout):
         try:
             # The postmaster writes its state as the last line of this file.
             return (self.pgdata / "postmaster.pid").read_text(errors="replace").split()[-1]
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return ""
 
 

@@ -141,7 +141,7 @@ class History:
             if child <= timeline
         )
 
-    def fork_from(self, other: "History", end: int) -> int | None:
+    def fork_from(self, other: History, end: int) -> int | None:
         """Return the LSN at which a log that ends at `end` leaves `other`, if it does."""
         # The histories part at the first timeline that only one of them has.
         fork = min((start for start, _, _ in self.branches ^ other.branches), default=end)

@@ -56,7 +56,7 @@ class _Connection(asyncio.Protocol):
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
 
-    def send(self, request: Request) -> "asyncio.Future[Reply]":
+    def send(self, request: Request) -> asyncio.Future[Reply]:
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         if self._transport is None or self._transport.is_closing():
             future.set_exception(_connection_lost_error())
@@ -167,7 +167,7 @@ class ControlClient:
             raise raised(reply)
         return reply
 
-    async def _send(self, request: Request) -> "asyncio.Future[Reply]":
+    async def _send(self, request: Request) -> asyncio.Future[Reply]:
         if isinstance(request, _ROLE_CHANGES) and (earlier := self._unanswered(request)):
             await asyncio.wait([earlier])
         async with self._connecting:
@@ -181,7 +181,7 @@ class ControlClient:
                 self._latest_replies[type(request)] = future
             return future
 
-    def _unanswered(self, request: Request) -> "asyncio.Future[Reply] | None":
+    def _unanswered(self, request: Request) -> asyncio.Future[Reply] | None:
         """Return the pending reply to an earlier request of the same type, if there is one."""
         future = self._latest_replies.get(type(request))
         return None if future is None or future.done() else future
@@ -214,7 +214,7 @@ def _unexpected(reply: Reply) -> Rejected:
     )
 
 
-def _retrieve_exception(future: "asyncio.Future[Reply]") -> None:
+def _retrieve_exception(future: asyncio.Future[Reply]) -> None:
     """Retrieve the exception, so that asyncio does not log it for an abandoned request."""
     if not future.cancelled():
         future.exception()

@@ -162,7 +162,7 @@ class CloneServer:
             await wire.send(writer, status)
         try:
             return copy.making.result()
-        except (PrimacyError, OSError):
+        except PrimacyError, OSError:
             await self._copies.give_up(copy)
             raise
 

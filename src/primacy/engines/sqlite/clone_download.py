@@ -101,7 +101,7 @@ async def fetch(  # noqa: PLR0913 - one argument per dependency.
         while not download.is_whole:
             try:
                 await receive_copy(settings, donor, download, progress)
-            except (Declined, DiskFull):
+            except Declined, DiskFull:
                 raise
             except Unavailable as error:  # Resume, unless nothing has arrived for `RESUME_S`.
                 if download.done_bytes != received_bytes:
@@ -140,7 +140,7 @@ async def fetch_checksums(settings: SqliteSettings, donor: NodeId, tables: Seque
 
 
 async def receive_copy(
-    settings: SqliteSettings, donor: NodeId, download: "Download", progress: ProgressSink
+    settings: SqliteSettings, donor: NodeId, download: Download, progress: ProgressSink
 ) -> None:
     """Receive the rest of the copy over one connection."""
     silence_s = settings.timing.clone_silence_s
@@ -316,7 +316,7 @@ class Download:
 def _note_in(incoming: Path) -> Note | None:
     try:
         return msgspec.json.decode((incoming / NOTE_NAME).read_bytes(), type=Note)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeError:
         return None
 
 

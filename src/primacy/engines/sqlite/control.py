@@ -9,7 +9,7 @@ The tags and some field names on the wire keep their spelling from earlier relea
 """
 
 from enum import Enum
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -266,7 +266,7 @@ class TableSums(msgspec.Struct, frozen=True, kw_only=True, tag="table-sums"):
     at: int = 0
 
 
-Request: TypeAlias = (
+Request = (
     Observe
     | Follow
     | Acknowledge
@@ -458,7 +458,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     hint: str
 
 
-Reply: TypeAlias = Shown | Done | Copied | Sums | Failed
+Reply = Shown | Done | Copied | Sums | Failed
 
 
 # Encoding
@@ -478,12 +478,10 @@ class _Numbered(msgspec.Struct, frozen=True, array_like=True):
     message: msgspec.Raw
 
 
-M = TypeVar("M")
-
 _encoder = msgspec.msgpack.Encoder()
-_numbered: "msgspec.msgpack.Decoder[_Numbered]" = msgspec.msgpack.Decoder(_Numbered)
-_requests: "msgspec.msgpack.Decoder[Request]" = msgspec.msgpack.Decoder(Request)
-_replies: "msgspec.msgpack.Decoder[Reply]" = msgspec.msgpack.Decoder(Reply)
+_numbered: msgspec.msgpack.Decoder[_Numbered] = msgspec.msgpack.Decoder(_Numbered)
+_requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
+_replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 def request_frame(number: int, request: Request) -> bytes:
@@ -527,7 +525,7 @@ def raised(reply: Failed) -> PrimacyError:
     return _KINDS[reply.branch](reply.what, hint=reply.hint)
 
 
-def _decoded(payload: bytes, decoder: "msgspec.msgpack.Decoder[M]") -> M:
+def _decoded[M](payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
     try:
         return decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:  # Includes `ValidationError`.

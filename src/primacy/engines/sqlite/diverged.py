@@ -35,7 +35,7 @@ async def save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) ->
 def _save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Diverged:
     try:
         log, damage = opened_until_damage(settings.layout.data / LOG_NAME)
-    except (Corrupt, NotFound):
+    except Corrupt, NotFound:
         return Diverged(is_certain=False)
     # A `Branch` says where an epoch begins. `parting` returns the first of the cluster's that this
     # log has passed without following it.

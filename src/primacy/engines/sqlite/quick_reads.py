@@ -86,7 +86,7 @@ class QuickReader:
         self._is_reading_position, self._until_s = True, 0.0
         try:
             epoch, index = self._connection.execute(_POSITION).get
-        except (apsw.Error, TypeError):
+        except apsw.Error, TypeError:
             return 0, 0
         finally:
             self._is_reading_position = False
@@ -112,7 +112,7 @@ class QuickReader:
                 ):
                     self.query = query
                     return rows
-        except (apsw.Error, KeyError, TypeError, ValueError, OverflowError, Rejected):
+        except apsw.Error, KeyError, TypeError, ValueError, OverflowError, Rejected:
             pass
         self._cursor.close(force=True)
         self._cursor = self._connection.cursor()

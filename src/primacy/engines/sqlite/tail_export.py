@@ -32,7 +32,7 @@ HEAD = """\
 
 
 @contextmanager
-def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator["TailExport"]:
+def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator[TailExport]:
     """Start exporting the records after `after` to `folder`. A failure leaves no partial files."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)  # Only the agent's user may read the application's rows.

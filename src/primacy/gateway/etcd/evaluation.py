@@ -12,7 +12,6 @@ A `Version` is a key with its value and revisions. Its `version` is 0 if the key
 
 import operator
 from collections.abc import Sequence
-from typing import TypeVar
 
 from primacy.coordination.api import (
     NO_LEASE,
@@ -31,8 +30,6 @@ from primacy.gateway.etcd.messages import Message, pb
 from primacy.gateway.etcd.mirror import Caller
 from primacy.model import Revision
 from primacy.runtime.features import Level, level_too_low
-
-T = TypeVar("T")
 
 RESPONSE_BYTES_MAX = 64 << 20
 
@@ -216,7 +213,7 @@ def _filtered_and_sorted(items: list[Version], request: Message) -> list[Version
     return sorted(items, key=by_field, reverse=_enum_value(_IS_DESCENDING, request.sort_order))
 
 
-def _enum_value(choices: Sequence[T], number: int) -> T:
+def _enum_value[T](choices: Sequence[T], number: int) -> T:
     if not 0 <= number < len(choices):
         raise invalid(f"{number} is not a valid sort or comparison option")
     return choices[number]

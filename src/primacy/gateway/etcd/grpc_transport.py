@@ -95,7 +95,7 @@ class GrpcConnection(Server):
 
     async def _requests(
         self, method: Method, stream: Stream[Message, Message]
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         raw = stream._stream  # noqa: SLF001 - recv_message() has no size limit.
         while prefix := await raw.recv_data(_PREFIX.size):
             is_compressed, size = _PREFIX.unpack(prefix)

@@ -87,7 +87,7 @@ async def _call(
     return stream if method.is_stream else unary
 
 
-async def _requests(method: Method, request: web.BaseRequest) -> AsyncGenerator[Message, None]:
+async def _requests(method: Method, request: web.BaseRequest) -> AsyncGenerator[Message]:
     """Parse the body: one JSON object or, for a stream, several in a row."""
     if request.headers.get("Expect", "").lower() == "100-continue" and request.transport:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")

@@ -24,14 +24,14 @@ class Span(NamedTuple):
     end: bytes
 
     @classmethod
-    def of(cls, key: bytes, range_end: bytes = b"") -> "Span":
+    def of(cls, key: bytes, range_end: bytes = b"") -> Span:
         """Read etcd's notation: no end means one key, and a zero byte means no upper bound."""
         if max(len(key), len(range_end)) > KEY_BYTES_MAX + 1:
             raise invalid(f"a key can have at most {KEY_BYTES_MAX} bytes")
         return cls(key, _BEYOND_ALL_KEYS if range_end == b"\0" else range_end or key + b"\0")
 
     @classmethod
-    def of_prefix(cls, prefix: str) -> "Span":
+    def of_prefix(cls, prefix: str) -> Span:
         start = to_bytes(prefix)
         stem = start.rstrip(b"\xff")
         return cls(start, stem[:-1] + bytes([stem[-1] + 1]) if stem else _BEYOND_ALL_KEYS)
@@ -43,7 +43,7 @@ class Span(NamedTuple):
     def has(self, key: bytes) -> bool:
         return self.start <= key < self.end
 
-    def covers(self, other: "Span") -> bool:
+    def covers(self, other: Span) -> bool:
         return self.start <= other.start and other.end <= self.end
 
 

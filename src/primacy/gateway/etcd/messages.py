@@ -5,11 +5,11 @@ protobuf release and clash with those of etcd client libraries.
 """
 
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-Message: TypeAlias = Any
+type Message = Any
 
 _ENUMS = {
     "Event.Type": "PUT DELETE",

@@ -83,7 +83,7 @@ class Mirror:
                 restoring.cancel()
             try:
                 await self._reload()
-            except (Compacted, Unavailable, OutcomeUnknown):
+            except Compacted, Unavailable, OutcomeUnknown:
                 await self.clock.sleep(RETRY_S)
 
     async def _follow(self) -> None:
@@ -119,7 +119,7 @@ class Mirror:
         try:
             async with asyncio.timeout(SYNC_WITHIN_S):
                 await self.sync()
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except Unavailable, OutcomeUnknown, TimeoutError:
             if self.sync_count == count:
                 self.leaderless.set()
             return False

@@ -31,7 +31,7 @@ class _Detector(asyncio.Protocol):
     """Reads a connection's first bytes, and hands it to the gRPC or the HTTP/1.1 protocol."""
 
     def __init__(
-        self, running: "Running", http: Callable[[], asyncio.Protocol], users: UnixUsers
+        self, running: Running, http: Callable[[], asyncio.Protocol], users: UnixUsers
     ) -> None:
         self._users = users
         self._running = running

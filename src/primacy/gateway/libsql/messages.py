@@ -84,15 +84,15 @@ class IfError(msgspec.Struct, tag="error"):
 
 
 class IfNot(msgspec.Struct, tag="not"):
-    cond: "Condition"
+    cond: Condition
 
 
 class IfAll(msgspec.Struct, tag="and"):
-    conds: "list[Condition]"
+    conds: list[Condition]
 
 
 class IfAny(msgspec.Struct, tag="or"):
-    conds: "list[Condition]"
+    conds: list[Condition]
 
 
 class IfAutocommit(msgspec.Struct, tag="is_autocommit"):

@@ -86,7 +86,7 @@ class Types:
             oid = found.inner
         return TEXT if found.kind == "s" else oid
 
-    def oid_in(self, other: "Types", oid: int) -> int:
+    def oid_in(self, other: Types, oid: int) -> int:
         """Return the OID that the shard with the types `other` has for this shard's `oid`."""
         if oid < FIRST_USER_OID:
             return oid
@@ -94,16 +94,16 @@ class Types:
             raise UnknownType(name)
         return other.by_name[name]
 
-    def value_in(self, other: "Types", oid: int, data: bytes) -> bytes:
+    def value_in(self, other: Types, oid: int, data: bytes) -> bytes:
         """Translate a binary value. Its length stays the same."""
         value = bytearray(data)
         try:
             self._translate(other, oid, memoryview(value), 0)
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             raise SqlError("22P03", "incorrect binary data format") from None
         return bytes(value)
 
-    def _translate(self, other: "Types", oid: int, data: memoryview, depth: int) -> None:
+    def _translate(self, other: Types, oid: int, data: memoryview, depth: int) -> None:
         """Rewrite in place the OIDs in `data`, a value of this shard's type `oid`."""
 
         def replace(offset: int) -> int:

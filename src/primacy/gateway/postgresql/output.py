@@ -3,15 +3,12 @@
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from tempfile import SpooledTemporaryFile
-from typing import Generic, TypeVar
 
 from primacy.gateway.postgresql.errors import SqlError
 from primacy.gateway.postgresql.shard import Reply
 from primacy.gateway.postgresql.text import Statement
 from primacy.routing.pgwire.queries import Bind, first_messages
 from primacy.sharding.sessions.results import SPOOL_MEMORY_BYTES
-
-T = TypeVar("T")
 
 ALL_ROWS = 1 << 62
 NAMED_MAX = 10_000
@@ -94,7 +91,7 @@ def spooled(chunks: Iterable[bytes]) -> Iterator[bytes]:
     return rows
 
 
-class Named(Generic[T]):
+class Named[T]:
     """A session's prepared statements or its portals. The unnamed one is always replaced.
 
     `missing_state` and `duplicate_state` are the SQLSTATEs of the errors about a name.

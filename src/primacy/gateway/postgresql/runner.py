@@ -200,7 +200,7 @@ class Runner:
             first = executor.sessions.map.first_shard
             bases = map(executor.translator.between(first, first, types)[0].base_of, types)
         formats = queries.each_format(bind.formats, len(types))
-        parameters = map(Parameter, types, bind.values, formats, bases)
+        parameters = map(Parameter, types, bind.values, formats, bases, strict=False)
         return {str(number): each for number, each in enumerate(parameters, 1)}
 
     def _relay(

@@ -114,7 +114,7 @@ class WireSession(PostgresSession):
         url: str,
         timeout_s: float,
         startup: Mapping[bytes, bytes],
-        on_message: Callable[["WireSession", int, bytes], None],
+        on_message: Callable[[WireSession, int, bytes], None],
     ) -> None:
         """`on_message` receives notices, changed parameters and the tags of planned statements."""
         super().__init__(url, timeout_s)
@@ -147,7 +147,7 @@ class WireSession(PostgresSession):
     def is_failed(self) -> bool:
         return self.has_begun and self._status == b"E"
 
-    def _sibling(self) -> "WireSession":
+    def _sibling(self) -> WireSession:
         """Return another session for this shard, without the client's settings or a callback."""
         return WireSession(self.name, self._url, 0, {}, lambda *_: None)
 
@@ -184,9 +184,9 @@ class WireSession(PostgresSession):
         try:
             while link.peek() != BackendType.ERROR:
                 self._note(link.peek(), link.take_body())
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return False
-        except (OSError, Corrupt):
+        except OSError, Corrupt:
             pass
         finally:
             link.socket.setblocking(True)  # noqa: FBT003 - as above.
@@ -300,7 +300,7 @@ class WireSession(PostgresSession):
             self._early_request = data
             with self._watching_host():
                 link.peek()
-        except (OSError, Corrupt):
+        except OSError, Corrupt:
             self.close()
             return b""
         return link.buffer

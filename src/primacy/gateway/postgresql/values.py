@@ -243,7 +243,7 @@ def value_of(oid: int, data: bytes, format_code: int) -> object:
             return readers[oid](data)
         read = readers[_ELEMENTS[oid]]
         return _binary_array(data, read) if format_code else _text_array(data, read)
-    except (ValueError, ArithmeticError, LookupError, struct.error):
+    except ValueError, ArithmeticError, LookupError, struct.error:
         return UNKNOWN
 
 

@@ -68,7 +68,7 @@ class Worker:
             try:
                 connected, _ = self._place.listener.accept()
                 threading.Thread(target=self._serve, args=(connected,), daemon=True).start()
-            except (OSError, RuntimeError):  # There are no descriptors or threads left.
+            except OSError, RuntimeError:  # There are no descriptors or threads left.
                 self._logins.release()
                 pause(0.1)
 

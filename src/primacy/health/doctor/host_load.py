@@ -26,7 +26,7 @@ class HostMeter:
             lines = map(str.split, (self._proc / "meminfo").read_text().splitlines())
             memory = {words[0]: int(words[1]) * 1024 for words in lines}
             total_bytes, available_bytes = memory["MemTotal:"], memory["MemAvailable:"]
-        except (OSError, ValueError, LookupError):
+        except OSError, ValueError, LookupError:
             return None
         total, idle = sum(ticks), sum(ticks[_IDLE_COLUMNS])
         before, self._ticks = self._ticks, (total, idle)

@@ -110,7 +110,7 @@ class Monitor:
                 if gate.allows(Level.V3):
                     await self._round(store, gate)
                     pause_s = min(2 * pause_s, PAUSE_S)
-            except (PrimacyError, OSError):
+            except PrimacyError, OSError:
                 # Outages of the store and the disk are reported elsewhere.
                 self._snapshots.vitals = None
             except Exception as error:  # noqa: BLE001 - a faulty check must not stop the agent.

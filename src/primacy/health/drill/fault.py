@@ -43,7 +43,7 @@ async def serve_drills(parts: Components, lifecycle: ProcessLifecycle, store: St
     while True:
         try:
             request = await _take_request(parts, store)
-        except (PrimacyError, msgspec.DecodeError):
+        except PrimacyError, msgspec.DecodeError:
             await parts.clock.sleep(RETRY_S)
             continue
         parts.events(Event("drill-started", {"fault": request.fault}))

@@ -84,7 +84,7 @@ class Notifier:
             self._gate.require(Level.V6, "a shared record of notifications")
             await self._publish(readiness)
             pause_s = await self._shared_round()
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             await self._local_round(is_alone=True)
             return ROUND_S
         if self._own.incidents or any(each.messages for each in self._own.outboxes.values()):

@@ -57,7 +57,7 @@ async def answer_trials(parts: Components, store: Store, on_answered: Callable[[
                     await _answer(parts, store, trial)
                     on_answered()
             await next_change(store, TRIALS_PREFIX, stored.revision)
-        except (PrimacyError, msgspec.DecodeError):
+        except PrimacyError, msgspec.DecodeError:
             await parts.clock.sleep(RETRY_S)
 
 

@@ -48,7 +48,7 @@ _ARGUMENTS = (
 """The arguments of `sqlite3.connect`, in order."""
 _TRUE = ("1", "yes", "true", "on")
 
-_ACTIVE: dict[str, "Redirection"] = {}
+_ACTIVE: dict[str, Redirection] = {}
 """The redirections in force, by real path."""
 _OTHER_FILES = OtherFiles()
 
@@ -82,7 +82,7 @@ class Redirection:
     def __exit__(self, *_: object) -> None:
         self.undo()
 
-    def file(self) -> "ClusterFile":
+    def file(self) -> ClusterFile:
         from primacy.driver.exceptions import NotSupportedError
         from primacy.integrations.redirection.cluster_file import ClusterFile
 
@@ -94,7 +94,7 @@ class Redirection:
         return ClusterFile(self.path, self._url, self._directory)
 
 
-def redirect(path: "str | bytes | os.PathLike[str]", url: str) -> Redirection:
+def redirect(path: str | bytes | os.PathLike[str], url: str) -> Redirection:
     """Make `sqlite3.connect` for `path`, in any spelling, connect to the cluster at `url`.
 
     The connections have the defaults of sqlite3, so foreign keys are off. Other paths and

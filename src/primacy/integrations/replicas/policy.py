@@ -93,7 +93,7 @@ class ReadPolicy:
             try:
                 if all(positions.covers(visible, each) for each in required_positions):
                     return True
-            except (ValueError, Rejected):
+            except ValueError, Rejected:
                 token.mark_written()  # The next read replaces a malformed token with a safe one.
                 break
             if self._clock.now_s() >= deadline_s:

@@ -84,7 +84,7 @@ class Replicas:
 
     def __init__(
         self,
-        engine: "Engine | AsyncEngine",
+        engine: Engine | AsyncEngine,
         *,
         max_lag_s: float = 5.0,
         wait_s: float = 0.05,

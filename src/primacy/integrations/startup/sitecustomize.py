@@ -9,7 +9,7 @@ import os
 import sys
 
 _EVENTS = ("sqlite3.connect", "open", "os.remove", "os.rename")
-_PATHS: "set[str]" = set()
+_PATHS: set[str] = set()
 
 
 def _redirect() -> None:
@@ -17,7 +17,7 @@ def _redirect() -> None:
         from primacy.integrations.redirection import redirect_from_environment
 
         redirect_from_environment()
-    except (ImportError, SyntaxError):
+    except ImportError, SyntaxError:
         import json
 
         redirections = json.loads(os.environ.get("PRIMACY_REDIRECTIONS", "[]"))  # noqa: TID251 - as in `redirection`.
@@ -25,7 +25,7 @@ def _redirect() -> None:
         sys.addaudithook(_explain_placeholder)
 
 
-def _explain_placeholder(event: str, arguments: "tuple[object, ...]") -> None:
+def _explain_placeholder(event: str, arguments: tuple[object, ...]) -> None:
     """An audit hook that refuses any use of a redirected path, with an explanation."""
     # The second argument of that event is the directory's descriptor, or -1 for none.
     is_relative_to_fd = event == "os.remove" and arguments[1] != -1

@@ -27,7 +27,7 @@ def url(config: Config, *, is_read: bool) -> str:
     return f"mysql://{user(config)}:{password(config)}@{address}/{DATABASE}{query}"
 
 
-def credentials(config: Config, cursor: "Cursor", secret: str) -> str:
+def credentials(config: Config, cursor: Cursor, secret: str) -> str:
     """Return the `IDENTIFIED BY` clause for a password.
 
     MariaDB would log the password on every node, so it gets the hash. That is not possible with a

@@ -39,7 +39,7 @@ def url(config: Config, *, is_read: bool) -> str:
 @contextmanager
 def superuser(
     config: Config, node: str, database: str = "postgres", *, options: str = ""
-) -> Iterator["psycopg.Connection[tuple[Any, ...]]"]:
+) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
     """Connect to a node over its Unix socket. Database errors are raised as `Unavailable`."""
     import psycopg
 

@@ -250,7 +250,7 @@ class MariaDbAdapter:
 
         return MariaDbBackupSource(self.settings(config, node))
 
-    def restorer(self, config: Config | None) -> "MariaDbRestorer":
+    def restorer(self, config: Config | None) -> MariaDbRestorer:
         """Return a restorer with the cluster's programs, or without `config` those on PATH."""
         from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
         from primacy.verification.statements.restored import judge

@@ -55,7 +55,7 @@ class MySqlAdapter(MariaDbAdapter):
 
         return MySqlBackupSource(self.settings(config, node))
 
-    def restorer(self, config: Config | None) -> "MySqlRestorer":
+    def restorer(self, config: Config | None) -> MySqlRestorer:
         from primacy.engines.mysql.backup import MySqlRestorer
         from primacy.verification.statements.restored import judge
 

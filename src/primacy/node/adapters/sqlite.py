@@ -111,17 +111,17 @@ class SqliteAdapter:
 
         return is_shard(sqlite_settings(config, node))
 
-    def in_place_restorer(self, config: Config) -> "Restorer":
+    def in_place_restorer(self, config: Config) -> Restorer:
         from primacy.engines.sqlite.in_place import InPlaceRestorer
 
         return InPlaceRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
 
-    def backup_source(self, config: Config, node: NodeId) -> "BackupSource":
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
         from primacy.engines.sqlite.backup.source import SqliteSource
 
         return SqliteSource(sqlite_settings(config, node))
 
-    def restorer(self, config: Config | None) -> "Restorer":
+    def restorer(self, config: Config | None) -> Restorer:
         from primacy.engines.sqlite.backup.restorer import SqliteRestorer
 
         if config is None:
@@ -160,7 +160,7 @@ class SqliteAdapter:
         """Return the password verifiers, which are enough to impersonate the server."""
         try:
             users = {} if config.users_path is None else users_in(config.users_path)
-        except (OSError, Rejected):
+        except OSError, Rejected:
             return set()  # The server cannot have started with this file either.
         return {str(verifier) for verifier in users.values()}
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from primacy.backup.archive import FORMAT, LABEL, Archive, check_owner, create_label, read_label
 from primacy.backup.credentials import resolved_credentials
@@ -32,14 +31,11 @@ from primacy.errors import PrimacyError, Unavailable
 from primacy.operations.backup.machines import check_machine
 from primacy.runtime.features import Level
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 # How long a mere check of the storage retries a failed request.
 CHECK_RETRY_S = 8.0
 
 
-async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but storage that hangs cannot keep the process from exiting."""
     return await asyncio.wrap_future(spawn(partial(work, *args, **kwargs)))
 

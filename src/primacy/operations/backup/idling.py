@@ -44,7 +44,7 @@ class Idling:
             async with asyncio.timeout(STORE_WITHIN_S):
                 request = await self._read(WANTED_KEY)
                 waiting_jobs = [key for key in _WAITING_KEYS if await self._read(key)]
-        except (PrimacyError, TimeoutError):
+        except PrimacyError, TimeoutError:
             return False
         now_s = self._clock.now_s()
         if request != self._request:

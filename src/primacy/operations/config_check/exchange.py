@@ -127,7 +127,7 @@ class Checker:
                         await self._answer(item)
                         answered_keys.add(item.key)
                 await self._changed(REQUESTS_PREFIX, requests.revision)
-            except (PrimacyError, msgspec.ValidationError):  # Other tasks report the store.
+            except PrimacyError, msgspec.ValidationError:  # Other tasks report the store.
                 await self._clock.sleep(RETRY_S)
 
     async def _answer(self, item: KeyValue) -> None:
@@ -185,7 +185,7 @@ class Checker:
                 return msgspec.json.decode(line, type=Answer)
         except TimeoutError:
             return self._failure_answer("did not end in time; a mount or a server does not answer")
-        except (msgspec.DecodeError, ValueError, OSError):
+        except msgspec.DecodeError, ValueError, OSError:
             pass
         return self._failure_answer("crashed; see the agent's log")
 

@@ -79,7 +79,7 @@ def parse_source(url: str) -> dict[str, str]:
         raise Rejected("only a PostgreSQL database can be imported, by its URL", hint=_EXAMPLE)
     try:
         found = {name: str(text) for name, text in conninfo_to_dict(url).items()}
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         raise Rejected("the URL is invalid", hint=_EXAMPLE) from None
     if unknown := sorted(found.keys() - _URL_OPTIONS):
         hint = "It can have sslmode, sslrootcert, sslcert, sslkey and channel_binding."

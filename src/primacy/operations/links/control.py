@@ -110,7 +110,7 @@ async def is_site(store: Store, config: Config) -> bool:
 @asynccontextmanager
 async def site_control(
     config: Config, own: Credentials | None = None
-) -> AsyncIterator["SiteControl"]:
+) -> AsyncIterator[SiteControl]:
     """Yield the control of the cluster's site, with its record loaded.
 
     `own` is how the site logs in to its own database, if it cannot do so by default.

@@ -133,7 +133,7 @@ class SqliteSite:
         await export_database(settings, donor, target, progress, keep_site=True)
 
 
-def _connection(url: str, **options: Any) -> "closing[Connection]":
+def _connection(url: str, **options: Any) -> closing[Connection]:
     return closing(connect(url, isolation_level=None, target="primary", local="", **options))
 
 

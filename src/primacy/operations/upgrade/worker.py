@@ -59,7 +59,7 @@ class _Worker:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await next_change(self._store, ORDERS_PREFIX, open_orders.revision)
-            except (PrimacyError, OSError, msgspec.DecodeError):
+            except PrimacyError, OSError, msgspec.DecodeError:
                 await self._parts.clock.sleep(RETRY_S)
 
     async def _follow_record(self) -> None:

@@ -104,5 +104,5 @@ def archive_holds(directory: Path) -> list[int]:
         return [int((directory / ARCHIVE_HOLD).read_bytes())]
     except FileNotFoundError:
         return []
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return [0]

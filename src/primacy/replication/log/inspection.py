@@ -214,7 +214,7 @@ def commit_time(header: Header) -> str:
     """Format the commit time in UTC, or as raw microseconds if it is out of range."""
     try:
         at = datetime.fromtimestamp(header.commit_time_us // 1_000_000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{header.commit_time_us}us"
     return at.replace(microsecond=header.commit_time_us % 1_000_000).isoformat()
 

@@ -75,7 +75,7 @@ class _AtDisk:
 
     def __init__(
         self,
-        others: "set[object]",
+        others: set[object],
         poison: Callable[[OSError], Unavailable],
         *,
         but_for_space: bool,
@@ -121,7 +121,7 @@ class Log(LogReader):
             self._holds.lower(self.end.index)
 
     @classmethod
-    def open(cls, directory: Path, *, limits: LogLimits, events: Sink) -> "Log":
+    def open(cls, directory: Path, *, limits: LogLimits, events: Sink) -> Log:
         """Recover the log, or create an empty one. Blocks on disk I/O.
 
         Raises `Corrupt` with the file and offset, leaving the log unchanged; `Rejected` for a newer
@@ -132,7 +132,7 @@ class Log(LogReader):
     @classmethod
     def begin(
         cls, directory: Path, *, at: Point, gtids: GtidSet, limits: LogLimits, events: Sink
-    ) -> "Log":
+    ) -> Log:
         """Create the log for a database copy that was taken at `at` and contains `gtids`.
 
         Raises `Conflict` if a log already exists.
@@ -151,7 +151,7 @@ class Log(LogReader):
         gtids: GtidSet,
         *,
         is_new: bool,
-    ) -> "Log":
+    ) -> Log:
         with needing_space(directory), ExitStack() as undo:
             if not directory.exists():
                 directory.mkdir(mode=0o700, parents=True)
@@ -428,7 +428,7 @@ class Log(LogReader):
                 os.close(self._lock_fd)
                 self._lock_fd = -1
 
-    def __enter__(self) -> "Log":
+    def __enter__(self) -> Log:
         return self
 
     def __exit__(
@@ -443,7 +443,7 @@ class Log(LogReader):
         if self._failure is not None:
             raise Unavailable(self._failure.what, hint=self._failure.hint) from self._failure
 
-    def _poisoning(self, *, but_for_space: bool = False) -> "_AtDisk":
+    def _poisoning(self, *, but_for_space: bool = False) -> _AtDisk:
         """Guard an operation whose failure would leave the disk's contents uncertain.
 
         An `OSError` *poisons* the log, which then refuses all changes. With `but_for_space`, a full

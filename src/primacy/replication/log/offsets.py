@@ -67,7 +67,7 @@ class SparseIndex:
         entry = max(bisect_right(self._indexes, index) - 1, 0)
         return self._indexes[entry], self._offsets[entry]
 
-    def until(self, offset: int) -> "SparseIndex":
+    def until(self, offset: int) -> SparseIndex:
         """Return a copy without the entries at or after `offset`."""
         shortened = SparseIndex(self._indexes[0], self._offsets[0])
         for index, entry_offset in zip(self._indexes, self._offsets, strict=True):

@@ -12,7 +12,7 @@ import errno
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from primacy.errors import Conflict, Corrupt, PrimacyError, Rejected
 from primacy.model import Epoch, NodeId
@@ -22,8 +22,6 @@ from primacy.replication.log.cache import TailCache
 from primacy.replication.log.offsets import Place, Segment, collect, frames, intact_prefix
 from primacy.replication.log.record import Point, header_at
 from primacy.replication.log.spans import Span
-
-T = TypeVar("T")
 
 
 class Purged(Conflict):
@@ -214,7 +212,7 @@ class LogReader:
         if self.cut_count != seen.cut_count:
             raise Conflict("the log was truncated while it was being read", hint="Follow again.")
 
-    def _retrying_lookup(self, read: Callable[[Seen], T]) -> T | None:
+    def _retrying_lookup[T](self, read: Callable[[Seen], T]) -> T | None:
         """Run a lookup, retrying after a concurrent truncation. None if the file was purged."""
         while True:
             seen = self._seen()

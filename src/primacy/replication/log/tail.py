@@ -33,14 +33,14 @@ class Tail:
         self._fd = fd
 
     @classmethod
-    def of_new(cls, directory: Path, head: Head) -> "Tail":
+    def of_new(cls, directory: Path, head: Head) -> Tail:
         """Open a file that was just created and synced."""
         fd = os.open(file_path(directory, head.number), os.O_RDWR | os.O_CLOEXEC)
         offset = head.first_offset
         return cls(fd, head, end_offset=offset, marked_offset=offset)
 
     @classmethod
-    def of_old(cls, path: Path, head: Head, *, cut_offset: int) -> "Tail":
+    def of_old(cls, path: Path, head: Head, *, cut_offset: int) -> Tail:
         """Open an existing file and durably truncate it at `cut_offset`."""
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:

@@ -24,15 +24,12 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
 from primacy.errors import Conflict, InvariantBroken
 from primacy.model import Epoch, Incarnation, Member, NodeId
-
-T = TypeVar("T")
-
 
 AckOn = Literal["received", "applied"]
 """Whether a replica acknowledges a record once it is durable in its log, or once it is applied."""
@@ -45,7 +42,7 @@ class Requirement:
     acks: int
     ack_on: AckOn = "received"
 
-    def is_less_than(self, other: "Requirement") -> bool:
+    def is_less_than(self, other: Requirement) -> bool:
         """Whether this requirement could release a commit that `other` keeps waiting."""
         is_sooner = self.ack_on == "received" and other.ack_on == "applied"
         return self.acks < other.acks or (is_sooner and self.acks > 0)
@@ -63,7 +60,7 @@ _PROGRESS: dict[str, Callable[[_Report], int]] = {
 }
 
 
-class Acks(Generic[T]):
+class Acks[T]:
     """The acknowledgement state of one epoch. `T` is the type of a commit's waiter."""
 
     def __init__(self, epoch: Epoch, *, held: int = 0) -> None:

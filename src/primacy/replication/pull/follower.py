@@ -147,7 +147,7 @@ class Receiver:
         self._tasks = asyncio.TaskGroup()
         self._writer = LogWriter(clock, may_block)
 
-    async def __aenter__(self) -> "Receiver":
+    async def __aenter__(self) -> Receiver:
         await self._tasks.__aenter__()
         return self
 

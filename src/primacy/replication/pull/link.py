@@ -17,15 +17,15 @@ from primacy.wire import FrameDecoder
 class LinkOwner(Protocol):
     """A link's callbacks. They run on the event loop and must not block or raise."""
 
-    def opened(self, link: "Link") -> None: ...
+    def opened(self, link: Link) -> None: ...
 
-    def payload_received(self, link: "Link", payload: bytes) -> None: ...
+    def payload_received(self, link: Link, payload: bytes) -> None: ...
 
-    def timer_expired(self, link: "Link") -> None:
+    def timer_expired(self, link: Link) -> None:
         """The timer set by `wake_in` has expired."""
         ...
 
-    def closed(self, link: "Link", reason: str) -> None:
+    def closed(self, link: Link, reason: str) -> None:
         """The connection was lost. Called once, and never after `end` or `abort`."""
         ...
 

@@ -13,7 +13,6 @@ The *receiver* is the replica, and the *source* is the node whose log it pulls. 
 """
 
 from enum import Enum
-from typing import TypeVar
 
 import msgspec
 
@@ -190,8 +189,6 @@ _ENCODER = msgspec.msgpack.Encoder()
 _FROM_RECEIVER: msgspec.msgpack.Decoder[FromReceiver] = msgspec.msgpack.Decoder(FromReceiver)
 _FROM_SOURCE: msgspec.msgpack.Decoder[FromSource] = msgspec.msgpack.Decoder(FromSource)
 
-M = TypeVar("M", FromReceiver, FromSource)
-
 
 def message_frame(message: FromReceiver | FromSource) -> bytes:
     return encode_frame(MESSAGE, _ENCODER.encode(message), size_max=MESSAGE_BYTES_MAX)
@@ -220,7 +217,9 @@ def from_source(payload: bytes) -> FromSource:
     return _decoded(payload, _FROM_SOURCE)
 
 
-def _decoded(payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
+def _decoded[M: (FromReceiver, FromSource)](
+    payload: bytes, decoder: msgspec.msgpack.Decoder[M]
+) -> M:
     if payload[:1] != MESSAGE:
         raise Corrupt(
             f"a payload of kind {payload[:1]!r} came out of turn",

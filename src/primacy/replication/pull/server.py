@@ -141,7 +141,7 @@ class PullServer:
         self._kept = Retention(log, self._readers, kept_s=kept_s, now_s=now_s, events=events)
         self._releasing: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> "PullServer":
+    async def __aenter__(self) -> PullServer:
         """Start listening. Raises `Rejected` if the address is in use."""
         self._server = await self._network.listen(
             self._listen, lambda: Link(self), name="pull", events=self._events

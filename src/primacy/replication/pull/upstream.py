@@ -18,7 +18,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol, TypeVar, assert_never
+from typing import Protocol, assert_never
 
 from primacy.clock import Clock
 from primacy.errors import Conflict, Corrupt, InvariantBroken, Rejected
@@ -59,8 +59,6 @@ from primacy.replication.pull.receiver import (
 from primacy.runtime.files import DiskFull
 from primacy.runtime.loop_writes import LoopWrites
 from primacy.runtime.worker import Worker
-
-T = TypeVar("T")
 
 IN_LOOP_BYTES_MAX = 64 << 10
 
@@ -108,7 +106,7 @@ class LogWriter:
         """Whether to write this much with `run_now`. The thread must be idle."""
         return size_bytes <= IN_LOOP_BYTES_MAX and self._in_loop.are_allowed()
 
-    def run_now(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def run_now[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Block the event loop until the work has ended, and return its completed future."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         try:
@@ -117,11 +115,11 @@ class LogWriter:
             done.set_exception(error)
         return done
 
-    def begin(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
+    def begin[T](self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
         """Call `then` on the event loop when the work has ended."""
         self._worker.run(work).add_done_callback(then)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """If the caller is cancelled the work continues, and `idle` waits for it."""
         return await self._worker.run(work)
 

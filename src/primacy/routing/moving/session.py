@@ -297,7 +297,7 @@ class MovableSession(ConnectingSession):
             return False
         try:
             return await self._assist(server)
-        except (ConnectionError, Corrupt):
+        except ConnectionError, Corrupt:
             _give_up(server)
             return True
 
@@ -365,7 +365,7 @@ class MovableSession(ConnectingSession):
                 self._saved.note_read()
         except Unmovable as obstacle:
             self._saved.note_read(obstacle.with_traceback(None))
-        except (ConnectionError, Corrupt):
+        except ConnectionError, Corrupt:
             _give_up(server)
 
     @property

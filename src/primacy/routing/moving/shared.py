@@ -3,23 +3,20 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from primacy.clock import Clock
-
-T = TypeVar("T")
 
 KEYS_MAX = 1000
 
 
 @dataclass(slots=True)
-class _Entry(Generic[T]):
+class _Entry[T]:
     latest: tuple[float, T] | None = None
     """When the reading began, and its result."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-class SharedReadings(Generic[T]):
+class SharedReadings[T]:
     """Readings under one key take turns, and each serves all callers that were waiting for it."""
 
     def __init__(self) -> None:

@@ -10,15 +10,13 @@ two ends. Unread input is `_data[_offset:]`.
 import socket
 import threading
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from primacy.clock import SystemClock
 from primacy.errors import Corrupt
 from primacy.net.tls import TlsSession
 from primacy.routing.pgwire.messages import HEADER, violation
 from primacy.runtime.freezes import ClientInput
-
-T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 16
 
@@ -29,7 +27,7 @@ class TooLong(Corrupt):
     """A message exceeds the link's limit. It has not been read."""
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits only for a `BlockingLink`."""
     try:
         coroutine.send(None)

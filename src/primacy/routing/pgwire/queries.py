@@ -75,7 +75,7 @@ def _counted(body: bytes, offset: int, code: str) -> tuple[tuple[int, ...], int]
             return (), offset + 2
         layout = f"!{count}{code}"
         return struct.unpack_from(layout, body, offset + 2), offset + 2 + struct.calcsize(layout)
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise violation("insufficient data left in message") from None
 
 
@@ -201,7 +201,7 @@ def decode_fields(body: bytes) -> tuple[Field, ...]:
             end = body.index(b"\0", offset)
             fields.append(Field(body[offset:end], *_FIELD.unpack_from(body, end + 1)))
             offset = end + 1 + _FIELD.size
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         raise violation("invalid row description") from None
     return tuple(fields)
 

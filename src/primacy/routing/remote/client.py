@@ -8,7 +8,6 @@ is a request of `primacy sessions`, which each router answers in *pages*.
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from typing import TypeVar
 
 from primacy.coordination.api import Put, RangeResult, Txn, TxnResult, WatchBatch
 from primacy.errors import Corrupt, Rejected, Unavailable
@@ -21,8 +20,6 @@ from primacy.routing.remote import protocol
 from primacy.routing.remote.protocol import ClusterSettings, Failure, Reply, Request, Value
 from primacy.routing.reports import ANSWERS_PREFIX
 from primacy.routing.route import Intent
-
-R = TypeVar("R", bound=Reply)
 
 REQUEST_S = 5.0
 REFUSED = "it closed the connection, as it does for a router that was removed or replaced"
@@ -84,7 +81,9 @@ class RemoteCluster:
             if isinstance(reply, protocol.Changes):
                 yield reply.batch
 
-    async def _ask(self, request: Request, kind: type[R], node: NodeId | None = None) -> R:
+    async def _ask[R: Reply](
+        self, request: Request, kind: type[R], node: NodeId | None = None
+    ) -> R:
         async with self._request(request, node) as link, asyncio.timeout(REQUEST_S):
             reply = await _reply(link)
             if not isinstance(reply, kind):

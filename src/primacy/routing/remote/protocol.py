@@ -5,7 +5,6 @@ MessagePack, preceded by its length in four bytes.
 """
 
 import hmac
-from typing import TypeVar
 
 import msgspec
 
@@ -14,8 +13,6 @@ from primacy.errors import Corrupt
 from primacy.model import NodeId, Revision
 from primacy.replication.records import AppRouterRecord, encoded
 from primacy.routing.link import Link
-
-T = TypeVar("T")
 
 REQUEST_BYTES_MAX = 64 * 1024
 REPLY_BYTES_MAX = 64 * 1024 * 1024
@@ -98,8 +95,8 @@ class Failure(msgspec.Struct, frozen=True, tag=True):
 Request = ReadSettings | Read | Watch | WriteCounts | WritePage | ReadVerifier
 Reply = ClusterSettings | RangeResult | Value | Changes | Failure
 
-REQUESTS: "msgspec.msgpack.Decoder[Request]" = msgspec.msgpack.Decoder(Request)
-REPLIES: "msgspec.msgpack.Decoder[Reply]" = msgspec.msgpack.Decoder(Reply)
+REQUESTS: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
+REPLIES: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 def key_of(secret: bytes, record: AppRouterRecord) -> bytes:
@@ -117,7 +114,7 @@ def send(link: Link, message: msgspec.Struct) -> None:
     link.write(len(body).to_bytes(4) + body)
 
 
-async def receive(link: Link, decoder: "msgspec.msgpack.Decoder[T]", limit: int) -> T:
+async def receive[T](link: Link, decoder: msgspec.msgpack.Decoder[T], limit: int) -> T:
     """Raises `Corrupt` or `ConnectionError`."""
     length = int.from_bytes(await link.read(4))
     hint = "Run the same release on the application's host and on the nodes."

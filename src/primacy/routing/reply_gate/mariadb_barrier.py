@@ -101,7 +101,7 @@ class MariaDbBarrier:
             rows(connection, _LOG_KILLS)
             rows(connection, "FLUSH LOCAL ERROR LOGS")  # The file may have been replaced.
             return integer(connection, _DYING) > 0
-        except (OSError, pymysql.OperationalError):  # The list needs space on the disk.
+        except OSError, pymysql.OperationalError:  # The list needs space on the disk.
             return True
 
 

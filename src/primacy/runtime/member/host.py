@@ -17,7 +17,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -63,14 +63,8 @@ Heartbeats pass a link that drops only large packets, but clients' requests do n
 the connection on such a link, so that a leader behind it is replaced.
 """
 
-M = TypeVar("M")
-E = TypeVar("E")
-E_contra = TypeVar("E_contra", contravariant=True)
-F = TypeVar("F")
-F_co = TypeVar("F_co", covariant=True)
 
-
-class HostedMachine(Protocol[M, E_contra, F_co]):
+class HostedMachine[M, E_contra, F_co](Protocol):
     """A state machine with peer messages M, additional events E and effects F."""
 
     wake_at_s: float
@@ -97,7 +91,7 @@ class HostCounts:
     log_write_longest_s: float = 0.0
 
 
-class MachineHost(Generic[M, E, F]):
+class MachineHost[M, E, F]:
     """Drives a state machine. Start `run` in a task, and call the rest from the same loop."""
 
     def __init__(  # noqa: PLR0913 - one argument per dependency.
@@ -219,7 +213,7 @@ class MachineHost(Generic[M, E, F]):
             # machine would take its own absence for their silence.
             await self._clock.sleep(LAST_LOOK_S)
 
-    def _take(self, item: "machine.Event[M] | E | _Call[F]") -> None:
+    def _take(self, item: machine.Event[M] | E | _Call[F]) -> None:
         if isinstance(item, _Call):
             for effect in item.work(self._clock.now_s()):
                 self._perform(effect)
@@ -243,7 +237,7 @@ class MachineHost(Generic[M, E, F]):
             case _:
                 self._on_effect(effect)
 
-    def _put(self, item: "machine.Event[M] | E | _Call[F]") -> None:
+    def _put(self, item: machine.Event[M] | E | _Call[F]) -> None:
         self._inbox.append(item)
         self._wake.set()
 
@@ -350,7 +344,7 @@ def _drop(_sender: NodeId, _payload: bytes) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Call(Generic[F]):
+class _Call[F]:
     """An item of the inbox that `MachineHost.call` has queued."""
 
     work: Callable[[float], Sequence[F]]

@@ -96,7 +96,7 @@ class SnapshotStore:
             file.close()
         await to_its_end(self._publish, temporary, path)
 
-    def begin_receiving(self, meta: SnapshotMeta, sender: str) -> "SnapshotFile":
+    def begin_receiving(self, meta: SnapshotMeta, sender: str) -> SnapshotFile:
         """Open a temporary file for a peer's snapshot, with blocking I/O."""
         path = self.path(meta)
         return SnapshotFile(self, meta, path.with_name(f"{path.name}.{sender}.new"))

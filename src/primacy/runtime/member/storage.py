@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import TypeVar
 
 import msgspec
 
@@ -31,7 +30,6 @@ from primacy.telemetry import Event, Sink
 TRAILING_ENTRIES = 5_000
 """The entries kept after compaction. This matches Raft's `Limits.trailing_entries`."""
 
-V = TypeVar("V")
 
 _IDENTITY = "identity.json"
 _VERSION = 1
@@ -51,7 +49,7 @@ class MemberStorage:
     """A member's storage. Create it with `open`, let a host `start` it, and close it afterwards."""
 
     def __init__(
-        self, opened: "_Opened", restored: Restored, lock: int, *, trailing_entries: int
+        self, opened: _Opened, restored: Restored, lock: int, *, trailing_entries: int
     ) -> None:
         self.identity = opened.identity
         self.snapshots = opened.snapshots
@@ -71,7 +69,7 @@ class MemberStorage:
         algorithm: str = "raft",
         trailing_entries: int = TRAILING_ENTRIES,
         sink: Sink = telemetry.ignore,
-    ) -> "MemberStorage":
+    ) -> MemberStorage:
         """Create or recover the directory, with blocking I/O.
 
         Raises `Rejected` if it is unusable or belongs to another node, `Conflict` if another
@@ -136,7 +134,7 @@ class MemberStorage:
             os.close(self._lock)
             self._lock = -1
 
-    def __enter__(self) -> "MemberStorage":
+    def __enter__(self) -> MemberStorage:
         return self
 
     def __exit__(
@@ -178,7 +176,9 @@ def _restored(opened: _Opened, sink: Sink) -> Restored:
     return Restored(image.hard, tuple(image.entries), snapshot, opened.identity.incarnation)
 
 
-def _call_if_open(loop: asyncio.AbstractEventLoop, callback: Callable[[V], None], value: V) -> None:
+def _call_if_open[V](
+    loop: asyncio.AbstractEventLoop, callback: Callable[[V], None], value: V
+) -> None:
     """Schedule a callback from the writer thread, unless the loop has been closed."""
     if not loop.is_closed():
         loop.call_soon_threadsafe(callback, value)

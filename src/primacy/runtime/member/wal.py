@@ -135,7 +135,7 @@ class Wal:
         self.written_bytes = 0
 
     @classmethod
-    def open(cls, directory: Path, *, sink: Sink = telemetry.ignore) -> "Wal":
+    def open(cls, directory: Path, *, sink: Sink = telemetry.ignore) -> Wal:
         """Recover the newest segment into a new one. Blocks, and raises `Corrupt` on damage.
 
         The recovered data may exist only in the page cache, if the writer died before syncing or

@@ -196,4 +196,4 @@ def row_writer(
     forced = () if is_header else names if layout.force_quote == ("*",) else layout.force_quote
     writers = [field_writer(layout, is_forced=n in forced, is_alone=len(names) == 1) for n in names]
     join = layout.delimiter.join
-    return lambda row: join(map(call, writers, row)) + b"\n"
+    return lambda row: join(map(call, writers, row, strict=False)) + b"\n"

@@ -65,7 +65,7 @@ class KeyRouter:
         for key in [key for key, shard in shard_of.items() if not shard]:
             try:
                 shard_of[key] = self._keyspace.owner(self._table.position(self._value(key)))
-            except (InvalidKey, DataError, IntegrityError):
+            except InvalidKey, DataError, IntegrityError:
                 continue
         return shard_of
 

@@ -37,7 +37,7 @@ class ImaginedMap(ShardMap, frozen=True, kw_only=True):
     """A real map's tables on the shards `SHARDS`, with keys placed as they are first seen."""
 
     @classmethod
-    def of(cls, real: ShardMap) -> "ImaginedMap":
+    def of(cls, real: ShardMap) -> ImaginedMap:
         shards = {name: Shard(name=name, url="imagined://") for name in SHARDS}
         keyspaces = dict.fromkeys(real.keyspaces, even_keyspace(SHARDS))
         changes = {"shards": shards, "keyspaces": keyspaces, "hidden": {}, "job": ""}

@@ -117,7 +117,7 @@ def _json_records(lines: Iterable[str]) -> Iterator[_Record]:
         try:
             fields = json.loads(line)
             yield _Record(number, *(str(fields.get(e, "")) for e in ("pid", "message", "detail")))
-        except (ValueError, AttributeError, RecursionError):  # The last line may be incomplete.
+        except ValueError, AttributeError, RecursionError:  # The last line may be incomplete.
             continue
 
 

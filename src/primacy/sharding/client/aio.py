@@ -12,13 +12,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from primacy.driver.exceptions import ConnectionClosed, InterfaceError
 from primacy.sharding.client.connection import ShardedConnection, ShardedCursor, Source
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters
-
-T = TypeVar("T")
 
 
 def _forwarded(name: str) -> Any:
@@ -45,21 +43,21 @@ class AsyncShardedConnection:
         self._thread = thread
         self._is_busy = self._is_closed = False
 
-    def cursor(self, *, stream: bool = False) -> "AsyncShardedCursor":
+    def cursor(self, *, stream: bool = False) -> AsyncShardedCursor:
         cursor = ShardedCursor(self.blocking)
         cursor.stream = stream
         return AsyncShardedCursor(self, cursor)
 
-    async def execute(self, sql: str, parameters: Parameters = None) -> "AsyncShardedCursor":
+    async def execute(self, sql: str, parameters: Parameters = None) -> AsyncShardedCursor:
         return await self.cursor().execute(sql, parameters)
 
-    async def executemany(self, sql: str, rows: Iterable[Parameters]) -> "AsyncShardedCursor":
+    async def executemany(self, sql: str, rows: Iterable[Parameters]) -> AsyncShardedCursor:
         return await self.cursor().executemany(sql, rows)
 
-    async def executescript(self, script: str) -> "AsyncShardedCursor":
+    async def executescript(self, script: str) -> AsyncShardedCursor:
         return await self.cursor().executescript(script)
 
-    async def batch(self, statements: Sequence[tuple[str, Parameters]]) -> "AsyncShardedCursor":
+    async def batch(self, statements: Sequence[tuple[str, Parameters]]) -> AsyncShardedCursor:
         cursor = await self.call(self.blocking.batch, statements, is_statement=True)
         return AsyncShardedCursor(self, cursor)
 
@@ -117,7 +115,9 @@ class AsyncShardedConnection:
     async def __aexit__(self, kind: object, *_: object) -> None:
         await self.call(self.blocking.__exit__, kind)
 
-    async def call(self, work: Callable[..., T], *arguments: Any, is_statement: bool = False) -> T:
+    async def call[T](
+        self, work: Callable[..., T], *arguments: Any, is_statement: bool = False
+    ) -> T:
         """Run `work` in the connection's thread.
 
         With `is_statement`, cancelling the caller also interrupts it and aborts the transaction.

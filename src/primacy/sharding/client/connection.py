@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, Self
 
 from primacy.driver import exceptions, rows
 from primacy.driver.session import checked_level
@@ -31,7 +31,6 @@ from primacy.sharding.sessions.results import (
 )
 from primacy.sqlwire.lexer import first_word
 
-T = TypeVar("T")
 Source = IO[bytes] | IO[str] | Iterable[bytes | str]
 
 
@@ -85,19 +84,19 @@ class ShardedConnection:
         # This only creates a session, which checks the URL's options without connecting.
         self._executor.sessions.open(self.shard_map.first_shard)
 
-    def cursor(self, *, stream: bool = False) -> "ShardedCursor":
+    def cursor(self, *, stream: bool = False) -> ShardedCursor:
         """With `stream`, the result of a single shard is also fetched in batches."""
         cursor = ShardedCursor(self)
         cursor.stream = stream
         return cursor
 
-    def execute(self, sql: str, parameters: Parameters = None) -> "ShardedCursor":
+    def execute(self, sql: str, parameters: Parameters = None) -> ShardedCursor:
         return ShardedCursor(self, self.run_statement(sql, parameters))
 
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> "ShardedCursor":
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> ShardedCursor:
         return ShardedCursor(self).executemany(sql, rows)
 
-    def executescript(self, script: str) -> "ShardedCursor":
+    def executescript(self, script: str) -> ShardedCursor:
         """Commit, then run each statement in autocommit mode. An error names its line."""
         was_autocommit, self.autocommit = self.autocommit, True
         line = 0
@@ -111,7 +110,7 @@ class ShardedConnection:
             self._executor.begins_at_write = not was_autocommit
         return ShardedCursor(self)
 
-    def batch(self, statements: Sequence[tuple[str, Parameters]]) -> "ShardedCursor":
+    def batch(self, statements: Sequence[tuple[str, Parameters]]) -> ShardedCursor:
         """Run all statements or none. The cursor has the result of the last one."""
         executor = self._executor
         if not statements or any(
@@ -283,7 +282,7 @@ class ShardedConnection:
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> Result:
         return self._call(self._executor.run_many, sql, rows)
 
-    def _run(self, statement: Callable[[], T]) -> T:
+    def _run[T](self, statement: Callable[[], T]) -> T:
         """Like `_call`, but repeat `statement` if that is safe and a newer map may help."""
         return self._call(lambda: self._executor.run(statement))
 
@@ -306,7 +305,7 @@ class ShardedConnection:
             "another thread is using this connection", hint="Open one for each thread."
         )
 
-    def _call(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Run `work` unless the connection is closed or in use by another thread.
 
         An earlier query whose rows are still arriving gives up its snapshot first.

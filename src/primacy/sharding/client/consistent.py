@@ -28,7 +28,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TypeVar, cast
+from typing import cast
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Error, StatementRefused, TransactionStateError, Unavailable
@@ -50,8 +50,6 @@ from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Row
 from primacy.sharding.transactions.coordinator import Participant
 from primacy.sharding.transactions.snapshots import Snapshots, TableRewritten, TooSlow
 from primacy.sqlwire.lexer import first_word
-
-T = TypeVar("T")
 
 QUICK_S = 0.1
 """A query that is faster than this may be run twice (`_run_outside_transaction`)."""
@@ -100,7 +98,7 @@ class ConsistentExecutor(Executor):
             self._is_consistent and not self.snapshots.gate.writes_take_snapshot
         )
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         transaction = self.transaction
         if self.is_in_block and not transaction.is_snapshot:
             transaction.check_not_aborted()

@@ -19,7 +19,7 @@ locks. The *mover* is the job that moves rows between shards and raises their fe
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 from primacy import errors
@@ -53,7 +53,6 @@ from primacy.sharding.transactions.coordinator import Coordinator
 if TYPE_CHECKING:
     from primacy.sharding.sessions.postgresql import PostgresSession
 
-T = TypeVar("T")
 
 CATALOG_LOCK_WAIT_S = 5.0
 """A second session that reads the catalog could be waiting for the transaction itself."""
@@ -85,7 +84,7 @@ class Executor:
         self._schema_version = maps.current.schema_version
         self._found_rows = FoundRows(self) if DIALECTS[options.url.engine].is_mysql else None
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Call `work` as one statement, again if that is safe and a new map may help."""
         transaction = self.transaction
         sessions = self.sessions
@@ -340,7 +339,7 @@ class Executor:
             write=False,
         )
 
-    def _call(self, shard: str, request: Callable[[ShardSession], T], *, write: bool) -> T:
+    def _call[T](self, shard: str, request: Callable[[ShardSession], T], *, write: bool) -> T:
         """Make a request on a shard's session, as part of the transaction if there is one."""
         if self.transaction.is_open and not self._is_planning:
             with self.transaction.using(shard, write=write) as session:
@@ -475,7 +474,7 @@ class Executor:
         self.with_store(partial(publish_schema, url=self.sessions.url, is_in_doubt=is_in_doubt))
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 
-    def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
+    def with_store[T](self, action: Callable[[Any], Awaitable[T]]) -> T:
         return self._maps.with_store(action)
 
 
@@ -496,7 +495,9 @@ def can_follow(ours: ShardMap, latest: ShardMap, joined: Collection[str]) -> boo
     )
 
 
-def _in_shard_order(send: Callable[[api.Request], T], requests: Sequence[api.Request]) -> list[T]:
+def _in_shard_order[T](
+    send: Callable[[api.Request], T], requests: Sequence[api.Request]
+) -> list[T]:
     """Taking locks in the order of the shards' names cannot deadlock."""
     order = sorted(range(len(requests)), key=lambda index: requests[index].shard)
     results = {index: send(requests[index]) for index in order}

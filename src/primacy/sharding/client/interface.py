@@ -1,15 +1,13 @@
 """What the helpers of an `Executor` use of it. They cannot import it, because it imports them."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from primacy.sharding.query.api import Shards
 from primacy.sharding.query.router import Router, Statement
 from primacy.sharding.sessions.group import SessionGroup
 from primacy.sharding.sessions.results import Parameters, Result, Row
 from primacy.sharding.transactions.coordinator import Coordinator
-
-T = TypeVar("T")
 
 
 class Connection(Shards, Protocol):
@@ -20,7 +18,7 @@ class Connection(Shards, Protocol):
     router: Router
     begins_at_write: bool
 
-    def run(self, work: Callable[[], T]) -> T: ...
+    def run[T](self, work: Callable[[], T]) -> T: ...
 
     def plan(self, sql: str, parameters: Parameters) -> Statement: ...
 

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary, finalize
 
 from primacy import errors
@@ -28,8 +28,6 @@ from primacy.coordination.connect import open_cluster_store
 from primacy.driver import exceptions
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import read_map, reopen, watch_map
-
-T = TypeVar("T")
 
 REOPEN_AFTER_S = 2.0
 """How long a client waits for the mover's map before it reopens a closed shard."""
@@ -92,7 +90,7 @@ class MapWatcher:
             if self.is_running:
                 self._loop.call_soon_threadsafe(self._task.cancel)
 
-    def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
+    def with_store[T](self, action: Callable[[Any], Awaitable[T]]) -> T:
         """Run `action` with the store in the watcher's loop, and block until it returns."""
         store = self._store.result()
 

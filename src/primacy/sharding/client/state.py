@@ -222,8 +222,8 @@ class SessionState:
         self._values.assign(name, value)
         self._publish(source)
 
-    def inherit_custom_names(self, earlier: "SessionState") -> None:
-        self._define(earlier._values.custom_names)  # noqa: SLF001 - the same class.
+    def inherit_custom_names(self, earlier: SessionState) -> None:
+        self._define(earlier._values.custom_names)
 
     def _define(self, names: AbstractSet[str]) -> None:
         """Make custom settings known to the sessions that will not receive their values."""

@@ -92,7 +92,7 @@ class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
             return encoded
         return [blake2b(each, digest_size=HASH_BYTES).digest() + each for each in encoded]
 
-    def is_colocated_with(self, other: "Table") -> bool:
+    def is_colocated_with(self, other: Table) -> bool:
         """Whether rows of the two tables with equal keys are always on the same shard."""
         ours = self.key_type
         theirs = other.key_type

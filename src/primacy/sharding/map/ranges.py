@@ -34,7 +34,7 @@ class Span(msgspec.Struct, frozen=True):
     def __contains__(self, position: bytes) -> bool:
         return self.start <= position and (self.end is None or position < self.end)
 
-    def overlaps(self, other: "Span") -> bool:
+    def overlaps(self, other: Span) -> bool:
         return other.start in self or self.start in other
 
     def __str__(self) -> str:
@@ -52,7 +52,7 @@ def single_key(position: bytes, shard: str, label: str) -> Span:
 def even_keyspace(shards: Sequence[str]) -> Keyspace:
     """Give each shard an equal share of the hashes."""
     starts = [(HASHES * n // len(shards)).to_bytes(HASH_BYTES) for n in range(1, len(shards))]
-    return Keyspace(tuple(map(KeyRange, [b"", *starts], shards)))
+    return Keyspace(tuple(map(KeyRange, [b"", *starts], shards, strict=False)))
 
 
 def spans(keyspace: Keyspace) -> Iterator[Span]:

@@ -68,7 +68,7 @@ class ShardedUrl:
     """Returns a path to use in place of a PostgreSQL shard's CA file, or "" to keep that."""
 
     @classmethod
-    def parse(cls, text: str) -> "ShardedUrl":
+    def parse(cls, text: str) -> ShardedUrl:
         """Raises `Rejected`, without repeating the URL."""
         scheme, user, secret, place, options = _split(text)
         engine = place.removeprefix("/")
@@ -161,7 +161,7 @@ class ShardedUrl:
                 hint="Use the URL that `primacy shard url` prints, or give USER:PASSWORD.",
             ) from None
 
-    def _cipher(self) -> "AESGCM":
+    def _cipher(self) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         return AESGCM(hashlib.sha256(self.secret.encode()).digest())

@@ -8,13 +8,12 @@ was added to the map.
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from primacy.coordination.api import Store
 from primacy.sharding.map.model import Table
 from primacy.sharding.sessions.base import ShardSession
 
-T = TypeVar("T")
 Row = tuple[Any, ...]
 Parameters = Sequence[Any] | Mapping[str, Any] | None
 Description = Sequence[Sequence[Any]]
@@ -116,5 +115,5 @@ class Shards(Protocol):
     def distribute(self, table: Table) -> None:
         """Declare an unsharded table as `table`, and move its rows."""
 
-    def with_store(self, action: Callable[[Store], Awaitable[T]]) -> T:
+    def with_store[T](self, action: Callable[[Store], Awaitable[T]]) -> T:
         """Run `action` on the store that holds the map, under the database's key prefix."""

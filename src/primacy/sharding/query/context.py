@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
 from sys import getsizeof
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import apsw
 
@@ -30,14 +30,12 @@ from primacy.sharding.query.sql.lexer import name_key, quote, words
 from primacy.sharding.query.sql.parameters import Values, marker, render
 from primacy.sharding.sessions.errors import explain, is_denied
 
-T = TypeVar("T")
-
 CACHED_CHARS_MAX = 200_000
 
 _VIEW_REASON = "Across shards, reading a view also needs the privilege to read its tables."
 
 
-class Cache(Generic[T]):
+class Cache[T]:
     """Keeps plans until their statements' total length reaches a limit; the oldest go first."""
 
     def __init__(self) -> None:
@@ -82,11 +80,11 @@ class Plan(ABC):
     def single_shard(self, values: Values, /) -> str | None:
         """The shard that can run the statement unchanged, if there is one."""
 
-    def execute(self, run: "Run") -> Result:
+    def execute(self, run: Run) -> Result:
         """Run the statement when there is no such shard. A plan that always has one omits this."""
         raise NotImplementedError
 
-    def explain(self, run: "Run") -> "list[Step]":
+    def explain(self, run: Run) -> list[Step]:
         """Describe what `execute` would do."""
         raise NotImplementedError
 
@@ -107,7 +105,7 @@ class Context:
     map: ShardMap
     memory_bytes: int
     ids: IdAllocator
-    planner: Callable[["Context", str], Plan]
+    planner: Callable[[Context, str], Plan]
     """Makes the plan for a statement's text. `plan` caches the result."""
     is_outdated: bool = False
     """Set when the catalog is found to lack a table, so that it is read again."""
@@ -215,7 +213,7 @@ class Run:
             return plan.execute(self)
         return self.shards.on_one_version(reads, lambda: plan.execute(self.attempt()))
 
-    def attempt(self) -> "Run":
+    def attempt(self) -> Run:
         """A copy for work that may be repeated, with its own values and memory budget."""
         attempt = copy(self)
         attempt.values = dict(self.values)

@@ -181,7 +181,7 @@ class CopiedTable:
         return f"{self.output(column)} = {run.bind(value)}"  # Not every type has an equality.
 
     def _matches(self, run: Run, row: Row) -> str:
-        return " AND ".join(map(partial(self._equals, run), self.key, row))
+        return " AND ".join(map(partial(self._equals, run), self.key, row, strict=False))
 
     def _among(self, run: Run, rows: Sequence[Row]) -> str:
         """Return the condition that selects the keys of these rows."""
@@ -221,7 +221,7 @@ class CopiedTable:
         for index, column in enumerate(self.columns):
             if index in positions or column.name in self.relation.on_update:
                 values = [self.typed(run.bind(row[index]), column) for row in rows]
-                cases = " ".join(map("WHEN {} THEN {}".format, conditions, values))
+                cases = " ".join(map("WHEN {} THEN {}".format, conditions, values, strict=False))
                 value = values[0] if len(rows) == 1 else f"CASE {cases} END"
                 assignments.append(f"{self.quote(column.name)} = {value}")
         where = self._among(run, rows)

@@ -85,7 +85,7 @@ class Statement:
                 key = parameters[slot]
                 if takes_any_type or type(key) is str:
                     return self.context.map.shard_for(table, key)
-            except (LookupError, TypeError, InvalidKey):
+            except LookupError, TypeError, InvalidKey:
                 pass  # The general path handles or reports it.
         if not self.template.is_native:
             return None

@@ -58,7 +58,7 @@ class RestorePoint(msgspec.Struct, frozen=True, kw_only=True):
         return f"{POINTS}{round(self.time_s * 1e6):020d}"
 
 
-def read_serial(session: "ShardSession") -> int:
+def read_serial(session: ShardSession) -> int:
     sql = f"SELECT decided_s FROM {session.decisions_table} WHERE id = '{SERIAL_ROW}'"
     return next((int(serial) for (serial,) in session.query(sql)), 0)
 

@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import ClassVar, NamedTuple, Self, TypeVar
+from typing import ClassVar, NamedTuple, Self
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.core import FROM_THE_BEGINNING
@@ -37,8 +37,6 @@ from primacy.sharding.sessions.errors import (
 )
 from primacy.sharding.sessions.results import Parameters, Result, Row, Stream
 from primacy.sqlwire import shards
-
-T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.05
 RETRY_PAUSE_MAX_S = 0.4
@@ -196,7 +194,7 @@ class ShardSession(ABC):
         with self.transaction():
             return self._call(partial(self._execute_many, sql, rows, version), commits=False)
 
-    def _call(self, run: Callable[[], T], *, commits: bool) -> T:
+    def _call[T](self, run: Callable[[], T], *, commits: bool) -> T:
         """Make a request, connecting first if necessary. `commits` says that it may commit.
 
         If the connection is lost, the first of these applies:
@@ -250,7 +248,7 @@ class ShardSession(ABC):
         if self._stream is not None:
             try:
                 self._stream.free_connection()
-            except (Error, OSError):  # The reader of those rows gets an error of its own.
+            except Error, OSError:  # The reader of those rows gets an error of its own.
                 self.close()
             self._stream = None
         if self.is_aborted:

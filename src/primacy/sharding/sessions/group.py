@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
-from typing import TypeVar
 
 from primacy.errors import OutcomeUnknown, PrimacyError, Unavailable
 from primacy.sharding.map.model import ShardMap
@@ -11,9 +10,6 @@ from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.sessions import ShardSession, open_session
 from primacy.sharding.sessions.errors import StaleMap
 from primacy.sharding.sessions.results import Parameters
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 THREADS_MAX = 32
 
@@ -59,7 +55,7 @@ class SessionGroup(dict[str, ShardSession]):
         for name, session in self.items():
             session.change_login(self.url.shard_url(self.map.shard(name)))
 
-    def in_parallel(self, work: Callable[[A], T], items: Sequence[A]) -> list[T]:
+    def in_parallel[A, T](self, work: Callable[[A], T], items: Sequence[A]) -> list[T]:
         """Call `work` for items that use different sessions. All calls end before it raises."""
         if len(items) < 2:
             return [work(item) for item in items]

@@ -202,7 +202,7 @@ class MySqlSession(ServerSession):
                 self._arriving = cursor
                 return Result(self._streamed(rows, self._fetch), lambda: description)
             self._skip(cursor)
-        except (pymysql.Error, StaleMap):
+        except pymysql.Error, StaleMap:
             if is_wrapped:
                 self._end_wrapper()
             elif version and not self.in_transaction and self._connection.open:
@@ -341,7 +341,7 @@ class MySqlSession(ServerSession):
             try:
                 if self._is_connected:
                     self._run(f"DO RELEASE_LOCK({name})")
-            except (pymysql.Error, OSError):
+            except pymysql.Error, OSError:
                 self.close()
 
     def fence(self) -> int:

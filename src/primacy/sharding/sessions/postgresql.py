@@ -20,7 +20,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -61,8 +61,6 @@ from primacy.sharding.sessions.results import (
 )
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
-
-T = TypeVar("T")
 
 _DEFAULTS = {
     "connect_timeout": CONNECT_TIMEOUT_S,
@@ -203,7 +201,7 @@ class PostgresSession(ServerSession):
         """
         self._wait_limit_s = timeout_s
 
-    def _call(self, run: Callable[[], T], *, commits: bool) -> T:
+    def _call[T](self, run: Callable[[], T], *, commits: bool) -> T:
         """Run a request, and raise `LockTimeout` if it is cancelled for waiting too long.
 
         `commits` says that the request may commit something.
@@ -221,7 +219,7 @@ class PostgresSession(ServerSession):
                 raise
             raise self._handle(LockTimeout("a lock was not granted in time")) from error
 
-    def _waits(self, *, commits: bool) -> Generator[float, None, None]:
+    def _waits(self, *, commits: bool) -> Generator[float]:
         """Yield how long the statement has been waiting for a lock. It runs in another thread."""
         with self._sibling() as other:
             while True:
@@ -237,7 +235,7 @@ class PostgresSession(ServerSession):
                 # spared if it may commit, or if its transaction has not begun.
                 yield waited_s if locks or commits or not self.has_begun else math.inf
 
-    def _sibling(self) -> "PostgresSession":
+    def _sibling(self) -> PostgresSession:
         return PostgresSession(self._url, 0)
 
     def _ask_for_pid(self) -> None:
@@ -256,7 +254,7 @@ class PostgresSession(ServerSession):
 
         return self._fenced(sql, version, send)
 
-    def _fenced(self, sql: str, version: int, send: Callable[[str, bool], T]) -> T:
+    def _fenced[T](self, sql: str, version: int, send: Callable[[str, bool], T]) -> T:
         """Check the fence, and call `send` with the text and whether it must read all rows.
 
         A statement that cannot have a WITH clause gets a transaction of its own, inside which this

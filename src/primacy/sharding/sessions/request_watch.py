@@ -19,7 +19,7 @@ class RequestWatch:
     def __init__(
         self,
         timeout_s: float,
-        waits: Callable[[], Generator[float, None, None]],
+        waits: Callable[[], Generator[float]],
         cancel: Callable[[], None],
     ) -> None:
         """`waits` yields, whenever it is asked, how long the request has been waiting."""

@@ -44,7 +44,7 @@ class ServerSession(ShardSession):
         """Watch a request. After `SILENT_S`, a thread polls `_silences` and may call `_hang_up`."""
         return RequestWatch(SILENT_S, self._silences, self._hang_up)
 
-    def _silences(self) -> Generator[float, None, None]:
+    def _silences(self) -> Generator[float]:
         """Yield an endless wait if the host is frozen, which ends the request, and otherwise 0.
 
         This and all following methods run in the watch's thread.

@@ -19,7 +19,6 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 from weakref import WeakValueDictionary, finalize
 
 from primacy.driver.connection import monotonic_s
@@ -33,7 +32,6 @@ from primacy.sharding.sessions.group import SessionGroup
 from primacy.sharding.transactions.gates import gate_of
 from primacy.sharding.transactions.gates.base import Reading
 
-T = TypeVar("T")
 Stamps = dict[str, int | None]
 """By shard, the stamp of its gate, or None on an engine without stamps."""
 
@@ -74,7 +72,7 @@ class Barrier:
         self._has_commit_row: dict[Branch, bool] = {}
         """For each prepared transaction seen in this attempt, whether it has a commit row."""
 
-    def run(
+    def run[T](
         self, work: Callable[[], T], deadline_s: float, stopped: threading.Event | None = None
     ) -> T:
         """Call `work` with the gates locked, and again until that succeeds. It must `settle`.

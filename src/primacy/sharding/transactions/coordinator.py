@@ -20,7 +20,6 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from primacy.clock import SystemClock
 from primacy.driver.core import FROM_THE_BEGINNING
@@ -41,8 +40,6 @@ from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters
 from primacy.sharding.transactions.commit import Committer, InDoubt
 from primacy.sharding.transactions.tickets import ticket_requests
-
-T = TypeVar("T")
 
 ORDERED_TRANSACTIONS = 32
 """After a deadlock on SQLite, this many transactions lock the shards involved in name order."""
@@ -130,7 +127,7 @@ class Coordinator:
                 "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
             )
 
-    def reporting_losses(self, statement: Callable[[], T]) -> T:
+    def reporting_losses[T](self, statement: Callable[[], T]) -> T:
         """Run a statement, and raise `Unavailable` if a shard's part is lost unnoticed meanwhile.
 
         Planning tolerates a shard that is down. Without this, the application's first error

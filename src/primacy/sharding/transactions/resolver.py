@@ -27,7 +27,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -43,8 +42,6 @@ from primacy.sharding.sessions.base import FORGET_ROWS_MAX
 from primacy.sharding.sessions.group import SessionGroup
 from primacy.sharding.transactions.commit import COMMIT_ROWS_KEPT_S
 from primacy.telemetry import Event, Sink
-
-T = TypeVar("T")
 
 ELECTION_PREFIX = f"{PREFIX}resolver/"
 LEASE_TTL_S = 5.0
@@ -204,7 +201,7 @@ async def serve(store: DeclaredStore, url: ShardedUrl, events: Sink) -> None:
 async def _lead(store: DeclaredStore, resolver: Resolver) -> None:
     thread = ThreadPoolExecutor(1, thread_name_prefix="resolver")
 
-    async def call(work: Callable[[], T]) -> T:
+    async def call[T](work: Callable[[], T]) -> T:
         # A shard that hangs ends this term, and the next one starts with new connections.
         async with asyncio.timeout(ROUND_TIMEOUT_S):
             resolver.sessions.adopt(await read_map(store))

@@ -30,7 +30,6 @@ import re
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from typing import Generic, TypeVar
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Conflict, Error, StatementRefused, Unavailable
@@ -49,8 +48,6 @@ from primacy.sharding.transactions.commit import COMMIT_ROWS_KEPT_S
 from primacy.sharding.transactions.coordinator import Coordinator
 from primacy.sharding.transactions.gates import gate_of
 from primacy.sqlwire.gate import GATE_HOLD_S
-
-T = TypeVar("T")
 
 OVERRUNS_MAX = 3
 """How often a query may keep the gates locked for as long as the servers allow."""
@@ -93,7 +90,7 @@ class Snapshots:
         self._settings_of_default_level: object = None
         """The connection's settings when `_default_level` was read, since they can change it."""
 
-    def _under_barrier(self, work: Callable[[Barrier], T]) -> T:
+    def _under_barrier[T](self, work: Callable[[Barrier], T]) -> T:
         """Run `work` with all gates locked, and again if the barrier is lost meanwhile."""
         sessions = self._sessions
         deadline_s = monotonic_s() + sessions.timeout_s
@@ -103,7 +100,7 @@ class Snapshots:
             self.pool.note(barrier.stamps)
         return result
 
-    def when_settled(self, read: Callable[[Barrier], T]) -> T:
+    def when_settled[T](self, read: Callable[[Barrier], T]) -> T:
         """Call `read` while no transaction is committed on only some of its shards."""
 
         def attempt(barrier: Barrier) -> T:
@@ -293,7 +290,7 @@ class Snapshots:
 
     # Protocol 3: transactions in which each statement gets a new snapshot.
 
-    def run_holding_barrier(
+    def run_holding_barrier[T](
         self, transaction: Coordinator, query: Callable[[], T], overruns_max: int = OVERRUNS_MAX
     ) -> T:
         """Run a query whose every step takes a new snapshot. The gates stay locked meanwhile.
@@ -351,7 +348,7 @@ class _Alignment:
             self._transaction.abort()
 
 
-class _QueryUnderBarrier(Generic[T]):
+class _QueryUnderBarrier[T]:
     """The attempts to run one query. An *overrun* is one that outlasts the locks on the gates."""
 
     def __init__(

@@ -13,7 +13,7 @@ changes of one revision of the store. Names with `raft` also apply to Paxos.
 
 import math
 from collections.abc import Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -66,10 +66,7 @@ CLOCK_SLACK_S = 1e-6
 """The tolerance for floating-point rounding in clocks."""
 
 
-C_contra = TypeVar("C_contra", contravariant=True)
-
-
-class History(Protocol[C_contra]):
+class History[C_contra](Protocol):
     """The safety checker of one consensus algorithm."""
 
     def started(self, member: C_contra) -> None: ...

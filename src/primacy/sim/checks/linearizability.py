@@ -19,20 +19,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Generic, TypeVar
 
 from primacy.errors import Rejected
 
 STEPS_MAX = 5_000_000
 """The most configurations that a search visits before it gives up, which takes about a minute."""
 
-State = TypeVar("State", bound=Hashable)
-Request = TypeVar("Request", bound=Hashable)
-Answer = TypeVar("Answer", bound=Hashable)
-
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[Request, Answer]):
+class Operation[Request: Hashable, Answer: Hashable]:
     """A client's request and its response."""
 
     client: str
@@ -47,7 +42,7 @@ class Operation(Generic[Request, Answer]):
         return self.answered_s == inf
 
 
-class Model(ABC, Generic[State, Request, Answer]):
+class Model[State: Hashable, Request: Hashable, Answer: Hashable](ABC):
     """The sequential specification of an object."""
 
     initial: State
@@ -74,12 +69,12 @@ class Model(ABC, Generic[State, Request, Answer]):
         return False
 
 
-Config = tuple[State, int]
+type Config[State: Hashable] = tuple[State, int]
 """A state, and a bit mask of the open operations that have taken effect."""
 
 
 @dataclass(frozen=True, slots=True)
-class Finding(Generic[Request, Answer]):
+class Finding[Request: Hashable, Answer: Hashable]:
     """The result of `check`."""
 
     is_linearizable: bool
@@ -88,7 +83,7 @@ class Finding(Generic[Request, Answer]):
     steps_count: int
 
 
-class Search(Generic[State, Request, Answer]):
+class Search[State: Hashable, Request: Hashable, Answer: Hashable]:
     """The backtracking search over one history.
 
     Calls and responses are kept in one list, sorted by time. An operation is removed when it is
@@ -301,7 +296,7 @@ def kinds(values: Iterable[Hashable]) -> list[int]:
     return [numbers.setdefault(value, len(numbers)) for value in values]
 
 
-def check(
+def check[Request: Hashable, Answer: Hashable, State: Hashable](
     operations: Iterable[Operation[Request, Answer]],
     model: Model[State, Request, Answer],
     *,
@@ -316,7 +311,7 @@ def check(
     return Finding(order is not None, order or search.longest, search.steps_count)
 
 
-def components(
+def components[Request: Hashable, Answer: Hashable](
     operations: Iterable[Operation[Request, Answer]],
     keys_of: Callable[[Request], Iterable[str]],
 ) -> list[list[Operation[Request, Answer]]]:

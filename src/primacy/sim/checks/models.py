@@ -37,7 +37,7 @@ class Register(Model[Hashable, "Read | Write | Cas", Hashable]):
     initial: Hashable = None
 
     def after(
-        self, state: Hashable, request: "Read | Write | Cas", answer: Hashable
+        self, state: Hashable, request: Read | Write | Cas, answer: Hashable
     ) -> Sequence[Hashable]:
         match request:
             case Read():
@@ -49,7 +49,7 @@ class Register(Model[Hashable, "Read | Write | Cas", Hashable]):
                     return ()
                 return (value,) if state == expected else (state,)
 
-    def after_open(self, state: Hashable, request: "Read | Write | Cas") -> Sequence[Hashable]:
+    def after_open(self, state: Hashable, request: Read | Write | Cas) -> Sequence[Hashable]:
         match request:
             case Read():
                 return (state,)
@@ -58,10 +58,10 @@ class Register(Model[Hashable, "Read | Write | Cas", Hashable]):
             case Cas(expected, value):
                 return (value,) if state == expected else (state,)
 
-    def is_read(self, request: "Read | Write | Cas") -> bool:
+    def is_read(self, request: Read | Write | Cas) -> bool:
         return isinstance(request, Read)
 
-    def is_silent(self, request: "Read | Write | Cas", answer: Hashable) -> bool:
+    def is_silent(self, request: Read | Write | Cas, answer: Hashable) -> bool:
         return isinstance(request, Read) or (isinstance(request, Cas) and answer is not True)
 
 
@@ -165,7 +165,7 @@ class Queue(Model[tuple[Hashable, ...], "Enqueue | Dequeue | Read", Hashable]):
     initial: tuple[Hashable, ...] = ()
 
     def after(
-        self, state: tuple[Hashable, ...], request: "Enqueue | Dequeue | Read", answer: Hashable
+        self, state: tuple[Hashable, ...], request: Enqueue | Dequeue | Read, answer: Hashable
     ) -> Sequence[tuple[Hashable, ...]]:
         match request:
             case Enqueue(value):
@@ -178,7 +178,7 @@ class Queue(Model[tuple[Hashable, ...], "Enqueue | Dequeue | Read", Hashable]):
                 return (state,) if answer == first else ()
 
     def after_open(
-        self, state: tuple[Hashable, ...], request: "Enqueue | Dequeue | Read"
+        self, state: tuple[Hashable, ...], request: Enqueue | Dequeue | Read
     ) -> Sequence[tuple[Hashable, ...]]:
         match request:
             case Enqueue(value):
@@ -188,10 +188,10 @@ class Queue(Model[tuple[Hashable, ...], "Enqueue | Dequeue | Read", Hashable]):
             case Read():
                 return ()
 
-    def is_read(self, request: "Enqueue | Dequeue | Read") -> bool:
+    def is_read(self, request: Enqueue | Dequeue | Read) -> bool:
         return isinstance(request, Read)
 
-    def is_silent(self, request: "Enqueue | Dequeue | Read", answer: Hashable) -> bool:
+    def is_silent(self, request: Enqueue | Dequeue | Read, answer: Hashable) -> bool:
         return isinstance(request, Read) or (isinstance(request, Dequeue) and answer is None)
 
 
@@ -206,19 +206,19 @@ class Counter(Model[int, "Add | Read", int]):
 
     initial = 0
 
-    def after(self, state: int, request: "Add | Read", answer: int) -> Sequence[int]:
+    def after(self, state: int, request: Add | Read, answer: int) -> Sequence[int]:
         match request:
             case Add(amount):
                 return (state + amount,) if answer == state + amount else ()
             case Read():
                 return (state,) if answer == state else ()
 
-    def after_open(self, state: int, request: "Add | Read") -> Sequence[int]:
+    def after_open(self, state: int, request: Add | Read) -> Sequence[int]:
         return (state + request.amount,) if isinstance(request, Add) else ()
 
-    def is_read(self, request: "Add | Read") -> bool:
+    def is_read(self, request: Add | Read) -> bool:
         return isinstance(request, Read)
 
-    def is_silent(self, request: "Add | Read", answer: int) -> bool:
+    def is_silent(self, request: Add | Read, answer: int) -> bool:
         del answer
         return isinstance(request, Read)

@@ -9,7 +9,7 @@ import asyncio
 from asyncio import events
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVarTuple
 
 from primacy.sim.core.world import Process, World
 
@@ -19,11 +19,10 @@ CLOSE_ATTEMPTS_MAX = 20
 RESOLUTION_S = 1e-6
 """The shortest timer delay. Without it, rounding could keep virtual time from advancing."""
 
-T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
-class SimTask(asyncio.Task[T]):
+class SimTask[T](asyncio.Task[T]):
     """A task hashed by its number, so that sets of tasks iterate in the same order in every run."""
 
     def __init__(
@@ -31,7 +30,7 @@ class SimTask(asyncio.Task[T]):
         coro: Coroutine[Any, Any, T],  # Any: the yielded values are internal to asyncio.
         *,
         number: int,
-        loop: "SimLoop",
+        loop: SimLoop,
         name: str,
         context: Context | None,
     ) -> None:
@@ -99,7 +98,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:  # Any: as in the base class.
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]  # Coroutines only.
+    def create_task[T](  # type: ignore[override]  # Coroutines only.
         self,
         coro: Coroutine[Any, Any, T],  # Any: the yielded values are internal to asyncio.
         *,
@@ -145,6 +144,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 continue
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
             coroutine = task.get_coro()
+            assert coroutine is not None  # Only an eager task has none.
             for _ in range(CLOSE_ATTEMPTS_MAX):
                 try:
                     coroutine.close()
@@ -197,13 +197,13 @@ class SimClock:
         await done
 
 
-def resolve(future: "asyncio.Future[None]") -> None:
+def resolve(future: asyncio.Future[None]) -> None:
     """Complete the future unless it is already done."""
     if not future.done():
         future.set_result(None)
 
 
-def fail(future: "asyncio.Future[None]", error: Exception) -> None:
+def fail(future: asyncio.Future[None], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
 

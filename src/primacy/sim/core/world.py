@@ -8,7 +8,6 @@ set.
 import heapq
 import random
 from collections.abc import Callable
-from typing import TypeAlias
 
 from primacy.sim.core.choices import Luck
 from primacy.sim.core.trace import Trace
@@ -23,7 +22,7 @@ UPTIME_AT_START_S = 10.0
 """The reading of a host's monotonic clocks, which restart at each boot, when its agent starts."""
 
 
-Due: TypeAlias = "tuple[float, int, Process | None, int, Callable[..., None], tuple[object, ...]]"
+type Due = tuple[float, int, Process | None, int, Callable[..., None], tuple[object, ...]]
 """A scheduled event: true time, number, owner, the owner's instance, action and arguments.
 
 An event without an owner always runs. This is a plain tuple because there are millions.

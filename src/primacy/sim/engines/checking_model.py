@@ -30,7 +30,7 @@ class Table(NamedTuple):
     statement: Position = ORIGIN
     """The last statement that has computed the rows."""
 
-    def after(self, record: Record, copy: Incarnation | None) -> "Table":
+    def after(self, record: Record, copy: Incarnation | None) -> Table:
         if record.kind is Kind.STATEMENT:
             at = Position(record.epoch, record.sequence)
             drawn = zlib.crc32(f"{copy} {at}".encode())

@@ -265,7 +265,7 @@ class Files:
         """Return the last sequence that a backup taken now would contain."""
         return min(self.synced, self.committed, self.applied)
 
-    def copy_from(self, donor: "Files", incarnation: Incarnation) -> None:
+    def copy_from(self, donor: Files, incarnation: Incarnation) -> None:
         """Clone the donor's committed and applied records, under a new incarnation.
 
         The sealed epoch is unchanged. Like a real backup, the copy omits commits that wait for an

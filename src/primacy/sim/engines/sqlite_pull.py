@@ -110,7 +110,7 @@ class PullSource(Sender):
     def _send_ended(self, node: NodeId, connection: int) -> None:
         self._deliver(self._engine.fleet[node], self._receiver(node).on_ended, connection)
 
-    def _receiver(self, node: NodeId) -> "PullReceiver":
+    def _receiver(self, node: NodeId) -> PullReceiver:
         return cast("PullReceiver", self._engine.fleet[node].receiver)
 
     # ---- the handshake

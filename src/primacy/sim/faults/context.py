@@ -34,7 +34,7 @@ class FaultContext:
         self,
         world: World,
         network: Network,
-        nodes: "Mapping[NodeId, Node]",
+        nodes: Mapping[NodeId, Node],
         *,
         ttl_s: float,
         timeout_s: float,

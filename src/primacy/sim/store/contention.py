@@ -55,7 +55,7 @@ class Contender:
     """One client, which makes random requests based on the values that it last read."""
 
     def __init__(
-        self, name: str, contest: "Contest", rng: random.Random, store: SimStore, clock: SimClock
+        self, name: str, contest: Contest, rng: random.Random, store: SimStore, clock: SimClock
     ) -> None:
         self.name = name
         self._contest = contest
@@ -81,7 +81,7 @@ class Contender:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 answer = await self._answer(request)
-        except (OutcomeUnknown, TimeoutError):
+        except OutcomeUnknown, TimeoutError:
             histories.lose(call)
         except PrimacyError:
             histories.refuse(call)
@@ -192,7 +192,7 @@ class Contest:
             contender = Contender(name, self, rng, store, clock)
             loop.run_inside(partial(self._run, loop, contender, start_s))
 
-    def _run(self, loop: SimLoop, contender: "Contender", start_s: float) -> None:
+    def _run(self, loop: SimLoop, contender: Contender, start_s: float) -> None:
         loop.create_task(contender.run(start_s)).add_done_callback(self._on_end)
 
     def abandon(self) -> None:

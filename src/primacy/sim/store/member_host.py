@@ -332,7 +332,7 @@ class MemberHost:
         self._world.after(SNAPSHOT_GIVE_UP_S, self.process, self._snapshot_given_up, to, meta)
 
     def on_snapshot(
-        self, sender: "MemberHost", term: int, meta: SnapshotMeta, pieces: tuple[bytes, ...]
+        self, sender: MemberHost, term: int, meta: SnapshotMeta, pieces: tuple[bytes, ...]
     ) -> None:
         """Store a snapshot received from a peer, confirm it and notify the member."""
         self._received[meta] = pieces

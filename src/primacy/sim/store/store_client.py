@@ -209,7 +209,7 @@ class SimStore:
         )
 
     def _deliver(
-        self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", batch: WatchBatch | None
+        self, host: MemberHost, queue: asyncio.Queue[WatchBatch | None], batch: WatchBatch | None
     ) -> None:
         """Deliver a batch to a watch. None means that a snapshot has replaced the history."""
         if host.node == self._node:
@@ -218,7 +218,7 @@ class SimStore:
             self._network.stream(host.node, self._process, "watch", queue.put_nowait, batch)
 
     async def _next_batch(
-        self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", generation: int
+        self, host: MemberHost, queue: asyncio.Queue[WatchBatch | None], generation: int
     ) -> WatchBatch | None:
         """Wait for the next batch.
 
@@ -240,7 +240,7 @@ class SimStore:
     async def _batches(
         self,
         host: MemberHost,
-        queue: "asyncio.Queue[WatchBatch | None]",
+        queue: asyncio.Queue[WatchBatch | None],
         key: str,
         *,
         is_prefix: bool,

@@ -92,7 +92,7 @@ class Session:
         return [name for name in names if (name,) in rows]
 
     @contextmanager
-    def holding_all(self, schema: str, names: Sequence[str]) -> Iterator["Session"]:
+    def holding_all(self, schema: str, names: Sequence[str]) -> Iterator[Session]:
         """Keep DDL away from tables, and yield a session that holds them, outside any snapshot.
 
         Raises `TableGone` if one is missing or is a view.
@@ -162,7 +162,7 @@ class Session:
             return names, list(cursor.fetchall())
 
     @contextmanager
-    def _connected(self) -> Iterator["pymysql.connections.Connection[Any]"]:
+    def _connected(self) -> Iterator[pymysql.connections.Connection[Any]]:
         try:
             if self._connection is None:
                 with ExitStack() as on_failure:

@@ -2,17 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from primacy.clock import Clock
 from primacy.errors import PrimacyError
 
-T = TypeVar("T")
-
 KEEP_S = 1.0
 
 
-class Cached(Generic[T]):
+class Cached[T]:
     """Calls `read` for one caller at a time, and reuses its result or error for `keep_s`."""
 
     def __init__(

@@ -50,7 +50,7 @@ class Client:
         try:
             self._pipe.send((sql, copied))
             kind, *answer = self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise exceptions.OutcomeUnknown("the client was killed", hint="") from None
         if kind is not None:
             raise getattr(exceptions, kind)(answer[0], hint="")

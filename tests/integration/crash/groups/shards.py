@@ -40,7 +40,7 @@ _mark_keys = itertools.count(1)
 
 
 class ShardJob(Job):
-    def __init__(self, name: str, connection, bed: "Shards") -> None:
+    def __init__(self, name: str, connection, bed: Shards) -> None:
         super().__init__(name, connection, bed.dialect, bed.ledger, bed.setup)
         self._marks = bed.marks
         self._is_postgresql = bed.server.startswith("postgresql")

@@ -131,7 +131,9 @@ def test_report_has_counts_and_reasons_but_no_values(judge):
         "SELECT id FROM orders LIMIT 'secret'",
         "SELECT id FROM orders WHERE 4711 'secret' 'secret' >",
     ]
-    report = check_statements(map(Sent, range(1, 9), statements), judge, lambda _: None)
+    report = check_statements(
+        map(Sent, range(1, 9), statements, strict=False), judge, lambda _: None
+    )
     assert "secret" not in repr(report)
     assert "4711" not in repr(report)
     assert [(each.outcome, each.count, each.first_line) for each in report.findings] == [

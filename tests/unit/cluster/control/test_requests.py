@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from tests.unit.cluster.control.compacted_store import Forgetful
@@ -54,8 +54,6 @@ ROSTER = Roster(
 )
 LONG_S, AT_ONCE_S = 30.0, 0.01
 
-T = TypeVar("T")
-
 
 def context() -> ControlContext:
     clock = SystemClock()
@@ -75,7 +73,7 @@ async def value_of(at: ControlContext, key: str) -> bytes:
     raise AssertionError(key)
 
 
-def told(
+def told[T](
     ask: Callable[[ControlContext], Coroutine[Any, Any, T]],
     answer: Callable[[ControlContext], Awaitable[None]],
 ) -> T:

@@ -3,9 +3,9 @@
 import io
 import struct
 import zlib
+from compression import zstd
 
 import pytest
-import zstandard
 
 from primacy.engines.mariadb.backup import summary
 from primacy.engines.mariadb.binlog import events
@@ -25,7 +25,7 @@ def statements(data):
 @pytest.mark.parametrize("padding", [0, 300_000])
 def test_compressed_transaction_of_mysql_lists_its_statements(padding):
     plain = event(30, bytes(8 + padding)) + event(events.QUERY, bytes(14) + b"DELETE FROM big")
-    packed = zstandard.compress(plain)
+    packed = zstd.compress(plain)
     fields = struct.pack("<3B3BQ3BQB", 2, 1, 0, 3, 9, 254, len(plain), 1, 9, 254, len(packed), 0)
     data = event(events.COMPRESSED_TRANSACTION, fields + packed, b"CRC!")
     data += event(events.QUERY, bytes(14) + b"DROP TABLE t", b"CRC!")

@@ -61,7 +61,7 @@ def is_whole(message: object) -> bool:
     """Return whether the message can be encoded, which limits integers to 64 bits."""
     try:
         return bool(msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message)))
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return False
 
 

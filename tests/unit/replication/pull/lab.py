@@ -48,7 +48,7 @@ class MemoryLog:
     durable_index: int = 0
 
     @classmethod
-    def of(cls, text: str) -> "MemoryLog":
+    def of(cls, text: str) -> MemoryLog:
         """`5@1 2@3x`: five records of epoch 1, then two of epoch 3 on a branch of their own."""
         log = cls()
         for part in text.split(","):

@@ -23,7 +23,7 @@ class LateThread(ThreadPoolExecutor):
         self.has_begun, self.go = threading.Event(), threading.Event()
         self._count = 0
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> "Future[Any]":
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         self._count += 1
         is_late = self._count == 2
 

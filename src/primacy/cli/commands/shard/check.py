@@ -86,7 +86,7 @@ class _Progress:
             complain(f"checked {count:,} statements")
 
 
-def _show(report: "CheckReport") -> None:
+def _show(report: CheckReport) -> None:
     outcome = ""
     for each in report.findings:
         if each.outcome != outcome:

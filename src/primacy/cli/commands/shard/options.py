@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -14,8 +14,6 @@ from primacy.coordination.jobs import Report
 from primacy.errors import Rejected
 from primacy.operations.sharding import sharded_url
 from primacy.sharding.map.url import ShardedUrl
-
-T = TypeVar("T")
 
 UrlOption = Annotated[
     str | None,
@@ -29,7 +27,7 @@ def database_url(url: str | None, config: Path | None) -> ShardedUrl:
     return sharded_url(loaded(config)) if url is None else ShardedUrl.parse(url)
 
 
-def with_store(url: ShardedUrl, work: Callable[[DeclaredStore], Awaitable[T]]) -> T:
+def with_store[T](url: ShardedUrl, work: Callable[[DeclaredStore], Awaitable[T]]) -> T:
     async def run() -> T:
         async with open_cluster_store(url.store) as store:
             return await work(store)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 from primacy.engines.mariadb.binlog import events, row_events
 from primacy.engines.mariadb.binlog.files import is_whole
@@ -24,8 +24,6 @@ from primacy.errors import Conflict, Corrupt
 from primacy.model import Epoch, NodeId
 from primacy.sqlwire.table_names import TableName
 
-G = TypeVar("G")
-
 _IDLE = re.compile(rb"(FLUSH|ANALYZE|OPTIMIZE)\s", re.IGNORECASE)
 """Statements that are logged, even on a replica, but change neither rows nor definitions."""
 _PLAIN_ROWS = (row_events.WRITE, row_events.UPDATE, row_events.DELETE)
@@ -36,7 +34,7 @@ _MYSQL_WRITE = 30
 
 
 @dataclass(slots=True)
-class Change(Generic[G]):
+class Change[G]:
     """A summary of one transaction, whose GTID has the form `G` of its engine."""
 
     gtid: G
@@ -59,7 +57,7 @@ class Change(Generic[G]):
 
 
 @dataclass(slots=True)
-class Reading(Generic[G]):
+class Reading[G]:
     """The complete transactions of a part of a log, in its order."""
 
     changes: list[Change[G]] = field(default_factory=list)
@@ -125,7 +123,7 @@ def read_changes(
         with ExitStack() as stack:
             try:
                 log = BinlogFile(file := stack.enter_context(path.open("rb")))
-            except (FileNotFoundError, EOFError, Corrupt):
+            except FileNotFoundError, EOFError, Corrupt:
                 reading.is_whole = False
                 continue
             for gtid, span in _until_damaged(log):

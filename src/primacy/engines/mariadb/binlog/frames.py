@@ -7,11 +7,11 @@ and its `time_s` is the number of the log file from which they came.
 
 import struct
 from collections.abc import Iterator
+from compression import zstd
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import IO, cast
-
-import zstandard
 
 from primacy.engines.mariadb.binlog.events import COMPRESSED_TRANSACTION, HEADER, QUERY_BYTES_MAX
 from primacy.errors import Corrupt
@@ -86,7 +86,7 @@ def _decompressed(payload: Frame) -> Frame:
     if fields.get(_ALGORITHM) != _ZSTD:
         return payload
     source = SimpleNamespace(read=lambda size: payload.read(min(size, payload.remaining)))
-    plain = zstandard.ZstdDecompressor().stream_reader(cast(IO[bytes], source))
+    plain = cast(IO[bytes], zstd.ZstdFile(cast(IO[bytes], source)))
     return replace(payload, remaining=fields[_PLAIN_SIZE], stream=plain)
 
 
@@ -98,9 +98,10 @@ def _packed_integer(frame: Frame) -> int:
 
 
 def _exactly(stream: IO[bytes], size: int) -> bytes:
-    data = stream.read(size)
-    while len(data) < size:
-        if not (more := stream.read(size - len(data))):
-            raise Corrupt("the binary log ends within a transaction", hint="Take a new backup.")
-        data += more
+    data = b""
+    with suppress(EOFError):  # That is how a compressed transaction ends early.
+        while len(data) < size and (more := stream.read(size - len(data))):
+            data += more
+    if len(data) < size:
+        raise Corrupt("the binary log ends within a transaction", hint="Take a new backup.")
     return data

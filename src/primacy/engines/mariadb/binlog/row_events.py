@@ -55,7 +55,7 @@ class Table(NamedTuple):
     """The rest of the table map event: the number of columns and their types."""
 
     @classmethod
-    def parse(cls, body: bytes) -> "Table":
+    def parse(cls, body: bytes) -> Table:
         data = BytesIO(body[8:])
         # Each name has a byte for its length before it, and a zero after it.
         names = [data.read(data.read(1)[0] + 1)[:-1] for _ in range(2)]
@@ -78,7 +78,7 @@ class RowEvent(NamedTuple):
     images: bytes
 
     @classmethod
-    def parse(cls, table: Table, kind: int, body: bytes) -> "RowEvent | None":
+    def parse(cls, table: Table, kind: int, body: bytes) -> RowEvent | None:
         """Return None if the event leaves out columns."""
         data = BytesIO(body[8:])
         plain_kind = COMPRESSED.get(kind, kind)

@@ -154,7 +154,7 @@ def _torn_end(file: IO[bytes], offset: int) -> int | None:
     """
     try:
         description = BinlogFile(file).description
-    except (EOFError, Corrupt):
+    except EOFError, Corrupt:
         return None
     intact = events.intact_events(file, offset, description)
     offset = max((event.end for event, _ in intact), default=offset)

@@ -15,7 +15,7 @@ the server's binary log.
 import msgspec
 
 from primacy.engines.mariadb.binlog.transactions import Transaction
-from primacy.engines.mariadb.connection import Connection, Query, Row, T, rows, value
+from primacy.engines.mariadb.connection import Connection, Query, Row, rows, value
 from primacy.engines.mariadb.gtid import parse
 from primacy.engines.mariadb.observe import Status, unless_missing
 from primacy.engines.mariadb.server import maintenance_session
@@ -154,7 +154,7 @@ class UnfinishedTable:
 
         await self.run(drop)
 
-    async def run(self, query: Query[T]) -> T:
+    async def run[T](self, query: Query[T]) -> T:
         """Run a query with long timeouts.
 
         After a crash, the server may still be rolling the table's rows back.

@@ -162,7 +162,7 @@ class Outcome:
     first_skipped: str = ""
     faults: tuple[Fault, ...] = ()
 
-    def __add__(self, other: "Outcome") -> "Outcome":
+    def __add__(self, other: Outcome) -> Outcome:
         return Outcome(
             self.indexes + other.indexes,
             self.skipped + other.skipped,

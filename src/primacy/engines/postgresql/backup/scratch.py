@@ -104,7 +104,7 @@ class ScratchServer:
         return self._query(database or "template0", sql, options)
 
     @contextmanager
-    def serving(self, superuser: str) -> Iterator["Access"]:
+    def serving(self, superuser: str) -> Iterator[Access]:
         """Run a server with several connections, on a socket that only `owner` can reach."""
         from primacy.engines.postgresql.readers import Access
 

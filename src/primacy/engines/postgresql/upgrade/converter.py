@@ -269,7 +269,7 @@ class PostgresConverter:
 def _read(data: Path) -> Note | None:
     try:
         return msgspec.json.decode((data / NOTE_NAME).read_bytes(), type=Note)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeError:
         return None
 
 

@@ -41,7 +41,7 @@ def _parse(value: Any, zone: str | None = None, stored_zone: str | None = None) 
         if value[2:3] == ":":
             return datetime.fromisoformat(f"2000-01-01 {value}")
         moment = datetime.fromisoformat(value).replace(tzinfo=None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     if not zone or not stored_zone or zone == stored_zone:
         return moment

@@ -29,7 +29,6 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.failures import WRITES_RESUME, cancelled, failure_of
@@ -46,8 +45,6 @@ from primacy.runtime.loop_writes import LoopWrites
 from primacy.runtime.worker import Worker
 from primacy.sqlwire.tokens import token_prefix
 from primacy.telemetry import Event, Sink
-
-T = TypeVar("T")
 
 PARTS_PER_SYNC = 4
 """Syncing a large transaction all at once would look like a hung disk."""
@@ -140,7 +137,7 @@ class Committer:
                 if job.calls is not None:
                     job.calls.abort(cancelled())
 
-    async def call(self, work: Callable[[], T], *, is_quick: bool) -> T:
+    async def call[T](self, work: Callable[[], T], *, is_quick: bool) -> T:
         """Run `work` on the event loop if `is_quick`, and otherwise in the writer's thread.
 
         A hand-off to the thread costs more than a small write.
@@ -226,7 +223,7 @@ class Committer:
                 await self._wait(end)
             elif outside.persisted is not None:
                 outside.persisted(end)
-        except (DiskFull, InDoubt):
+        except DiskFull, InDoubt:
             await self.worker.run(self.writer.rollback)
             raise
         is_quick = is_quick and not self.writer.commit_may_sync

@@ -10,7 +10,7 @@ raises `Conflict` if the server is not the primary.
 import asyncio
 import threading
 from pathlib import Path
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 import apsw
 
@@ -38,7 +38,7 @@ from primacy.replication.log.record import VERSION
 from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.receiver import Following
 
-_PrimaryRequest: TypeAlias = (
+type _PrimaryRequest = (
     control.BecomePrimary
     | control.Demote
     | control.SetAcks

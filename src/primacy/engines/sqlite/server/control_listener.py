@@ -32,7 +32,7 @@ REQUESTS_MAX = 64
 class _Connection(asyncio.Protocol):
     """One connection from an agent."""
 
-    def __init__(self, listener: "ControlListener") -> None:
+    def __init__(self, listener: ControlListener) -> None:
         self._listener = listener
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
@@ -104,7 +104,7 @@ class ControlListener:
         if error is not None:  # This is a bug, so report it and stop the process.
             self._on_broken(f"a request of the agent: {type(error).__name__}: {error}")
 
-    async def __aenter__(self) -> "ControlListener":
+    async def __aenter__(self) -> ControlListener:
         try:
             sock = listener(self._path)
             self._server = await asyncio.get_running_loop().create_unix_server(

@@ -99,7 +99,7 @@ class Connection(asyncio.Protocol):
     In an error for the client, the `Branch` is the error's class, which says if a retry is safe.
     """
 
-    def __init__(self, listener: "SqlListener") -> None:
+    def __init__(self, listener: SqlListener) -> None:
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
@@ -437,7 +437,7 @@ class Connection(asyncio.Protocol):
         self._listener.forget(self)  # The session counts once, and ends with its first connection.
         self._send(Welcome(b""))
 
-    def share_session(self, twin: "Connection") -> Session | None:
+    def share_session(self, twin: Connection) -> Session | None:
         self._twin = twin
         return self._session
 
@@ -581,7 +581,7 @@ class SqlListener:
         for connection in self._connections.copy():
             connection.end(branch, what, hint)
 
-    async def __aenter__(self) -> "SqlListener":
+    async def __aenter__(self) -> SqlListener:
         address = Address(self._spec.host, self._spec.port)
         # UNWRAPPED accepts plain TCP, since `Connection` starts TLS itself after the greeting.
         self._server = await self.network.listen(

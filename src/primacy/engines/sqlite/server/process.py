@@ -70,7 +70,7 @@ class SqliteServer:
         self._roles: Roles | None = None
         self._listener: SqlListener | None = None
 
-    async def __aenter__(self) -> "SqliteServer":
+    async def __aenter__(self) -> SqliteServer:
         try:
             await self._start()
         except BaseException:

@@ -18,7 +18,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from primacy.clock import Clock
 from primacy.engines.sqlite import undo
@@ -43,8 +43,6 @@ from primacy.replication.pull.receiver import Following
 from primacy.replication.pull.server import PullServer
 from primacy.replication.pull.source import SourceEpoch
 from primacy.telemetry import Event, Sink
-
-T = TypeVar("T")
 
 
 class Roles:
@@ -427,7 +425,7 @@ class Roles:
 
     # Helpers
 
-    async def _exclusively(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+    async def _exclusively[T](self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Run a change exclusively. It completes even if the caller is cancelled."""
         if self._is_stopping and name not in ("abdicate", "rest"):
             work.close()

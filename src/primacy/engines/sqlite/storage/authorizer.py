@@ -94,7 +94,7 @@ class _CallerScope:
 
     __slots__ = ("_before", "_caller", "_rules")
 
-    def __init__(self, rules: "Authorizer", caller: Caller) -> None:
+    def __init__(self, rules: Authorizer, caller: Caller) -> None:
         self._rules = rules
         self._caller = caller
         self._before = rules.caller
@@ -118,7 +118,7 @@ class Authorizer:
         self.refusal: Refusal | None = None
         """The first refusal since the caller last reset this to None. See `explain`."""
 
-    def as_caller(self, caller: Caller) -> "_CallerScope":
+    def as_caller(self, caller: Caller) -> _CallerScope:
         """A context manager within which statements are authorized as `caller`."""
         return _CallerScope(self, caller)
 

@@ -182,7 +182,7 @@ class Runner:
             return False
         try:
             is_known_quick = is_bounded(self._connection, sql, params, plan)
-        except (apsw.Error, KeyError, TypeError):
+        except apsw.Error, KeyError, TypeError:
             return False  # The parameters do not fit, which running it will report.
         self._quick[sql] = is_known_quick
         return is_known_quick

@@ -43,7 +43,7 @@ _SCHEMA_FORMS = (Form.DEFINE, Form.CREATE_FROM_QUERY, Form.RUN_AGAIN, Form.LOAD_
 class SiteRunner(Runner):
     """Call `start` before the first statement."""
 
-    _linked: "LinkedWriter | None" = None
+    _linked: LinkedWriter | None = None
 
     def start(self, wall_s: Callable[[], float]) -> None:
         self._wall_s = wall_s
@@ -115,7 +115,7 @@ class SiteRunner(Runner):
             return plan if plan.writes_temporary else linked.adapt(plan, facts)
         return plan
 
-    def _attach(self) -> "LinkedWriter":
+    def _attach(self) -> LinkedWriter:
         """Create the `LinkedWriter`, which from now on observes every transaction."""
         from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
 

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, get_args
+from typing import TYPE_CHECKING, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -58,7 +58,6 @@ from primacy.runtime.features import Level
 if TYPE_CHECKING:
     from primacy.routing.moving.mysql.inspector import Inspector
 
-A = TypeVar("A", bound=questions.Answer)
 
 FIRST_ID = 1 << 30
 """The router's connection IDs are random numbers from here to twice as much."""
@@ -86,7 +85,7 @@ _NO_CERTIFICATE = (
 
 
 class ConnectionMode(SessionMode, ABC):
-    def __init__(self, inspector: "Inspector | None") -> None:
+    def __init__(self, inspector: Inspector | None) -> None:
         super().__init__()
         self._inspector = inspector
         self._recording = asyncio.Lock()
@@ -206,7 +205,9 @@ class Connection(MovableSession):
 
     # ---- questions between routers
 
-    async def _ask(self, node: NodeId, question: questions.Question, kind: type[A]) -> A:
+    async def _ask[A: questions.Answer](
+        self, node: NodeId, question: questions.Question, kind: type[A]
+    ) -> A:
         """Ask a node's router, and return its answer of type `kind`. Raises `ConnectionError`."""
         needs_level_5 = isinstance(question, get_args(questions.Level5Question))
         try:
@@ -225,7 +226,7 @@ class Connection(MovableSession):
             raise ConnectionRefusedError("its router gave an unexpected answer")
         return answer
 
-    async def _try_asking(
+    async def _try_asking[A: questions.Answer](
         self, node: NodeId, question: questions.Question, kind: type[A]
     ) -> A | None:
         try:
@@ -233,7 +234,7 @@ class Connection(MovableSession):
         except ConnectionError:
             return None
 
-    async def _inspect(
+    async def _inspect[A: questions.Answer](
         self, found: Destination, about: Callable[[int], questions.Question], kind: type[A]
     ) -> A | None:
         """Ask the router beside the server about this session's connection."""
@@ -489,7 +490,7 @@ class Connection(MovableSession):
         except ServerError as error:
             client.write(error.payload)
             return False
-        except (ConnectionError, Corrupt):
+        except ConnectionError, Corrupt:
             self._client.abort()
             raise
         return True

@@ -63,7 +63,7 @@ class Name(NamedTuple):
     database: bytes
     name: bytes
 
-    def within(self, database: bytes) -> "Name":
+    def within(self, database: bytes) -> Name:
         """Return the name with `database` in place of the default one."""
         return Name(self.database or database, self.name)
 

@@ -382,7 +382,7 @@ class Facts:
         elif counter and counter not in (b"binlog", b"set_resource_group"):
             self.held[counter, b""] = catalog.HOLDING[counter][1]
 
-    def after_reset(self) -> "Facts":
+    def after_reset(self) -> Facts:
         """Return the facts after COM_RESET_CONNECTION.
 
         The default database stays. MariaDB returns to the character sets of the login, and MySQL to

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 import pymysql
 
@@ -41,8 +41,6 @@ from primacy.routing.moving.mysql.effects import CALLED
 from primacy.routing.moving.mysql.stored_code import Code, Inventory, Source
 from primacy.routing.moving.shared import SharedReadings
 from primacy.runtime.wait import wait_until
-
-T = TypeVar("T")
 
 SEQUENCES_MAX = 50
 TRANSACTIONS_CACHED_S = 0.11
@@ -136,7 +134,7 @@ class Inspector:
             case _:
                 assert_never(question)
 
-    async def _run(self, query: Query[T]) -> T:
+    async def _run[T](self, query: Query[T]) -> T:
         session = Session("router", self._target)
         try:
             return await session.run(query, within_s=AUXILIARY_S)

@@ -102,7 +102,7 @@ class Login:
             stored and hashlib.sha256(stored + scramble + fingerprint).hexdigest().upper().encode()
         )
 
-    async def relay(self, server: Channel, scramble: bytes, earlier: "Login | None") -> bytes:
+    async def relay(self, server: Channel, scramble: bytes, earlier: Login | None) -> bytes:
         """Continue after the first packet to the server. `earlier` is a login of the same user.
 
         Return the server's OK packet, or raise `ServerError`. The caller passes either on.

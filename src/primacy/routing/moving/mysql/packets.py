@@ -178,7 +178,7 @@ class Greeting:
         parts = re.match(rb"(?:5\.5\.5-)?(\d{1,3})\.(\d\d?)\.(\d\d?)", self.payload[1:])
         return int(parts[1]) * 10000 + int(parts[2]) * 100 + int(parts[3]) if parts else 0
 
-    def offering(self, connection_id: int, *, has_tls: bool) -> "Greeting":
+    def offering(self, connection_id: int, *, has_tls: bool) -> Greeting:
         """The greeting with another ID, and only the capabilities that the router can follow."""
         offered = self.capabilities & OFFERED & ~(0 if has_tls else int(Capability.SSL))
         payload = bytearray(self.payload)
@@ -225,7 +225,7 @@ class Response:
     def capabilities(self) -> int:
         return number(self.head, 0, 4)
 
-    def limited_to(self, capabilities: int) -> "Response":
+    def limited_to(self, capabilities: int) -> Response:
         """Return the response without the capabilities that the client was not offered."""
         # The lowest bit is not a real capability. It only tells MySQL's clients from MariaDB's.
         flags = (self.capabilities & (capabilities | 1)).to_bytes(4, "little")
@@ -237,7 +237,7 @@ class Response:
             attributes = attributes[: start + length]
         return replace(self, head=flags + self.head[4:28] + mariadb_flags, attributes=attributes)
 
-    def encrypted(self, *, is_on: bool) -> "Response":
+    def encrypted(self, *, is_on: bool) -> Response:
         """Return the response with the capability SSL set or cleared."""
         flags = self.capabilities & ~int(Capability.SSL) | (Capability.SSL if is_on else 0)
         return replace(self, head=flags.to_bytes(4, "little") + self.head[4:])

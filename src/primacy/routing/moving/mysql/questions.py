@@ -107,5 +107,5 @@ ServerQuestion = ReadStoredCode | ListVariables | CheckServer | Level5Question
 Question = FindConnection | RecordUnlogged | ServerQuestion
 Answer = Whereabouts | StoredCode | Variables | Running | Inventory | Count | Text
 
-QUESTIONS: "msgspec.msgpack.Decoder[Question]" = msgspec.msgpack.Decoder(Question)
-ANSWERS: "msgspec.msgpack.Decoder[Answer]" = msgspec.msgpack.Decoder(Answer)
+QUESTIONS: msgspec.msgpack.Decoder[Question] = msgspec.msgpack.Decoder(Question)
+ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)

@@ -30,7 +30,7 @@ there. If that entry is None, a session that may have set it cannot move.
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from primacy.routing.moving.mysql import catalog, packets, questions, state
 from primacy.routing.moving.mysql.catalog import Effect
@@ -41,8 +41,6 @@ from primacy.routing.moving.mysql.facts import Facts
 from primacy.routing.moving.mysql.state import ALL_ROWS, State
 from primacy.routing.moving.mysql.stored_code import Reach
 from primacy.routing.moving.reasons import Ended, Unmovable
-
-A = TypeVar("A", bound=questions.Answer)
 
 LISTS_TEMPORARY_TABLES = 110200
 """From this version on, MariaDB shows a session its temporary tables."""
@@ -79,7 +77,7 @@ class Inspection(Protocol):
     `about` builds the question from the connection's ID, and `kind` is the class of the answer.
     """
 
-    async def __call__(
+    async def __call__[A: questions.Answer](
         self, about: Callable[[int], questions.Question], kind: type[A]
     ) -> A | None: ...
 

@@ -90,7 +90,7 @@ class MySqlMode(ConnectionMode):
 
     def new_session(
         self, side: ClientSide, arrival: Arrival, context: SessionContext
-    ) -> "MySqlMovableSession":
+    ) -> MySqlMovableSession:
         return MySqlMovableSession(side, arrival, context, self)
 
 

@@ -79,7 +79,7 @@ class Step:
     text: bytes = b""
     """Only for SET, PREPARE and KILL."""
     assignments: tuple[Assignment, ...] | None = None
-    inner: "Request | None" = None
+    inner: Request | None = None
     """What PREPARE prepares, if that is a literal."""
     is_literal: bool = False
     """It was the text of EXECUTE IMMEDIATE."""
@@ -112,7 +112,7 @@ class Request:
     """Unless it reaches stored code, it leaves only values for the next statement to read."""
     is_block: bool = False
     """It is a compound statement, of whose steps any may or may not run."""
-    after_definition: "Request | None" = None
+    after_definition: Request | None = None
     """What may have run if the server answers a routine's definition with several results."""
     lock_names: tuple[bytes | None, ...] = ()
     """The argument of each GET_LOCK, or None if that is not a literal."""

@@ -45,7 +45,7 @@ class Context:
     def is_known(self) -> bool:
         return all(isinstance(clause, bytes) for _, clause in self.clauses)
 
-    def after(self, assignment: Assignment) -> "Context":
+    def after(self, assignment: Assignment) -> Context:
         """Return the context after one assignment of a SET statement."""
         name, value = assignment.name, assignment.value
         if name in catalog.READ_AT_EXECUTION:
@@ -64,11 +64,11 @@ class Context:
             value = b"@@global." + name
         return self._with(name, value if name == NAMES else b"@@session.%b = %b" % (name, value))
 
-    def forgetting(self, name: bytes) -> "Context":
+    def forgetting(self, name: bytes) -> Context:
         """Return a context that equals no earlier one, with an unknown value for `name`."""
         return self._with(name, next(_unknown_values))
 
-    def _with(self, name: bytes, clause: bytes | int) -> "Context":
+    def _with(self, name: bytes, clause: bytes | int) -> Context:
         """Put the clause last, in place of the earlier ones that it overrides."""
         # `replaced` has five names: `name` itself, the three `CHARACTER_SETS` and one more.
         # `SET NAMES` overrides all five, and any other clause only the earlier one for `name`.

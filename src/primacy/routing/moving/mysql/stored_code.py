@@ -120,7 +120,7 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
                 readers[each.key] = readers.get(each.key, frozenset()) | code.effects.values
         return {key: values for key, values in readers.items() if values}
 
-    def reach(self, own: Possible) -> "Reach":
+    def reach(self, own: Possible) -> Reach:
         """Return what a session may have done, given `own`, the effects of its own statements.
 
         If the names that it has used are not all known, any code counts, except that the server's
@@ -207,7 +207,7 @@ class Reach:
         used = unmovable & own.names | {n for each in code for n in unmovable & each.effects.names}
         self.unmovable_functions = sorted(n.removesuffix(CALLED).decode("latin-1") for n in used)
 
-    def without_indirect_calls(self) -> "Reach":
+    def without_indirect_calls(self) -> Reach:
         """Narrow it for a session in which no stored code or computed SQL has run a CALL."""
         if not self._has_all_names:
             return self

@@ -177,7 +177,7 @@ class Activity:
         self._recent, self._discarded, self._functions = Findings(), set(), {}
         self.graph = snapshot.graph
 
-    def foresee(self, snapshot: Snapshot) -> "Activity":
+    def foresee(self, snapshot: Snapshot) -> Activity:
         """Return the account as it would be now, for a session that may still be running."""
         self.fold()
         copy = Activity()

@@ -189,7 +189,7 @@ class Catalog:
     """The input of `build_graph` for all objects but the users' functions."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def for_another_server(self) -> "Catalog":
+    def for_another_server(self) -> Catalog:
         """Return one that reuses the definitions if they are the same, as on a replica."""
         return replace(
             self, _read_at_s=float("-inf"), _bodies=dict(self._bodies), _turn=asyncio.Lock()

@@ -104,7 +104,7 @@ class PostgresMode(SharedKnowledge):
 
     def new_session(
         self, side: ClientSide, arrival: Arrival, context: SessionContext
-    ) -> "PostgresMovableSession":
+    ) -> PostgresMovableSession:
         return PostgresMovableSession(side, arrival, context, self)
 
 
@@ -278,7 +278,7 @@ class PostgresMovableSession(MovableSession):
                 header = await link.read(messages.HEADER.size)
                 length = messages.body_length(header, messages.LOGIN_MESSAGE_BYTES_MAX)
                 report = messages.decode_report(await link.read(length))
-        except (OSError, Corrupt):
+        except OSError, Corrupt:
             return False
         return header[:1] != b"E" or report.sqlstate not in (*_TRANSIENT, _NO_RULE)
 
@@ -430,7 +430,7 @@ class PostgresMovableSession(MovableSession):
             try:
                 since_s = self._context.clock.now_s() - FORECAST_AGE_S
                 activity = activity.foresee(await self._snapshot_from(self._inspecting, since_s))
-            except (ProbeFailed, OSError, Corrupt):
+            except ProbeFailed, OSError, Corrupt:
                 if not self._saved.is_current:
                     return False
         if self._saved.is_current:

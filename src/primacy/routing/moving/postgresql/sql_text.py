@@ -87,7 +87,7 @@ class Command(NamedTuple):
     verb: Verb
     name: bytes
     text: bytes = b""
-    usage: "Usage | None" = None
+    usage: Usage | None = None
     """This and `text` describe what PREPARE prepares."""
 
 

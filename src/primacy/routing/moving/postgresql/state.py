@@ -17,7 +17,7 @@ from collections.abc import Hashable, Mapping, Set
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from primacy.routing.moving.postgresql import known, probe, traits
 from primacy.routing.moving.postgresql.activity import text
@@ -26,8 +26,6 @@ from primacy.routing.moving.postgresql.probe import Probe, Rows, query
 from primacy.routing.moving.postgresql.requests import LAST_QUERY_BYTES_MAX, Requests
 from primacy.routing.moving.postgresql.statements import Prepared
 from primacy.routing.moving.reasons import Ended, Unmovable
-
-H = TypeVar("H", bound=Hashable)
 
 ENCODING = b"client_encoding"
 
@@ -260,6 +258,6 @@ def _first_of(value: Hashable) -> Hashable:
     return value
 
 
-def _interned(value: H) -> H:
+def _interned[H: Hashable](value: H) -> H:
     """Return an equal object that was seen earlier, so that sessions share one copy."""
     return cast(H, _first_of(value))

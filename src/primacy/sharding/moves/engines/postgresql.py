@@ -105,7 +105,7 @@ class PostgresRows(TriggerRows):
         """Return a query that yields these rows, and its parameters: one array for each column."""
         names = [f"c{n}" for n in range(len(columns))]
         arrays = ", ".join(f"pg_catalog.unnest(%s::{_carrier(each.type)}[])" for each in columns)
-        casts = ", ".join(map(_cast, names, columns))
+        casts = ", ".join(map(_cast, names, columns, strict=False))
         sql = f"SELECT {casts} FROM ROWS FROM ({arrays}) AS u ({', '.join(names)})"
         return sql, [list(each) for each in zip(*rows, strict=True)]
 

@@ -60,7 +60,7 @@ class Uses:
     unknown: str = ""
     """Why it may use more, such as "runs dynamic SQL"."""
 
-    def add(self, other: "Uses") -> None:
+    def add(self, other: Uses) -> None:
         self.calls |= other.calls
         self.commands |= other.commands
         self.reads |= other.reads

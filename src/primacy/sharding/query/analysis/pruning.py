@@ -56,7 +56,7 @@ class Between:
 
 @dataclass(eq=False)
 class AnyOf:
-    alternatives: "list[list[Restriction]]"
+    alternatives: list[list[Restriction]]
     """The arms of an OR, each with the restrictions that all hold in it."""
 
     def shards(self, shard_map: ShardMap, values: Values) -> set[str]:

@@ -155,11 +155,11 @@ class Catalog:
         for schema in schemas:
             self._paths[self._path(schema, name)] = relation
 
-    def include(self, other: "Catalog") -> None:
+    def include(self, other: Catalog) -> None:
         """Add the relations and definitions of another catalog."""
         self.relations |= other.relations
         self.definitions |= other.definitions
-        self._paths |= other._paths  # noqa: SLF001 - the same class.
+        self._paths |= other._paths
 
     def declare(self, rows: Iterable[Sequence[Any]]) -> None:
         self.declarations = {row[0]: RoutineDeclaration(*row) for row in rows}

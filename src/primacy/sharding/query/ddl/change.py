@@ -26,7 +26,6 @@ from concurrent.futures import ALL_COMPLETED, FIRST_EXCEPTION, ThreadPoolExecuto
 from contextlib import ExitStack, contextmanager, suppress
 from decimal import Decimal
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -51,8 +50,6 @@ from primacy.sharding.sessions.base import ShardSession
 from primacy.sharding.sessions.errors import LockTimeout, StaleMap
 from primacy.sqlwire.lexer import first_word
 
-T = TypeVar("T")
-
 PARALLEL_ATTEMPTS = 3
 PARALLEL_LOCK_WAIT_S = 0.5
 """Shorter than a transaction's deadlock timeout, so that the schema change is the one to yield."""
@@ -68,7 +65,7 @@ def is_transactional(sql: str, engine: str) -> bool:
 
 
 @contextmanager
-def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
+def schema_lock(shards: Shards, engine: str) -> Iterator[SchemaChanger]:
     """Hold the schema lock for a block, and yield the object that makes changes under it."""
     shards.check_may_change_schema()
     sessions = shards.ddl_sessions()
@@ -436,7 +433,7 @@ class SchemaChanger:
                 restore.enter_context(session.also_configured(changes))
             yield
 
-    def _on_each(
+    def _on_each[T](
         self, names: Iterable[str], action: Callable[[str], T], *, keeps_alive: bool = False
     ) -> dict[str, T]:
         """Run in parallel. With `keeps_alive`, a finished shard's transaction is not left idle."""

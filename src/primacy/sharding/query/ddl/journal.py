@@ -109,7 +109,7 @@ class Journal:
         self._keeper: asyncio.Task[None] | None = None
 
     @classmethod
-    async def acquire(cls, store: Store, wait_s: float = WAIT_S) -> "Journal":
+    async def acquire(cls, store: Store, wait_s: float = WAIT_S) -> Journal:
         try:
             async with asyncio.timeout(wait_s):
                 while True:

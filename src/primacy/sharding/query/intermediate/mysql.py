@@ -56,7 +56,9 @@ class MysqlTransport(Transport):
             "FROM (SELECT 1) _one LEFT JOIN (SELECT * FROM _q LIMIT 0) _empty ON true"
         )
         [row] = result.rows
-        return list(map(_column_type, (result.description or ())[::3], row[1::3], row[2::3]))
+        return list(
+            map(_column_type, (result.description or ())[::3], row[1::3], row[2::3], strict=False)
+        )
 
     def exported(self, query: str, types: list[ColumnType]) -> str:
         names = column_names(len(types))

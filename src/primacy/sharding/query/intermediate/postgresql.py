@@ -107,7 +107,8 @@ class PostgresTransport(Transport):
         names = column_names(len(gathered.types))
         columns = list(zip(*gathered.rows, strict=True)) or [()] * len(names)
         arrays = (
-            f"{run.bind(each)}::pg_catalog.text[]" for each in map(_array, columns, gathered.types)
+            f"{run.bind(each)}::pg_catalog.text[]"
+            for each in map(_array, columns, gathered.types, strict=False)
         )
         items = (
             f"{self.typed(column, kind)}{kind.collation and ' COLLATE ' + kind.collation} AS {name}"

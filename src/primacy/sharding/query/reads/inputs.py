@@ -55,7 +55,7 @@ class Page:
     marker: str = field(default_factory=new_marker)
 
     @classmethod
-    def of(cls, names: Names, select: Node) -> "Page":
+    def of(cls, names: Names, select: Node) -> Page:
         """Read the clauses of a SELECT. Raises `CannotSplit` for WITH TIES or a subquery."""
         found: dict[str, Constant | str] = {}
         for name in ("limit", "offset"):

@@ -63,7 +63,7 @@ def order_by(terms: list[SortTerm], engine: str) -> str:
 class _Reversed:
     key: Any
 
-    def __lt__(self, other: "_Reversed") -> bool:
+    def __lt__(self, other: _Reversed) -> bool:
         return bool(other.key < self.key)
 
 

@@ -92,7 +92,9 @@ class RowSplit:
         select.account_for("distinct", "having", "windows")
         source = select.input(self._gathered_query(), self._types, self._page)
         source.outputs = list(range(len(select.outputs)))
-        items = list(map(self._item, select.named_outputs(), source.names, self._types))
+        items = list(
+            map(self._item, select.named_outputs(), source.names, self._types, strict=False)
+        )
         page = select.clauses(self._editor, "limit", "offset")
         if select.engine == "sqlite" and isinstance(select.node.parent, exp.Subquery):
             page = page or " LIMIT -1 OFFSET 0"  # Stores the rows, so that a join can index them.

@@ -86,7 +86,7 @@ def fetch_values(
         types[:] = probed = transport.probe(run, query, width)
         result = execute(transport.exported(query, probed))
     rows = run.collect([result]) if is_kept else result.rows
-    return (list(map(Value, row, types)) for row in rows)
+    return (list(map(Value, row, types, strict=False)) for row in rows)
 
 
 def evaluate(run: Run, expressions: list[str]) -> list[Value]:

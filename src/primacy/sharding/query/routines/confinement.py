@@ -117,7 +117,7 @@ def is_confined(context: Context, relation: Relation, code: str, *, is_condition
             source = ".".join(map(context.quote, relation.name.split(".", 1)))
             code = f"SELECT 1 FROM {source} WHERE {context.quote(table.key)} = {_KEY} AND {code}"
         return _is_code_confined(context, code)
-    except (Unparsable, Error, RecursionError):
+    except Unparsable, Error, RecursionError:
         return False
 
 

@@ -71,7 +71,7 @@ class Template:
                 last = max((int(slot) for slot in self.slots.values()), default=-1)
                 if len(parameters) != last + 1:
                     raise IndexError
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise ProgrammingError(
                 f"the parameters do not match the statement's {len(self.slots)} placeholders",
                 hint="Give one value for each: in order, or in a dict if they have names.",

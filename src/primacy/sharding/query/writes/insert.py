@@ -498,7 +498,7 @@ class InsertPlan(Plan):
         texts = [f"{head} VALUES {', '.join(part)} {tail}" for part in by_shard.values()]
         if self._is_reference:
             return write_reference(run, self._as_write(texts[0], rows, cells))
-        requests = list(map(run.request, by_shard, texts))
+        requests = list(map(run.request, by_shard, texts, strict=False))
         results = dict(zip(by_shard, run.shards.write(requests), strict=True))
         result = total(list(results.values()))
         last_owner = next((each for each in reversed(owners) if results[each].rowcount), owners[-1])

@@ -209,10 +209,12 @@ def _changed_rows(
 
     def condition(_: Run, keys: Sequence[Row]) -> str:
         names = [table.quote(each.name) for each in table.key]
-        values = [map(table.typed, key, table.key) for key in keys]
+        values = [map(table.typed, key, table.key, strict=False) for key in keys]
         if len(names) == 1:
             return f"{names[0]} IN ({', '.join(next(each) for each in values)})"
-        return " OR ".join(" AND ".join(map("{} = {}".format, names, each)) for each in values)
+        return " OR ".join(
+            " AND ".join(map("{} = {}".format, names, each, strict=False)) for each in values
+        )
 
     rows = table.read_where(shard, write.keys, condition)
     return rows if write.keys and len(rows) == len(write.keys) else None

@@ -93,7 +93,7 @@ def _generated_column(context: Context, relation: Relation, text: str) -> str:
         return "".join(columns[:1]) if "insert" in words(text, context.engine) else ""
     try:
         insert = parse_insert(text, top_level(text, context.engine), context.engine)
-    except (StatementRefused, IndexError):
+    except StatementRefused, IndexError:
         return ""  # It is a word in a string, or the name of a function.
     if insert.table.lower() != relation.name.rpartition(".")[2].lower():
         return ""

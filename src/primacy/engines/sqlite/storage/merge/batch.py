@@ -19,7 +19,6 @@ decides. An *orphan* is a row that a merge has left without the parent of its fo
 
 from collections.abc import Mapping
 from itertools import chain, count
-from typing import TypeVar
 
 import apsw
 import msgspec
@@ -47,8 +46,6 @@ from primacy.engines.sqlite.storage.merge.schema_changes import SchemaChanges
 from primacy.engines.sqlite.storage.merge.stamps import has_seen, origin_of, seconds_of
 from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import ENFORCED
-
-T = TypeVar("T")
 
 _ROW_OPERATIONS = (InsertRow, UpdateRow, DeleteRow, PinRow)
 _decode = msgspec.msgpack.Decoder(Message).decode
@@ -211,6 +208,6 @@ class Batch:
             row.edits = _renamed(row.edits, names)
 
 
-def _renamed(items: dict[str, T], names: Mapping[str, str | None]) -> dict[str, T]:
+def _renamed[T](items: dict[str, T], names: Mapping[str, str | None]) -> dict[str, T]:
     """Replace each key by its entry in `names`, and leave out those whose entry is None."""
     return {new: item for old, item in items.items() if (new := names[old]) is not None}

@@ -57,7 +57,7 @@ def parse_set(value: Cell) -> list[str] | None:
         if not isinstance(parsed, list):
             return None
         return [_to_json(each).encode().decode() for each in parsed]  # Refuses lone surrogates.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
