@@ -18,7 +18,6 @@ from primacy.engines.mariadb.connection import (
     Connection,
     Query,
     Row,
-    T,
     integer,
     is_mariadb,
     quoted,
