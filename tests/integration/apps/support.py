@@ -2,11 +2,14 @@
 
 import json
 import ssl
+import subprocess
 import urllib.error
 import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
+
+from tests import servers
 
 from primacy.driver.channel import Channel, Lost
 from primacy.sqlwire.protocol import End
@@ -56,3 +59,10 @@ def lost_request(is_chosen=lambda _: True, *, applied=False):
 
 def lost_commit(*, applied):
     return lost_request(lambda each: isinstance(each, End) and each.is_commit, applied=applied)
+
+
+def run_libsql(function, *arguments):
+    """Return what a function of libsql_client.py prints."""
+    script = Path(__file__).with_name("libsql_client.py")
+    command = [servers.program("libsql-python", "python"), "-I", script, function, *arguments]
+    return subprocess.check_output(command, text=True, timeout=120)

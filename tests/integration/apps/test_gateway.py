@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests import servers
-from tests.integration.apps.support import fetch, pipeline
+from tests.integration.apps.support import fetch, pipeline, run_libsql
 from tests.integration.security.support import cli
 from tests.polling import until
 
@@ -33,36 +33,15 @@ def values(db):
     return [v for (v,) in db.execute("SELECT v FROM t")]
 
 
+@pytest.mark.servers
 def test_python_client(cluster, db):
-    client = pytest.importorskip("libsql").connect(cluster.describe()["http_url"])
-    rows = [(1,), (1.5,), ("é'",), (b"\x00\xff",), (None,)]
-    client.executemany("INSERT INTO t VALUES (?)", rows)
-    assert values(db) == []
-    client.commit()
-    assert client.execute("INSERT INTO t VALUES (6) RETURNING rowid").fetchall() == [(6,)]
-    client.rollback()
-    assert client.execute("SELECT v FROM t").fetchall() == rows
-    with pytest.raises(ValueError, match="no such table"):
-        client.execute("SELECT * FROM missing")
-    client.close()
+    run_libsql("transactions", cluster.describe()["http_url"])
+    assert values(db) == [1, 1.5, "é'", b"\x00\xff", None]
 
 
+@pytest.mark.servers
 def test_python_client_begins_a_new_transaction_after_a_failed_commit(cluster, db):
-    client = pytest.importorskip("libsql").connect(cluster.describe()["http_url"])
-    client.execute(
-        "CREATE TABLE late (a PRIMARY KEY, b REFERENCES late DEFERRABLE INITIALLY DEFERRED)"
-    )
-    client.execute("INSERT INTO late VALUES (1, 2)")
-    with pytest.raises(ValueError, match="FOREIGN KEY"):
-        client.commit()
-    assert not client.in_transaction
-    client.rollback()
-    client.execute("INSERT INTO t VALUES (1)")
-    client.rollback()
-    client.execute("INSERT INTO t VALUES (2)")
-    client.commit()
-    client.execute("DROP TABLE late")
-    client.close()
+    run_libsql("failed_commit", cluster.describe()["http_url"])
     assert values(db) == [2]
 
 

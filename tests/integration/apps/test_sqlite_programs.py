@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tests import servers
 from tests.integration.apps.sqlite_applications import APPLICATIONS
+from tests.integration.apps.support import run_libsql
 from tests.polling import until
 from tests.ports import free_ports
 
@@ -83,14 +84,7 @@ def test_libsql_client_survives_the_loss_of_each_host_behind_haproxy(tmp_path):
         argv = [servers.program("haproxy", "haproxy"), "-db", "-f", tmp_path / "haproxy.cfg"]
 
         def write(value):
-            try:
-                client = pytest.importorskip("libsql").connect(f"http://127.0.0.1:{port}")
-                client.execute("CREATE TABLE IF NOT EXISTS t (v PRIMARY KEY)")
-                client.execute("INSERT OR IGNORE INTO t VALUES (?)", (value,))
-                client.commit()
-                return client.execute("SELECT count(*) FROM t").fetchone()[0]
-            except ValueError:
-                return None
+            return int(run_libsql("write", f"http://127.0.0.1:{port}", value))
 
         with subprocess.Popen(argv) as haproxy:
             try:

@@ -1,6 +1,6 @@
 """Writes one ledger row for each number on standard input, with libSQL's HTTP client.
 
-It needs a process of its own, because the client keeps Python's lock while it waits.
+It runs in the Python of scripts/servers/libsql-python.toml.
 """
 
 import sys

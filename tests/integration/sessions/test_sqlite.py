@@ -1,16 +1,16 @@
 """SQLite's driver and an HTTP client see no error during switchovers and a rolling restart."""
 
-import sys
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
+from tests import servers
 from tests.integration.sessions.support import Ledger, planned_work, program
 
 import primacy
 
-pytestmark = [pytest.mark.integration, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 
 def writing(connect, name, numbers):
@@ -45,7 +45,9 @@ def test_no_client_sees_an_error_or_loses_a_row():
             "snapshot": partial(reading_first, cluster.url, ""),
             "begin": partial(reading_first, cluster.url, "BEGIN"),
             "http": program(
-                sys.executable, Path(__file__).with_name("http_writer.py"), last=[cluster.http_url]
+                servers.program("libsql-python", "python"),
+                Path(__file__).with_name("http_writer.py"),
+                last=[cluster.http_url],
             ),
         }
         ledger = Ledger()
