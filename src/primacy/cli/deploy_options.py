@@ -21,12 +21,15 @@ SshUserOption = Annotated[
 ]
 WheelhouseOption = Annotated[
     Path | None,
-    typer.Option(metavar="DIR", help="Send the dependencies from here instead of using an index."),
+    typer.Option(
+        metavar="DIR", help="Send the dependencies and Python from here, without downloads."
+    ),
 ]
 InstallPackagesOption = Annotated[
     bool,
     typer.Option(
-        "--install-packages", help="Install Python and the database server with apt if needed."
+        "--install-packages",
+        help="Install a Python for primacy alone, and the database server with apt, if needed.",
     ),
 ]
 

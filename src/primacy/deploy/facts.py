@@ -73,8 +73,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     has_systemd: bool
     has_apt: bool
     has_dnf: bool = False
+    python: str
+    """The interpreter for a new installation, or empty if the host has no usable one."""
+    processor: str
     has_venv: bool
-    venv_package: str = "python3-venv"
+    """Whether the distribution's Python can create the environment in which uv is installed."""
     has_release: bool
     """Whether the release that runs the command is completely installed."""
     release_name: str = ""

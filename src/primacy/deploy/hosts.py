@@ -12,7 +12,7 @@ from primacy.deploy.logins import Logins
 from primacy.deploy.plan import Obstacle
 from primacy.errors import Rejected, Unavailable
 
-INSTALL_PYTHON = "Install one, with venv, beside the system's. On RHEL 9: dnf install python3.12"
+INSTALL_PYTHON = "Install one beside the system's. On RHEL 9: dnf install python3.12"
 
 
 def listed(obstacles: Sequence[Obstacle]) -> str:

@@ -14,6 +14,7 @@ A node's *service* is its pair of systemd units, for the agent and the guard. It
 configuration and keys, and the *seed* is the initial data from `primacy init --from`.
 """
 
+import fnmatch
 import statistics
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +31,7 @@ from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
 from primacy.deploy.facts import Facts, FileState, Installation, ServerProgram, Service
 from primacy.deploy.files import FilePlan, new_sections, plan_files
-from primacy.deploy.remote import RELEASES
+from primacy.deploy.remote import PYTHON_VERSION, PYTHONS, RELEASES, numbers_in
 from primacy.deploy.servers import Needs
 from primacy.health.doctor.checks import CLOCK_SKEW_MAX_S
 from primacy.operations.config_sync import parsed
@@ -38,6 +39,7 @@ from primacy.operations.config_sync import parsed
 PROGRAM_BYTES = 500 << 20
 DATA_BYTES_MIN = 1 << 30
 INSTALL_PACKAGES = "Add --install-packages, or run: apt-get install --no-install-recommends"
+UV_INSTALL = f"uv python install --no-bin --install-dir {PYTHONS} {PYTHON_VERSION}"
 
 Mode = Literal["deploy", "rollback", "uninstall"]
 
@@ -67,6 +69,8 @@ class Goal:
     only: frozenset[str] = frozenset()
     """The nodes that `node add` or `node replace` sets up. Empty for the whole cluster."""
     may_install_packages: bool = False
+    archives: Sequence[str] | None = None
+    """The names of the archives in the wheelhouse, or None without a wheelhouse."""
     seed_bytes: int | None = None
     """The size of the data from `init --from`, if this machine has it."""
     # The files to which the configuration refers.
@@ -103,6 +107,9 @@ class HostPlan:
 
     packages: list[str] = field(default_factory=list)
     user: str = ""
+    installs_python: bool = False
+    python_archive: str = ""
+    """The file in the wheelhouse from which Python comes. Without one, uv downloads it."""
     installs: bool = False
     bundles: list[str] = field(default_factory=list)
     """The nodes whose configuration and keys the host lacks."""
@@ -127,6 +134,7 @@ class HostPlan:
         steps = [
             self.packages and f"install the packages {', '.join(self.packages)}",
             self.user and f"create the system user {self.user}",
+            self.installs_python and f"install Python {PYTHON_VERSION} in {PYTHONS}",
             self.installs and f"install primacy {goal.installation.release}",
             *(f"copy the configuration and keys of {node}" for node in self.bundles),
             self.restores_config and f"restore {CONFIG_NAME}",
@@ -302,16 +310,14 @@ def _plan_files(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPla
 
 
 def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> _Problems:
-    """Check for systemd, Python's venv module, the database's programs and its system user.
+    """Check for systemd, Python, the database's programs and its system user.
 
     The server's version is checked only on a host that gets a new data node.
     """
     needs = goal.needs
     if not facts.has_systemd:
         yield "systemd is not running", "Deploy by hand, under another supervisor."
-    lacking: list[tuple[str, Sequence[str]]] = []
-    if plan.installs and not facts.has_venv:
-        lacking.append(("Python's venv module", [facts.venv_package] if facts.has_apt else []))
+    yield from _plan_python(goal, facts, plan)
     new_nodes = [node for node in goal.wanted_on(host) if not facts.disks[node].has_state]
     needs_server = any(goal.config.node(node).database for node in new_nodes)
     disks = (facts.disks[node] for node in goal.wanted_on(host))
@@ -335,12 +341,37 @@ def _plan_prerequisites(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> 
     if missing_programs:
         rpm_packages = needs.rpm_packages if facts.has_dnf else ()
         packages = needs.packages if facts.has_apt else rpm_packages
-        lacking.append((", ".join(missing_programs), packages))
+        yield from _plan_packages(goal, facts, plan, ", ".join(missing_programs), packages)
     elif needs.user in missing and goal.config.engine.is_builtin:
         plan.user = needs.user
     elif needs.user in missing:
         yield f"there is no user {needs.user}", "Create it with useradd --system."
-    yield from _plan_packages(goal, facts, plan, lacking)
+
+
+def _plan_python(goal: Goal, facts: Facts, plan: HostPlan) -> _Problems:
+    """Plan a Python for primacy alone, if an installation needs one and the host has none."""
+    if facts.python or not plan.installs:
+        return
+    problem = f"not installed: Python {PYTHON_VERSION}"
+    plan.installs_python = True
+    if goal.archives is not None:
+        pattern = f"cpython-{PYTHON_VERSION}.*-{facts.processor}-*linux-gnu-install_only*.tar.gz"
+        archives = fnmatch.filter(goal.archives, pattern)
+        plan.python_archive = max(archives, key=numbers_in, default="")
+        if not plan.python_archive:
+            yield (
+                f"{problem}, and the wheelhouse has no {pattern}",
+                "Put that archive there, and use --install-packages. This command lists its URL:"
+                " uv python list --only-downloads --all-platforms --all-arches --show-urls"
+                f" {PYTHON_VERSION}",
+            )
+        elif not goal.may_install_packages:
+            yield problem, f"Add --install-packages, which unpacks {plan.python_archive} there."
+    elif not goal.may_install_packages:
+        yield problem, f"Add --install-packages, or run as root: {UV_INSTALL}"
+    elif not facts.has_venv:
+        packages = ["python3-venv"] if facts.has_apt else []
+        yield from _plan_packages(goal, facts, plan, "Python's venv module", packages)
 
 
 def _unusable_server(needs: Needs, server: ServerProgram) -> _Problems:
@@ -352,18 +383,17 @@ def _unusable_server(needs: Needs, server: ServerProgram) -> _Problems:
 
 
 def _plan_packages(
-    goal: Goal, facts: Facts, plan: HostPlan, lacking: list[tuple[str, Sequence[str]]]
+    goal: Goal, facts: Facts, plan: HostPlan, what: str, packages: Sequence[str]
 ) -> _Problems:
-    """Plan or request the installation of what is lacking. Each entry lists its packages."""
-    for what, packages in lacking:
-        if not packages:
-            yield f"not installed: {what}", "Install it on this host."
-        elif not facts.has_apt:
-            yield f"not installed: {what}", f"Run: dnf install {' '.join(packages)}"
-        elif goal.may_install_packages:
-            plan.packages += packages
-        else:
-            yield f"not installed: {what}", f"{INSTALL_PACKAGES} {' '.join(packages)}"
+    """Plan or request the installation of `what`, which comes with `packages`."""
+    if not packages:
+        yield f"not installed: {what}", "Install it on this host."
+    elif not facts.has_apt:
+        yield f"not installed: {what}", f"Run: dnf install {' '.join(packages)}"
+    elif goal.may_install_packages:
+        plan.packages += packages
+    else:
+        yield f"not installed: {what}", f"{INSTALL_PACKAGES} {' '.join(packages)}"
 
 
 def _plan_seed(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:

@@ -17,7 +17,7 @@ from pathlib import Path
 import primacy
 from primacy.config import Config
 from primacy.deploy.facts import Installation
-from primacy.deploy.remote import RELEASES
+from primacy.deploy.remote import PYTHON_VERSION, RELEASES
 from primacy.errors import Rejected
 from primacy.runtime.extras import install_command, install_hint
 from primacy.runtime.features import NEWEST_LEVEL
@@ -170,6 +170,7 @@ def wheels_in(directory: Path, release: Release) -> dict[str, Path]:
         download = ["pip", "download", "--no-deps", "--dest", str(directory), *lacking]
         raise Rejected(
             f"{directory} lacks {len(lacking)} of the wheels that this primacy runs with",
-            hint=f"On a machine with an index and the hosts' Python, run: {shlex.join(download)}",
+            hint=f"On Linux with Python {PYTHON_VERSION}, an index and the hosts' kind of"
+            f" processor, run: {shlex.join(download)}",
         )
     return wheels

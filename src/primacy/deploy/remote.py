@@ -1,12 +1,13 @@
 """The part of `primacy deploy` that runs as root on a host.
 
-Its source is sent over SSH before primacy is installed, so it uses only the standard library. It
-reads one JSON request per line, and answers with lines that begin with `MARK`. Each operation can
-be repeated, and one that has begun continues if the connection is lost.
+Its source is sent over SSH to the distribution's Python, so it uses only the syntax and standard
+library of Python 3.11. It reads one JSON request per line, and answers with lines that begin with
+`MARK`. Each operation can be repeated, and one that has begun continues if the connection is lost.
 
 Each release is installed as a virtual environment under `RELEASES`, and a node's systemd units name
-the one that it runs. `READS` and `LOCKED`, at the end, list the operations that a request may name.
-`ssh.py` is the other end.
+the one that it runs. A host without the Python that a release needs gets one under `PYTHONS`.
+`READS` and `LOCKED`, at the end, list the operations that a request may name. `ssh.py` is the other
+end.
 
 A `service` is the name `primacy-CLUSTER-NODE`, which stands for the units of a node's agent and
 guard. Only the agent's command has the option `--launcher`.
@@ -58,6 +59,11 @@ from primacy.deploy.remote_files import (
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 PROGRAM_DIR = Path("/opt/primacy")
 RELEASES = PROGRAM_DIR / "releases"
+PYTHONS = PROGRAM_DIR / "python"
+PYTHON_VERSION = "3.15"
+PYTHON_PATTERNS = [f"{PYTHONS}/*/bin/python{PYTHON_VERSION}", f"python{PYTHON_VERSION}"]
+UV = "uv==0.14.1"
+"""A release of uv fixes which build of Python it downloads, and that build's checksum."""
 LINK = Path("/usr/local/bin/primacy")
 UNIT_DIR = Path("/etc/systemd/system")
 LOCK = Path("/run/primacy-deploy.lock")
@@ -84,6 +90,7 @@ exit 1
 """
 """apt does not wait for the lock of the package lists, which a new host's own update may hold."""
 
+PYTHON_PROGRAM = "import compression.zstd, ctypes, ensurepip, sqlite3, ssl, venv"
 VERSION_PROGRAM = """
 import importlib.metadata as metadata, ssl, msgspec, pydantic_core
 try:
@@ -114,11 +121,12 @@ def survey(
         "has_systemd": has_systemd,
         "has_apt": bool(shutil.which("apt-get")),
         "has_dnf": bool(shutil.which("dnf")),
-        "venv_package": f"{Path(sys.executable).name}-venv",
+        "python": next(map(str, filter(_is_usable_python, _matches(PYTHON_PATTERNS))), ""),
+        "processor": os.uname().machine,
         "has_venv": bool(importlib.util.find_spec("ensurepip")),
         "has_release": has_release,
         "release_name": target.name,
-        "has_program": RELEASES.exists() or (PROGRAM_DIR / "bin/primacy").exists(),
+        "has_program": any(map(Path.exists, (RELEASES, PYTHONS, PROGRAM_DIR / "bin/primacy"))),
         "free_bytes": _free_bytes(RELEASES),
         "config_path": str(path),
         "config_text": text_of(path),
@@ -141,6 +149,14 @@ def mentioned(*, directory: str, names: list[str]) -> list[str]:
     """Return the files that exist and whose names occur in the node's configuration."""
     text = text_of(Path(config_path(default=f"{directory}/primacy.toml")))
     return [name for name in names if name in text and Path(directory, name).exists()]
+
+
+def _is_usable_python(python: Path) -> bool:
+    """Whether it runs, and has the modules that a build or a distribution may leave out."""
+    with suppress(Failure, OSError):
+        run(python, "-I", "-B", "-c", PYTHON_PROGRAM)
+        return True
+    return False
 
 
 def _free_bytes(path: Path) -> int:
@@ -258,13 +274,13 @@ def _matches(patterns: list[str]) -> list[Path]:
     paths: list[str] = []
     for pattern in patterns:
         if pattern.startswith("/"):
-            paths += sorted(glob.glob(pattern), key=_numbers_in, reverse=True)  # noqa: PTH207 - it is absolute.
+            paths += sorted(glob.glob(pattern), key=numbers_in, reverse=True)  # noqa: PTH207 - it is absolute.
         elif on_path := shutil.which(pattern):
             paths.append(on_path)
     return [Path(each).resolve() for each in paths]
 
 
-def _numbers_in(text: str) -> list[int]:
+def numbers_in(text: str) -> list[int]:
     return [int(each) for each in re.findall("[0-9]+", text)]
 
 
@@ -364,8 +380,46 @@ def add_user(*, name: str) -> None:
         run("useradd", "--system", name)
 
 
+def install_python(*, files: list[tuple[str, int, int | None]]) -> str:
+    """Add a Python to `PYTHONS`, and return its interpreter.
+
+    It comes from the archive that follows the request, or else from uv. It takes its place only
+    once it works and is on disk, and replaces a damaged copy of the same build.
+    """
+    with received(PYTHONS, files) as upload:
+        if files:
+            build = upload / files[0][0].removesuffix(".tar.gz")
+            build.mkdir()
+            tar = ["tar", "--no-same-owner", "--no-same-permissions", "--strip-components=1"]
+            run("nice", *tar, "-xf", upload / files[0][0], "-C", build)
+        else:
+            run("nice", sys.executable, "-m", "venv", upload / "uv")
+            _pip_install(upload / "uv", UV)
+            uv = [f"{upload}/uv/bin/uv", "python", "install", "--no-cache", "--no-bin"]
+            run("nice", *uv, f"--install-dir={upload}", PYTHON_VERSION)
+            build = next(upload.glob(f"cpython-{PYTHON_VERSION}.*"))
+        interpreter = f"bin/python{PYTHON_VERSION}"
+        run(build / interpreter, "-I", "-c", PYTHON_PROGRAM)
+        run("sync", "--file-system", upload)
+        with suppress(FileNotFoundError):
+            (PYTHONS / build.name).rename(upload / "damaged")
+        build.rename(PYTHONS / build.name)
+    run("sync", PYTHONS)
+    return str(PYTHONS / build.name / interpreter)
+
+
+def _pip_install(environment: Path, *arguments: str) -> None:
+    pip = [f"{environment}/bin/python", "-m", "pip", "install", "--progress-bar=off", "--no-input"]
+    run("nice", *pip, "--disable-pip-version-check", "--only-binary=:all:", *arguments)
+
+
 def install(
-    *, release: str, requirement: str, is_offline: bool, files: list[tuple[str, int, int | None]]
+    *,
+    python: str,
+    release: str,
+    requirement: str,
+    is_offline: bool,
+    files: list[tuple[str, int, int | None]],
 ) -> None:
     """Create a virtual environment from the wheels and constraints that follow the request."""
     target = RELEASES / release
@@ -373,12 +427,10 @@ def install(
         if _is_complete(target):
             return
         _remove_unused_releases()
-        # The name python3 may later stand for another version.
-        run("nice", os.path.realpath(sys.executable), "-m", "venv", "--clear", target)
-        pip = [f"{target}/bin/python", "-m", "pip", "install", "--progress-bar=off", "--no-input"]
-        pip += ["--disable-pip-version-check", "--only-binary=:all:"]
-        pip += ["--no-index", f"--find-links={upload}"] if is_offline else []
-        run("nice", *pip, f"--constraint={upload}/constraints.txt", f"{upload}/{requirement}")
+        run("nice", python, "-m", "venv", "--clear", target)
+        options = [f"--constraint={upload}/constraints.txt"]
+        options += ["--no-index", f"--find-links={upload}"] if is_offline else []
+        _pip_install(target, *options, f"{upload}/{requirement}")
         run("sync", "--file-system", target)
         packages = target.glob("lib/*/site-packages/*.dist-info")
         listing = "".join(f"{each.relative_to(target)}\n" for each in packages)
@@ -441,12 +493,12 @@ def remove_service(*, python: str, config: str, node: str, service: str) -> None
 
 
 def remove_program() -> None:
-    """Remove the installations, including one by hand, but nothing else that is stored there."""
+    """Remove the installations, including one by hand, and their Pythons, but nothing else."""
     if LINK.is_symlink() and LINK.readlink().is_relative_to(PROGRAM_DIR):
         LINK.unlink()
     by_hand = ("pyvenv.cfg", "lib64", "lib", "include", "bin")
     has_one = (PROGRAM_DIR / "bin/primacy").exists()
-    run("rm", "-rf", *(PROGRAM_DIR / name for name in by_hand if has_one), RELEASES)
+    run("rm", "-rf", *(PROGRAM_DIR / name for name in by_hand if has_one), RELEASES, PYTHONS)
     with suppress(OSError):
         PROGRAM_DIR.rmdir()
 
@@ -511,8 +563,8 @@ READS: tuple[Callable[..., object], ...] = (
     *(config_path, secret_digest, file_states, names_in, mentioned, read, certificates, relay),
 )
 LOCKED: tuple[Callable[..., object], ...] = (
-    *(survey, install_packages, add_user, put, replace, restore, write_pem, install),
-    *(start, remove_service, remove_program, task),
+    *(survey, install_packages, add_user, put, replace, restore, write_pem),
+    *(install_python, install, start, remove_service, remove_program, task),
 )
 """These wait for an operation that an interrupted run has left behind."""
 

@@ -7,7 +7,7 @@ which is how it continues one that was interrupted.
 deployment, `carry_out` then takes these steps, each on all hosts before the next:
 
 1. Install missing packages, and renew certificates.
-2. Install primacy, copy the keys and files, and check that the nodes can run.
+2. Install Python and primacy, copy the keys and files, and check that the nodes can run.
 3. Give new nodes their configuration, and start the nodes that are down.
 4. Switch the nodes of another release one at a time, the primary last.
 5. Apply changed sections, wait for a healthy cluster, and try the users' logins.
@@ -66,6 +66,10 @@ CHECKED_LATER = (
     "whether the upgrade would cut off clients, or its switchover leave something behind, is"
     " checked once the new program is installed, before any node is restarted."
 )
+NO_DOWNLOAD = (
+    "The host must reach its package index and uv's downloads, for which python-install-mirror in"
+    " /etc/uv/uv.toml can name a mirror. Otherwise use --wheelhouse DIR."
+)
 WAITING = "Waiting for the cluster to be healthy."
 
 
@@ -83,6 +87,7 @@ class Deployment:
         self._release = running_release(config)
         wheelhouse = options.wheelhouse
         self._wheels = {} if wheelhouse is None else wheels_in(wheelhouse, self._release)
+        self._archives = {} if wheelhouse is None else _files_in(wheelhouse, "*.tar.gz")
         self._seed = _files_in(config.directory, "primacy.seed*") if config.cluster.seed else {}
         self._goal = Goal(
             config=config.model_copy(update={"directory": HOST_DIRECTORY}),
@@ -94,6 +99,7 @@ class Deployment:
             mode=options.mode,
             only=options.only,
             may_install_packages=options.install_packages,
+            archives=None if wheelhouse is None else list(self._archives),
             seed_bytes=sum(each.stat().st_size for each in self._seed.values()) or None,
             named_files=named_files(config),
         )
@@ -371,6 +377,7 @@ class Deployment:
             await session.call(remote.add_user, name=user)
         if not self._plans[host].installs:
             return
+        python = self._facts[host].python or await self._install_python(host)
         session.show(f"installing primacy {release.version}")
         if not self._config.engine.is_builtin:
             # Trial restores of backups run as this user.
@@ -379,6 +386,7 @@ class Deployment:
             await session.upload(
                 remote.install,
                 self._program,
+                python=python,
                 release=self._facts[host].release_name,
                 requirement=release.requirement,
                 is_offline=bool(self._wheels),
@@ -388,12 +396,21 @@ class Deployment:
                 raise
             hint = (
                 "pip also reports a conflict if it reaches no index with these versions. Give the"
-                " host one, or add --wheelhouse DIR. If they have no wheels for the host's Python,"
-                " upgrade primacy and its dependencies on this machine."
+                " host one, or add --wheelhouse DIR."
             )
             if self._wheels:
-                hint = "Add the wheels for this host's Python and processor to the wheelhouse."
+                hint = "Add the wheels for this host's processor to the wheelhouse."
             raise Unavailable(error.what, hint=hint) from error
+
+    async def _install_python(self, host: str) -> str:
+        name = self._plans[host].python_archive
+        self._hosts[host].show(f"installing Python {remote.PYTHON_VERSION}")
+        try:
+            files = {name: self._archives[name]} if name else {}
+            return str(await self._hosts[host].upload(remote.install_python, files))
+        except Unavailable as error:
+            hint = f"Check {name} in the wheelhouse." if name else NO_DOWNLOAD
+            raise Unavailable(error.what, hint=f"{hint} {error.hint}") from error
 
     async def _put(self, host: str, what: str, files: ssh.Files) -> None:
         if files:

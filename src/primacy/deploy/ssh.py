@@ -4,8 +4,9 @@ The only remote command is `sh`. Everything else, including all names, paths and
 on its standard input, so that no shell interprets it and no process list shows it.
 
 1. `_SCRIPT` becomes root, with `sudo` if necessary.
-2. `_AS_ROOT` looks for a suitable Python, and otherwise reports whether apt could install one.
-3. `_LOADER` receives the source of `_MODULES`, and runs `remote.main`.
+2. `_AS_ROOT` looks for Python 3.11 or newer, and otherwise reports whether apt could install one.
+   primacy's own Python comes after the distribution's, since the session may have to repair it.
+3. `LOADER` receives the source of `MODULES`, and runs `remote.main`.
 4. Each call is then one line of JSON, followed by the contents of any files. Answers begin with
    `MARK`, which sets them apart from other output.
 """
@@ -50,10 +51,10 @@ NO_CONNECTION = re.compile(r"ssh: connect to host|ssh: Could not resolve|open fa
 Files = Mapping[str, Path | bytes]
 """Files to send, by their relative names on the host."""
 
-_MODULES = (remote_commands, remote_files, remote)
+MODULES = (remote_commands, remote_files, remote)
 """What a host runs. Each may import only the standard library and those before it."""
 # Without an argument, this only tests the version of Python.
-_LOADER = f"""
+LOADER = f"""
 import sys
 if sys.version_info < (3, 11): sys.exit(1)
 if sys.argv[1:]:
@@ -63,10 +64,11 @@ if sys.argv[1:]:
         exec(source, vars(module))
     module.main()
 """
-# `$1` is `_LOADER`. Without Python, the script waits for a line that tells it to install one.
+# `$1` is `LOADER`. Without Python, the script waits for a line that tells it to install one.
 _AS_ROOT = f"""
 export PATH={remote.PATH} LC_ALL=C.UTF-8
-for python in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do
+for python in python3 python3.14 python3.13 python3.12 python3.11 {" ".join(remote.PYTHON_PATTERNS)}
+do
     if $python -I -c "$1" 2>/dev/null; then exec $python -I -c "$1" serve; fi
 done
 if command -v python3 >/dev/null || ! command -v apt-get >/dev/null; then
@@ -80,7 +82,7 @@ exec </dev/null
     echo '{remote_commands.MARK}{{"result": null}}'
 """
 _SCRIPT = (
-    f"set -- sh -c {shlex.quote(_AS_ROOT)} sh {shlex.quote(_LOADER)};"
+    f"set -- sh -c {shlex.quote(_AS_ROOT)} sh {shlex.quote(LOADER)};"
     ' if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi\n'
 )
 
@@ -142,7 +144,7 @@ class Session:
         self._input.write(_SCRIPT.encode())
         self.python = await self._answer()
         if self.python == "ready":
-            sources = [(each.__name__, inspect.getsource(each)) for each in _MODULES]
+            sources = [(each.__name__, inspect.getsource(each)) for each in MODULES]
             self._input.write(f"{json.dumps(sources)}\n".encode())
 
     async def install_python(self) -> None:

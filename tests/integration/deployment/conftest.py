@@ -8,9 +8,9 @@ import pytest
 from tests import servers
 from tests.integration.deployment.hosts import Network
 from tests.integration.deployment.machines import Site, build_program
-from tests.integration.manual import sandbox
+from tests.integration.deployment.pythons import build_downloads
+from tests.integration.manual import sandbox, wheels
 from tests.integration.manual.blocks import ROOT, blocks_of
-from tests.integration.manual.wheels import DOWNLOAD
 
 COPIED = ["pyproject.toml", "README.md", "LICENSE", "src"]
 """What the Dockerfile copies."""
@@ -26,9 +26,8 @@ def image(tmp_path_factory):
         home = host.home
         (home / "copy").mkdir()
         subprocess.run(["cp", "-r", *COPIED, home / "copy"], cwd=ROOT, check=True)
-        download = [*DOWNLOAD, "--dest", home / "index"]
-        download += ["--constraint", "src/primacy/constraints.txt"]
-        subprocess.run([*download, "hatchling", ".[postgresql,etcd]"], cwd=ROOT, check=True)
+        pinned = ("--constraint", "src/primacy/constraints.txt")
+        wheels.download(home / "index", *pinned, "hatchling", ".[postgresql,etcd]")
         host.boot("sleep", "infinity")
         offline = "export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=~/index"
         for block in blocks_of(ROOT / "docs/manual/installing.md"):
@@ -49,6 +48,11 @@ def program(tmp_path_factory):
     if not sandbox.is_available():
         pytest.skip("unavailable: creating namespaces needs root")
     return build_program(tmp_path_factory.mktemp("program"), "[postgresql,mariadb]")
+
+
+@pytest.fixture(scope="session")
+def python_downloads(tmp_path_factory):
+    return build_downloads(tmp_path_factory.mktemp("downloads"))
 
 
 @pytest.fixture

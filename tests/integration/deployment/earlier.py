@@ -1,17 +1,25 @@
-"""An earlier release on the administrator's machine."""
+"""The previous release on the administrator's machine, with the dependencies that it had."""
 
-import sys
-import zipfile
+import shutil
 
 from tests import releases
+from tests.integration.deployment.machines import build_program
 from tests.integration.manual import wheels
 
-EARLIER = "PYTHONPATH=/opt/earlier"
+EARLIER = "PATH=/opt/earlier/bin:$PATH"
 """Makes the command that follows use the earlier release."""
-BUILD = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
 
 
-def unpack_earlier_release(site, tmp_path, release):
-    wheels.uv(*BUILD, "-o", tmp_path, releases.unpack(release, tmp_path / "earlier"))
-    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
-        wheel.extractall(site.admin.path("/opt/earlier"))
+def install_earlier_release(site, tmp_path, extras, python=wheels.DEBIAN_PYTHON):
+    """Also add its dependencies for `python` to the hosts' index. Returns its source."""
+    source, program = releases.unpack(releases.PREVIOUS, tmp_path / "source"), tmp_path / "earlier"
+    program.mkdir()
+    build_program(program, extras, source, python)
+    shutil.copytree(program / "venv", site.admin.path("/opt/earlier/venv"), symlinks=True)
+    shutil.copytree(program / "index", site.admin.path("/opt/admin/index"), dirs_exist_ok=True)
+    site.admin.sh(r"""
+        mkdir /opt/earlier/bin
+        sed s,/opt/admin,/opt/earlier, /usr/local/bin/primacy >/opt/earlier/bin/primacy
+        chmod +x /opt/earlier/bin/primacy
+    """)
+    return source

@@ -12,9 +12,9 @@ def press_ctrl_c(site, pid):
     os.kill(pid, signal.SIGINT)
 
 
-def interrupt(site, step, fault):
+def interrupt(site, step, fault, command="primacy deploy"):
     """Run the command until it shows `step`, and hold it there while the fault happens."""
-    with site.admin.start("exec env --default-signal=INT primacy deploy") as deploy:
+    with site.admin.start(f"exec env --default-signal=INT {command}") as deploy:
         shown = [deploy.stdout.readline()]
         pid = int(Path(f"/proc/{deploy.pid}/task/{deploy.pid}/children").read_text())
         while step not in shown[-1]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests import servers
 from tests.integration.manual import wheels
+from tests.integration.manual.blocks import ROOT
 from tests.integration.manual.sandbox import with_own_addresses
 from tests.polling import until
 
@@ -52,21 +53,21 @@ useradd --password '*' --home-dir / admin
 echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
 echo "127.0.0.1 $(hostname)" >>/etc/hosts
 ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/test_key
-rm -rf /etc/xdg/pip
+rm -rf /etc/xdg/pip /etc/uv /usr/local/bin/python3
 systemctl daemon-reload
 systemctl start sshd
 """
 
 
-def build_program(directory, extras):
-    """Install the checkout's wheel into `directory/venv`, and download its dependencies."""
-    venv = wheels.install(directory, *wheels.PINNED, python=wheels.SYSTEM_PYTHON, extras=extras)
+def build_program(directory, extras, source=ROOT, python=wheels.SYSTEM_PYTHON):
+    """Install the wheel of `source` into `directory/venv`, and download its dependencies."""
+    venv = wheels.install(directory, *wheels.PINNED, python=python, extras=extras, source=source)
     (wheel,) = directory.glob("*.whl")
     wheel.unlink()
     uv = Path(sys.executable).with_name("uv")
     frozen = subprocess.check_output([uv, "-q", "pip", "freeze", "--python", venv], text=True)
-    download = [*wheels.DOWNLOAD, "--no-deps", "-d", "wheelhouse"]
-    subprocess.run([*download, *re.findall(r"\S+==\S+", frozen)], cwd=directory, check=True)
+    pins = re.findall(r"\S+==\S+", frozen)
+    wheels.download(directory / "wheelhouse", "--no-deps", *pins, python=python)
     for each in (directory / "wheelhouse").iterdir():
         project = directory / "index" / re.sub("[_.]", "-", each.name.split("-")[0]).lower()
         project.mkdir(parents=True)

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 from tests import servers
+from tests.integration.deployment import pythons
 from tests.integration.deployment.machines import INIT
 from tests.integration.deployment.queries import query
 from tests.integration.manual.blocks import ROOT, blocks_of
@@ -79,7 +80,7 @@ def test_problems_are_reported_together_and_nothing_is_changed(site):
         """nft 'add table ip t; add chain ip t c { type filter hook input priority 0; };
                  add rule ip t c tcp dport 7103 drop'""".replace("\n", "")
     )
-    b.sh("rm -r /usr/lib/python3*/ensurepip")
+    b.sh("rm /usr/local/bin/python3.15")
     c.sh("""mkdir /etc/primacy; printf '[cluster]\\nname = "crm"' >/etc/primacy/primacy.toml""")
     before = site.snapshot()
     problems = json.loads(site.refusal("primacy deploy --json 2>/dev/null"))["problems"]
@@ -88,7 +89,7 @@ def test_problems_are_reported_together_and_nothing_is_changed(site):
         (a.address, "has 20 MiB free"),
         (a.address, "not installed: mariadb-backup"),
         (a.address, f"cannot reach {b.address}, port 7103"),
-        (b.address, "not installed: Python's venv"),
+        (b.address, "not installed: Python 3.15"),
         (c.address, "belongs to cluster crm"),
         (d.address, "Host key verification failed"),
         (d.address[:-1] + "5", "port 22"),
@@ -133,6 +134,43 @@ def test_odd_names_sudo_a_jump_host_a_wheelhouse_and_initial_data(site):
     site.hosts["a"].sh(f"test -d {state_dir}/a/data")
     for host in (admin, *site.hosts.values()):
         assert list(host.disk.rglob("hacked")) == []
+
+
+@pytest.mark.soak
+def test_own_python_outlives_the_distributions_and_is_repaired(site, python_downloads):
+    site.add_hosts("a")
+    admin, host = site.admin, site.hosts["a"]
+    pythons.leave_only_debians(site)
+    admin.sh("primacy init --name shop --user app --node a=10.0.0.1 --profile wan")
+    deploy = "primacy deploy --install-packages --wheelhouse /opt/admin/wheelhouse"
+    assert "wheelhouse has no cpython-3.15" in " ".join(site.refusal(deploy).split())
+    pythons.add_to_wheelhouse(site, python_downloads)
+    url = site.url(admin.sh(deploy))
+    assert query(site, url, *WRITE_AND_READ) == "[(7,)]"
+    assert "GET" not in admin.sh("cat /tmp/index.log")
+
+    host.sh("rm /opt/primacy/python/*/lib/python3.15/ssl.py")
+    assert "install Python 3.15" in admin.sh(deploy)
+
+    host.sh("rm -r /usr/bin/python3* /usr/lib/python3*")
+    site.reboot("a")
+    site.wait_until_healthy()
+    assert query(site, url, WRITE_AND_READ[-1]) == "[(7,)]"
+    assert ": nothing" in admin.sh("primacy deploy --check")
+    admin.sh("primacy deploy --uninstall --yes")
+    assert not host.succeeds("ls /opt/primacy")
+
+
+@pytest.mark.soak
+def test_command_that_the_check_prints_installs_python(site, python_downloads):
+    site.add_hosts("a")
+    pythons.leave_only_debians(site)
+    pythons.serve_for_uv(site, python_downloads)
+    site.admin.sh("primacy init --name shop --user app --node a=10.0.0.1")
+    (problem,) = json.loads(site.refusal("primacy deploy --check --json 2>/dev/null"))["problems"]
+    command = problem["remedy"].partition("run as root: ")[2]
+    site.hosts["a"].sh(f"python3 -m venv uv; uv/bin/pip install uv; uv/bin/{command}")
+    assert "Python" not in site.admin.sh("primacy deploy --check")
 
 
 @pytest.mark.soak

@@ -3,10 +3,11 @@
 import os
 import shutil
 import signal
-import sys
 
 import pytest
 from tests import releases, servers
+from tests.integration.deployment import pythons
+from tests.integration.deployment.earlier import EARLIER, install_earlier_release
 from tests.integration.deployment.interruptions import interrupt, press_ctrl_c
 from tests.integration.deployment.machines import INIT
 from tests.integration.manual import wheels
@@ -14,8 +15,7 @@ from tests.polling import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-RELEASE = "0.3.0"
-"""Release 0.3.0."""
+UPGRADE = "primacy deploy --install-packages"
 BY_HAND = {"/opt/primacy"}
 FREEZE_NEW_AGENT = """
 mkdir /etc/systemd/system/primacy-shop-{0}.service.d
@@ -32,16 +32,13 @@ kill -KILL $(cat /proc/$sshd/task/$sshd/children) || true
 
 
 def install_release_by_hand(site, engine, tmp_path):
-    releases.unpack(RELEASE, tmp_path / "old")
+    source = install_earlier_release(site, tmp_path, "[postgresql]")
     first = site.hosts["a"]
-    build = ["build", "--wheel", "--no-build-isolation", "--python", sys.executable]
-    wheels.uv(*build, "-o", first.home, tmp_path / "old")
-    first.sh(
-        'python3 -m venv /opt/primacy; /opt/primacy/bin/pip install "$(ls ./*.whl)[postgresql]"'
-    )
-    for host in (site.admin, site.hosts["b"], site.hosts["c"]):
+    wheel = wheels.build(first.home, source).name
+    first.sh(f"python3 -m venv /opt/primacy; /opt/primacy/bin/pip install './{wheel}[postgresql]'")
+    for host in (site.hosts["b"], site.hosts["c"]):
         shutil.copytree(first.path("/opt/primacy"), host.path("/opt/primacy"), symlinks=True)
-    site.admin.sh(f"/opt/primacy/bin/{INIT} --engine {engine}")
+    site.admin.sh(f"{EARLIER} {INIT} --engine {engine}")
     for name, host in site.hosts.items():
         site.admin.sh(f"scp -rp bundles/{name} root@{host.address}:/etc/primacy")
         host.sh(f"""
@@ -56,17 +53,20 @@ def install_release_by_hand(site, engine, tmp_path):
     hosts = "10.0.0.1:3307,10.0.0.2:3307,10.0.0.3:3307"
     if engine == "sqlite":
         return f"primacy://app:{password}@{hosts}/db?tls_ca=tls/ca.crt"
-    primary = site.status()["primary"]
-    psql = f"psql -h /var/lib/primacy/shop/{primary}/run/postgresql -p 3306 -U postgres"
-    site.admin.sh(f"ssh {site.hosts[primary].address} {psql} <app.sql")
     return f"postgresql://app:{password}@{hosts}/app?sslmode=verify-full&sslrootcert=tls/ca.crt"
 
 
 @pytest.mark.parametrize("engine", ["sqlite", "postgresql"])
-def test_cluster_installed_by_hand_is_upgraded_under_writes(site, engine, tmp_path):
+@pytest.mark.release_on("sqlite")
+def test_cluster_on_debians_python_is_upgraded_under_writes(
+    site, engine, python_downloads, tmp_path
+):
+    """It was installed by hand. The first attempt fails and is rolled back."""
     if engine != "sqlite":
         servers.directory(engine)
     site.add_hosts()
+    pythons.leave_only_debians(site)
+    pythons.serve_for_uv(site, python_downloads)
     url = install_release_by_hand(site, engine, tmp_path)
     files = "find /etc/primacy /opt/primacy/lib -type f ! -name '*.pyc' -printf '%p %T@\\n' | sort"
     before = [set(host.sh(files).splitlines()) for host in site.hosts.values()]
@@ -74,23 +74,25 @@ def test_cluster_installed_by_hand_is_upgraded_under_writes(site, engine, tmp_pa
     first, second = sorted(site.hosts.keys() - {primary})
     with site.writing(url):
         site.hosts[second].sh(FREEZE_NEW_AGENT.format(second))
-        assert f"stopped at {second}" in site.refusal("primacy deploy --timeout 50", code=1)
+        assert f"stopped at {second}" in site.refusal(f"{UPGRADE} --timeout 50", code=1)
         assert site.programs()[primary] == BY_HAND
         assert site.programs()[first].isdisjoint(BY_HAND)
         site.admin.sh("primacy deploy --rollback")
         assert list(site.programs().values()) == [BY_HAND] * 3
 
         site.hosts[second].sh("rm -r /etc/systemd/system/*.service.d")
-        site.admin.sh("primacy deploy")
+        site.admin.sh(UPGRADE)
         (program,) = set.union(*site.programs().values())
         assert program.startswith("/opt/primacy/releases/")
         status = site.status()
         assert (status["last_change"]["kind"], status["epoch"]) == ("switchover", 2)
-        until(lambda: "at feature level 4" not in site.admin.sh("primacy node list"))
-        assert "supports only level 4" in site.refusal("primacy deploy --rollback")
-    for (name, host), kept in zip(site.hosts.items(), before, strict=True):
-        changed = [line.split()[0] for line in kept - set(host.sh(files).splitlines())]
-        assert changed == [f"/etc/primacy/tls/node-{name}.pem"]  # It has got its successors.
+        level = releases.LEVELS[releases.PREVIOUS]
+        until(lambda: f"at feature level {level}" not in site.admin.sh("primacy node list"))
+        assert f"supports only level {level}" in site.refusal("primacy deploy --rollback")
+    for host, kept in zip(site.hosts.values(), before, strict=True):
+        assert kept <= set(host.sh(files).splitlines())
+        (interpreter,) = pythons.interpreters(host)
+        assert interpreter.startswith("/opt/primacy/python/")
 
 
 def test_hosts_are_replaced_and_added_and_uninstalled(site):

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 from tests import servers
-from tests.integration.deployment import package_updates
-from tests.integration.deployment.earlier import BUILD, EARLIER, unpack_earlier_release
+from tests.integration.deployment import pythons
+from tests.integration.deployment.earlier import EARLIER, install_earlier_release
 from tests.integration.deployment.interruptions import interrupt, press_ctrl_c
 from tests.integration.deployment.machines import INIT
 from tests.integration.manual import wheels
@@ -16,25 +16,16 @@ from primacy.runtime.features import NEWEST_LEVEL
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
-REPLACED = "its programs have been replaced"
-OPT_IN = """
-sed 's/^.cluster.$/&\\nminor_updates = "automatic"/' primacy.toml >new.toml
-primacy config apply new.toml
-"""
+UPGRADE = "primacy deploy --install-packages --wheelhouse /opt/admin/wheelhouse"
 SQL_OVER_HTTP = """
 curl -fsS --cacert tls/ca.crt -u "app:$(cat app.password)" https://10.0.0.{}:7106/v3/pipeline \\
     -d '{{"requests": [{{"type": "execute", "stmt": {{"sql": "SELECT 4700 + 11"}}}}]}}'
 """
 
 
-def deploy_earlier_release(site, engine, tmp_path, release="0.4.0"):
-    unpack_earlier_release(site, tmp_path, release)
+def deploy_earlier_release(site, engine, tmp_path, python=wheels.DEBIAN_PYTHON):
+    install_earlier_release(site, tmp_path, "[postgresql,mariadb]", python)
     return site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine {engine}; primacy deploy"))
-
-
-def successors(site):
-    script = "grep -c 'BEGIN PRIMACY SUCCESSOR' /etc/primacy/tls/node-?.pem || true"
-    return {int(host.sh(script)) for host in site.hosts.values()}
 
 
 def upgraded_nodes(site):
@@ -48,11 +39,8 @@ def maintain_mixed_cluster(site, upgraded):
     """The commands of each release work with the nodes of both, and with their files."""
     admin = site.admin
     (earlier,) = site.hosts.keys() - {upgraded, site.status()["primary"]}
-    assert successors(site) == {6}
     admin.sh(f"export {EARLIER}; primacy status; primacy certs show; primacy certs rotate")
-    assert successors(site) == {0}
     admin.sh("primacy certs rotate --ca; primacy certs retire")
-    assert successors(site) == {6}
 
     site.reboot(earlier)
     for primary in (upgraded, earlier):
@@ -63,35 +51,27 @@ def maintain_mixed_cluster(site, upgraded):
     site.wait_until_healthy()
     assert "findings" in admin.sh(f"{EARLIER} primacy doctor --json || [ $? = 1 ]")
     site.hosts[earlier].sh("primacy status")
-    assert "feature level 6" in site.refusal(f"({OPT_IN})")
 
 
 @pytest.mark.parametrize("engine", ["sqlite", "postgresql", "mariadb"])
-def test_deployed_cluster_is_maintained_during_and_after_its_upgrade(site, engine, tmp_path):
-    admin, has_server = site.admin, engine != "sqlite"
-    site.add_hosts()
-    if has_server:
+def test_deployed_cluster_is_maintained_during_and_after_its_upgrade(
+    site, engine, python_downloads, tmp_path
+):
+    admin = site.admin
+    if engine != "sqlite":
         servers.directory(engine)
-        package_updates.install_older_packages(site, engine)
+    site.add_hosts()
+    pythons.leave_only_debians(site)
+    pythons.add_to_wheelhouse(site, python_downloads)
     url = deploy_earlier_release(site, engine, tmp_path)
     admin.sh("mkdir second; cd second; primacy config fetch 10.0.0.2; cmp {.,..}/primacy.toml")
     with site.writing(url):
-        interrupt(site, "restarting", press_ctrl_c)
+        interrupt(site, "restarting", press_ctrl_c, UPGRADE)
         (upgraded,) = until(lambda: upgraded_nodes(site), "an upgraded node")
         site.wait_until_healthy()
         maintain_mixed_cluster(site, upgraded)
-        if has_server:
-            package_updates.update_packages(site, engine, [upgraded])
-            site.wait_for_problem(REPLACED)
-            assert "findings" in admin.sh(f"{EARLIER} primacy doctor --json || [ $? = 1 ]")
-        admin.sh("primacy deploy")
+        admin.sh(UPGRADE)
         assert upgraded_nodes(site) == ["a", "b", "c"]
-        if has_server:
-            version = package_updates.update_packages(site, engine)
-            assert "primacy upgrade" in site.wait_for_problem(REPLACED)
-            assert REPLACED in admin.sh("primacy deploy").partition("Warning:")[2]
-            admin.sh(OPT_IN)
-            package_updates.wait_until_updated(site, version)
     admin.sh("cd second; primacy config fetch; cmp {.,..}/app.password; cmp {.,..}/tls/ca.crt")
     for host in site.hosts.values():
         assert not host.succeeds("grep -rq --include='*.log' Traceback /var/lib/primacy")
@@ -100,13 +80,16 @@ def test_deployed_cluster_is_maintained_during_and_after_its_upgrade(site, engin
 def test_processes_and_units_of_the_earlier_release_work_with_the_new_files(site, tmp_path):
     admin = site.admin
     site.add_hosts()
-    url = deploy_earlier_release(site, "sqlite", tmp_path)
-    wheels.uv(*BUILD, "-o", tmp_path / "new")
-    (wheel,) = (tmp_path / "new").glob("*.whl")
+    for host in site.hosts.values():  # Only an environment of Python 3.15 can take the new files.
+        host.sh("ln -s python3.15 /usr/local/bin/python3")
+    url = deploy_earlier_release(site, "sqlite", tmp_path, wheels.SYSTEM_PYTHON)
+    wheel = wheels.build(tmp_path / "new")
     with site.writing(url):
         for name, (program,) in site.programs().items():
             shutil.copy(wheel, site.hosts[name].home)
-            site.hosts[name].sh(f"{program}/bin/python -m pip install --no-deps {wheel.name}")
+            site.hosts[name].sh(
+                f"{program}/bin/python -m pip install --force-reinstall {wheel.name}"
+            )
 
         first = site.status()["primary"]
         status = json.loads(site.hosts[first].sh("cat $(find /var/lib/primacy -name guard.json)"))
@@ -133,7 +116,7 @@ def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(si
     servers.directory("postgresql")
     admin = site.admin
     site.add_hosts()
-    url = deploy_earlier_release(site, "postgresql --acks 0", tmp_path, "0.8.0")
+    url = deploy_earlier_release(site, "postgresql --acks 0", tmp_path)
     direct = url.replace("3307,3307,3307", "3306,3306,3306") + "&target_session_attrs=read-write"
     assert "port=3306" in direct
     before = site.programs()
@@ -156,25 +139,3 @@ def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(si
     other = site.hosts[min(site.hosts.keys() - {site.status()["primary"]})]
     login = direct.replace("verify-full", "require").replace("sslrootcert=tls/ca.crt&", "")
     assert "no pg_hba.conf entry" in other.sh(f"psql '{login}' -c 'SELECT 1' 2>&1 || true")
-
-
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
-def test_upgrade_of_mariadb_never_promotes_a_replica_that_lacks_rows(site, release, tmp_path):
-    def sql(node, statements):
-        socket = "$(find /var/lib/primacy -name db.sock)"
-        return site.hosts[node].sh(f"mariadb --socket {socket} -N app -e '{statements}'")
-
-    servers.directory("mariadb")
-    site.add_hosts()
-    deploy_earlier_release(site, "mariadb", tmp_path, release)
-    site.admin.sh(f"{EARLIER} primacy verify")  # The next one is then due in a day.
-    primary = site.status()["primary"]
-    sql(primary, "CREATE TABLE t (id INT KEY); SET sql_log_bin = 0; INSERT INTO t VALUES (7)")
-
-    assert "did not compare equal" in site.refusal("primacy deploy", code=1)
-    assert site.status()["primary"] == primary
-    for node in sorted(site.hosts.keys() - {primary}):
-        site.admin.sh(f"primacy reinit {node} --yes")
-    assert site.admin.sh("primacy deploy").count("the old files are in") == 2
-    assert site.status()["primary"] != primary
-    assert [sql(node, "SELECT id FROM t") for node in site.hosts] == ["7\n"] * 3

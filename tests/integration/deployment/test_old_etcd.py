@@ -2,7 +2,7 @@
 
 import pytest
 from tests import servers
-from tests.integration.deployment.earlier import EARLIER, unpack_earlier_release
+from tests.integration.deployment.earlier import EARLIER, install_earlier_release
 from tests.integration.deployment.machines import build_program
 from tests.integration.manual import sandbox
 
@@ -35,7 +35,7 @@ def test_new_cluster_is_refused_before_a_host_gets_its_configuration(site, admin
 
 
 def test_upgrade_stops_until_the_url_accepts_the_version(site, admin, tmp_path):
-    unpack_earlier_release(site, tmp_path, "0.8.0")
+    install_earlier_release(site, tmp_path, "[etcd]")
     admin.sh(f"export {EARLIER}; {INIT}; primacy deploy")
     before = site.programs()
     for command in ("primacy deploy", "primacy deploy --check"):

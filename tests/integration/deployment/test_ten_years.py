@@ -1,15 +1,12 @@
 """One cluster meets the events of ten years, under writes, with only SSH for its administrator.
 
-EVENTS="new_python rebuild" selects some of them, and ENGINES="mariadb" other engines.
+EVENTS="certificates rebuild" selects some of them, and ENGINES="mariadb" other engines.
 """
 
 import json
 import os
 import re
 import shlex
-import shutil
-import subprocess
-import sys
 import time
 from datetime import datetime
 
@@ -138,31 +135,6 @@ def update_and_crash(years):
     years.site.reboot(primary)
 
 
-def add_wheels_for_python_313(index, downloads):
-    """pip cannot write to the index itself, because it resolves the path's link in /proc."""
-    lacking = [w for w in index.glob("*/*-cp311-cp311-*") if not any(w.parent.glob("*-cp313-*"))]
-    if pins := ["==".join(wheel.name.split("-")[:2]) for wheel in lacking]:
-        download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "-d", downloads]
-        subprocess.run([*download, "--python-version=3.13", *pins], check=True)
-    for wheel in downloads.glob("*.whl"):
-        shutil.copy(wheel, index / wheel.name.split("-")[0].replace("_", "-").lower())
-
-
-def new_python(years):
-    """Every host's distribution is upgraded, and one host reboots before anybody notices."""
-    add_wheels_for_python_313(years.admin.path("/opt/admin/index"), years.site.network.root / "new")
-    newer = servers.program("python-3.13", "python3.13")
-    rebooted = years.replica()
-    for host in years.site.hosts.values():
-        host.sh(f"ln -sf {newer} /usr/bin/python3; primacy --version")
-        host.sh("rm -r /usr/bin/python3.11 /usr/lib/python3.11")
-    years.site.reboot(rebooted)
-    years.run(years.remedy("would not start again"))
-    for host in years.site.hosts.values():
-        host.sh("primacy --version")
-    assert years.run("primacy deploy --check").count(": nothing") == 3
-
-
 def spoiled_files(years):
     host, path = years.site.hosts[years.replica()], "/etc/primacy/primacy.toml"
     host.sh(f"echo '[oops' >>{path}")
@@ -264,7 +236,6 @@ EVENTS = (
     backups,
     daily_commands,
     update_and_crash,
-    new_python,
     spoiled_files,
     certificates,
     lost_directory,

@@ -58,7 +58,7 @@ def allow_for_a_slow_machine(reader):
 
 def test_readme_with_the_oldest_dependencies(reader_of, tmp_path_factory):
     directory = tmp_path_factory.mktemp("oldest")
-    venv = wheels.install(directory, *wheels.OLDEST, python=wheels.SYSTEM_PYTHON)
+    venv = wheels.install(directory, *wheels.OLDEST)
     reader = reader_of(ROOT / "README.md", venv)
     allow_for_a_slow_machine(reader)
     check_readme(reader)

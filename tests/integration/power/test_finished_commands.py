@@ -100,8 +100,8 @@ def test_installation_on_a_deployed_host(disk, monkeypatch):
     sent = [(name, 0o644, len(wheel.getvalue())), ("constraints.txt", 0o644, 0)]
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(wheel.getvalue())))
     monkeypatch.setattr(remote, "RELEASES", disk.place / "releases")
-    install = partial(remote.install, release="new", requirement=name, is_offline=True, files=sent)
-    check_durable(disk, install)
+    install = partial(remote.install, python=sys.executable, release="new", is_offline=True)
+    check_durable(disk, partial(install, requirement=name, files=sent))
     assert "example-1" in (remote.RELEASES / "new" / remote.COMPLETE).read_text()
 
 

@@ -75,7 +75,7 @@ def test_only_missing_steps_are_planned(facts, steps):
     ("facts", "problem"),
     [
         (empty("a", has_systemd=False), "systemd is not running"),
-        (empty("a", has_venv=False), "Python's venv"),
+        (empty("a", python=""), "not installed: Python 3.15"),
         (empty("a", missing=("PostgreSQL's server", "postgres")), "PostgreSQL's server"),
         (empty("a", missing=("postgres",)), "no user postgres"),
         (empty("a", free_bytes=1 << 20), "/opt has 1 MiB free"),
@@ -103,11 +103,46 @@ def test_slow_connection_is_not_taken_for_a_wrong_clock():
 
 
 def test_packages_are_installed_only_with_apt():
-    lacking = {"has_venv": False, "missing": ("PostgreSQL's server",)}
+    lacking = {"python": "", "has_venv": False, "missing": ("PostgreSQL's server",)}
     wanted = goal(may_install_packages=True)
     steps, problems = decide(empty("a", **lacking), wanted=wanted)
     assert (steps[0], problems) == ("install the packages python3-venv, postgresql", [])
     assert len(decide(empty("a", has_apt=False, **lacking), wanted=wanted)[1]) == 2
+
+
+PYTHON = "install Python 3.15 in /opt/primacy/python"
+
+
+def archive(version, processor):
+    return f"cpython-{version}+20261215-{processor}-unknown-linux-gnu-install_only_stripped.tar.gz"
+
+
+@pytest.mark.parametrize(
+    ("facts", "steps"),
+    [
+        (empty("a", python=""), [PYTHON, INSTALL, COPY, "start a"]),
+        (empty("a", has_venv=False), [INSTALL, COPY, "start a"]),
+        (msgspec.structs.replace(running("a"), python=""), []),
+    ],
+)
+def test_python_is_installed_only_if_an_installation_needs_it(facts, steps):
+    assert decide(facts, wanted=goal(may_install_packages=True)) == (steps, [])
+
+
+def test_wheelhouse_supplies_the_newest_python_for_the_hosts_processor():
+    others = [archive("3.15.11", "aarch64"), archive("3.15.11", "x86_64_v3")]
+    others.append(archive("3.14.11", "x86_64"))
+    fitting = [archive("3.15.10", "x86_64"), archive("3.15.9", "x86_64")]
+
+    def plan(archives, **options):
+        facts = {"db1": empty("a", python="", has_venv=False)}
+        plans, obstacles = plan_hosts(goal(archives=archives, **options), facts)
+        return plans["db1"].python_archive, [each.remedy for each in obstacles]
+
+    assert plan(others + fitting, may_install_packages=True) == (fitting[0], [])
+    assert "Add --install-packages" in plan(fitting)[1][0]
+    for archives in ([], others):
+        assert "--show-urls 3.15" in plan(archives, may_install_packages=True)[1][0]
 
 
 def test_new_host_does_not_get_a_file_that_differs_from_the_others():
