@@ -122,12 +122,11 @@ def name_of(case):
 
 
 def listed_reasons(names):
-    """Return the reason for each of these tests that is listed for the running Python."""
+    """Return the reason for each of these tests that is listed."""
     reasons = {}
-    for reason, entries in tomllib.loads(DIFFERENCES.read_text()).items():
-        for pattern, _, version in (each.partition(" in ") for each in entries):
-            if sys.version.startswith(version):
-                reasons |= dict.fromkeys(fnmatch.filter(names, pattern), reason)
+    for reason, patterns in tomllib.loads(DIFFERENCES.read_text()).items():
+        for pattern in patterns:
+            reasons |= dict.fromkeys(fnmatch.filter(names, pattern), reason)
     return reasons
 
 

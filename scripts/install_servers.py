@@ -1,6 +1,6 @@
 """Install the outside programs that tests need, and print the directory of each.
 
-    python3 scripts/install_servers.py [NAME...]
+    .venv/bin/python scripts/install_servers.py [NAME...]
 
 Each server is described by scripts/servers/NAME.toml, with any of these keys:
 
@@ -55,7 +55,9 @@ def build(directory, server):
 def install(name, server):
     if server.keys() <= {"debian", "soak"}:
         return Path("/usr")
-    directory = CACHE / f"{name}-{hashlib.sha256(repr(server).encode()).hexdigest()[:8]}"
+    # A virtual environment is tied to one version of Python.
+    identity = repr(server) + (sys.implementation.cache_tag if "pip" in server else "")
+    directory = CACHE / f"{name}-{hashlib.sha256(identity.encode()).hexdigest()[:8]}"
     finished = directory / ".installed"
     if finished.exists():
         return directory

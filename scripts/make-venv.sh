@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Creates .venv with the packages pinned in requirements.lock and an editable install of primacy.
-# Prefers the Python that .python-version names, and otherwise takes any that primacy supports.
+# Takes the Python that is given as the argument, or else looks for the one in .python-version.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,8 +11,10 @@ die() {
 
 [ "$(uname -s)" = Linux ] || die "this needs Linux (CLOCK_BOOTTIME, pidfd and PR_SET_PDEATHSIG)."
 
+required=$(cat .python-version)
+
 is_supported() {
-    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+    "$1" -c "import sys; sys.exit(sys.version_info < (${required/./, }))" 2>/dev/null
 }
 
 has_venv() {
@@ -30,9 +32,9 @@ install_packages() {
 
 python=${1:-}
 if [ -n "$python" ]; then
-    is_supported "$python" || die "$python is not Python 3.11 or newer."
+    is_supported "$python" || die "$python is not Python $required or newer."
 else
-    for candidate in "python$(cat .python-version)" python3 /usr/bin/python3 python3.{15..11}; do
+    for candidate in "python$required" python3; do
         is_supported "$candidate" || continue
         python=${python:-$candidate}  # Used if no candidate has the venv module.
         if has_venv "$candidate"; then
@@ -41,15 +43,16 @@ else
         fi
     done
 fi
-[ -n "$python" ] || die "Python 3.11 or newer was not found. Name one with: make PYTHON=/path/to/python3"
+[ -n "$python" ] || die "Python $required was not found. Install it, as with \`uv python install $required\`," \
+    "or name it with: make PYTHON=/path/to/python3"
 
 if ! has_venv "$python"; then
     version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
     install_packages "python$version-venv"
 fi
 
-# Recreate an environment that is incomplete or was copied from another machine.
-if ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
+# Recreate an environment that is incomplete, has an older Python, or was copied from another machine.
+if ! is_supported .venv/bin/python || ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
     rm -rf .venv
     # Tests run nodes as other users, who may be unable to follow a link in this user's home.
     "$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv .venv

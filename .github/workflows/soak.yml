@@ -12,6 +12,9 @@ jobs:
       parts: ${{ steps.list.outputs.parts }}
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - id: list
         run: echo "parts=$(python3 scripts/soak.py --list)" >> "$GITHUB_OUTPUT"
   soak:
@@ -22,7 +25,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4

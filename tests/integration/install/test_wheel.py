@@ -29,33 +29,25 @@ CASES = [
     *(pytest.param("lowest", each, marks=pytest.mark.soak) for each in ENGINES),
     *(pytest.param("newest", f"postgresql-{n}", marks=pytest.mark.soak) for n in (16, 17, 18)),
 ]
-PYTHONS = ("hosts", "python-3.12", "python-3.13", "python-3.14", "conda-python")
-"""The first is the system's Python, and the last is the newest."""
-DRIVER_TESTS = [
-    "tests/unit/driver",
-    # Three of these need an older SQLite, such as that of the system's Python.
-    "tests/unit/engines/sqlite/storage/test_importing.py",
-    *(
-        f"tests/integration/sqlite/test_{each}.py"
-        for each in ("aio", "client_failover", "connection_state", "forked_client", "redirection")
-    ),
-]
 WITHIN_S = 900
 
 
 @pytest.fixture(scope="module")
 def installation():
-    """Returns the virtual environment for one of `RESOLUTIONS`."""
+    """Returns the virtual environment for one of `RESOLUTIONS`, or "git" for the last commit."""
     with folder_for_all() as root:
 
         @cache
         def install(resolution):
             (root / resolution).mkdir()
             extras = f"[{','.join(EXTRAS)}]"
-            python = wheels.SYSTEM_PYTHON if resolution == "lowest" else sys.executable
-            return wheels.install(
-                root / resolution, *RESOLUTIONS[resolution], python=python, extras=extras
-            )
+            if resolution != "git":
+                return wheels.install(root / resolution, *RESOLUTIONS[resolution], extras=extras)
+            venv = root / resolution / "venv"
+            subprocess.run([sys.executable, "-m", "venv", venv], check=True)
+            requirement = f"primacy{extras} @ git+{REPOSITORY.as_uri()}"
+            subprocess.run([venv / "bin/pip", "install", "--quiet", requirement], check=True)
+            return venv
 
         yield install
 
@@ -117,23 +109,11 @@ def wait_for_another_primary(program, cluster, old):
 
 
 @pytest.mark.soak
-@pytest.mark.release_on(PYTHONS[0])
-@pytest.mark.release_on(PYTHONS[-1])
-@pytest.mark.parametrize("python", PYTHONS)
-def test_driver_and_demo_on_each_python(python, home):
-    packages = ("--upgrade", "pytest", "pytest-timeout", "hypothesis")
-    interpreter = servers.program(python, "python3")
-    venv = wheels.install(home, *packages, python=interpreter, extras="[sqlalchemy]")
-    demo = output_of(venv / "bin/primacy", "demo", "--profile", "wan", "--json", cwd=home)
-    assert [each["lost"] for each in json.loads(demo)["results"]] == [0] * 4
-    options = (
-        "--tb=short",
-        "-m",
-        "not soak",
-        "-o",
-        f"pythonpath={REPOSITORY}",
-        "-p",
-        "no:cacheprovider",
-    )
-    tests = [REPOSITORY / each for each in DRIVER_TESTS]
-    assert " passed" in output_of(venv / "bin/pytest", *options, *tests, cwd=home)
+@pytest.mark.release_on("git")
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("source", ["newest", "git"])
+def test_demo_loses_no_write(installation, source, engine, home):
+    path = [] if engine == "sqlite" else [servers.directory(engine) / "bin"]
+    demo = ("demo", "--engine", engine, "--profile", "wan", "--json")
+    output = output_of(installation(source) / "bin/primacy", *demo, cwd=home, path=path)
+    assert [each["lost"] for each in json.loads(output)["results"]] == [0] * 4
