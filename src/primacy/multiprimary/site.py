@@ -33,6 +33,7 @@ from primacy.engines.sqlite.storage.merge.checksums import (
 )
 from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.messages import (
+    AcceptDrops,
     Apply,
     ClearConflicts,
     ConflictRecord,
@@ -60,7 +61,7 @@ from primacy.engines.sqlite.storage.merge.rules import CALLBACK
 from primacy.engines.sqlite.storage.merge.stamps import Positions
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.engines.sqlite.storage.site_runner import SITE_CALL
-from primacy.errors import Rejected
+from primacy.errors import NotFound, Rejected
 from primacy.multiprimary.api import Fingerprint
 from primacy.multiprimary.callbacks import Callbacks
 from primacy.runtime.decoding import from_json, from_msgpack
@@ -242,6 +243,19 @@ class Site:
         The records of withheld rows remain.
         """
         return self._call(ClearConflicts(through_id)).count
+
+    def accept_drops(self, site: str, peers: Iterable[SiteState] = ()) -> None:
+        """Let the tables that `site` has dropped so far discard concurrent writes, with a record.
+
+        That covers the drops that this site or one of the `peers` has applied.
+        """
+        latest: Positions = {}
+        for state in (self.linked_state(), *peers):
+            for origin in (it for it, name in state.sites.items() if name == site):
+                latest[origin] = max(latest.get(origin, 0), state.positions[origin])
+        if not latest:
+            raise NotFound(f"there is no site {site[:50]!r}", hint="See `primacy link status`.")
+        self._call(AcceptDrops(latest))
 
     def check_table(self, name: str) -> None:
         """Raise `Rejected` unless a table of this name exists or has conflict records."""

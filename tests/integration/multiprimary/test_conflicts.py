@@ -111,6 +111,32 @@ def test_verify_reports_pending_changes_other_objects_and_column_order(sites):
     assert verify(one)["reordered"] == ["item"]
 
 
+def test_rebuild_that_meets_a_write_stops_the_links_and_the_write_can_be_repeated(sites):
+    one, two = sites
+    write(one, "CREATE TABLE note(id INTEGER PRIMARY KEY, text)")
+    verify(one)
+    command(one, "link", "pause")
+    write(two, "INSERT INTO note VALUES(1, 'late')")
+    with connect(one) as db:
+        db.executescript(
+            "BEGIN; CREATE TABLE new(id INTEGER PRIMARY KEY, text NOT NULL);"
+            "INSERT INTO new SELECT * FROM note; DROP TABLE note; ALTER TABLE new RENAME TO note;"
+            "COMMIT"
+        )
+    command(one, "link", "resume")
+    for site in sites:
+        wait_for(lambda site=site: list(links(site, "reason").values()), ["conflict"])
+    assert rows(two, "SELECT * FROM note") == [(1, "late")]
+    for site in sites:
+        assert "`primacy link resolve --keep site1`" in str(command(site, "link", "status"))
+        command(site, "link", "resolve", "--keep", "site1")
+    verify(one)
+    (lost,) = command(one, "conflicts", "list", "--table", "note")["conflicts"]
+    write(one, "INSERT INTO note VALUES(?, ?)", lost["key"]["id"], lost["losing"]["text"])
+    verify(one)
+    assert rows(two, "SELECT * FROM note") == [(1, "late")]
+
+
 def test_withheld_rows_are_listed_restored_and_discarded(sites, capsys):
     one, two = sites
     write(one, "CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE, icon)")

@@ -123,12 +123,16 @@ def resolve(
     name: AnyLink = None,
     *,
     keep: Annotated[
-        str, typer.Option(metavar="SITE", help="The site whose version of each row wins.")
+        str,
+        typer.Option(
+            metavar="SITE",
+            help="The site whose version wins. On SQLite, the one that dropped or rebuilt a table.",
+        ),
     ],
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Settle the conflicts that have stopped a MariaDB site. The other sites follow."""
+    """Settle the conflicts that have stopped this site's links."""
 
     async def settle(control: SiteControl) -> None:
         complain(await control.resolve(name, keep, progress_printer()))

@@ -7,7 +7,7 @@ methods.
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from primacy.driver.connection import Connection, connect
 from primacy.driver.feed import read_page
 from primacy.engines.api import ProgressSink
 from primacy.engines.sqlite.export import check_target, export_database
-from primacy.errors import Rejected
+from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId
 from primacy.multiprimary.api import Fingerprint, LinkRun, Summary
 from primacy.multiprimary.receiver import Receiver, check_peer_state, state_of
@@ -104,8 +104,18 @@ class SqliteSite:
             scratch = config.state_dir(node)
             Receiver(run, site, peer, turn=self._lock, scratch=scratch, clock=SystemClock()).run()
 
-    def resolve(self, _urls: Mapping[str, str], _keep: str) -> str:
-        raise Rejected("SQLite sites resolve conflicts by rules", hint="See `primacy conflicts`.")
+    def resolve(self, urls: Mapping[str, str], keep: str) -> str:
+        """Accept the drops and rebuilds of the site `keep`. Rules settle all other conflicts."""
+        peers = []
+        for name, url in urls.items():
+            with suppress(PrimacyError), _site(url) as peer:  # Its link shows why it has failed.
+                peers.append(state_of(peer, f"site {name}"))
+        with _site(self.url) as site:
+            site.accept_drops(keep, peers)
+        return (
+            f"writes to the tables that site {keep} has dropped or rebuilt so far now go to"
+            " `primacy conflicts list`; if another site has stopped, run this there too"
+        )
 
     def summary(self) -> Summary:
         with _site(self.url) as site:

@@ -11,14 +11,17 @@ def make_sites(tmp_path, monkeypatch):
     ticks, made = count(), []
     monkeypatch.setattr(OldClock, "wall_s", lambda _: 1e9 + next(ticks) / 500)
 
-    def make(*statements, names="ab", is_linked=True, settings=None):
+    def make(*statements, names="ab", is_linked=True, settings=None, accepts_drops=False):
         for name in names:
             made.append(site := LocalSite(tmp_path, name, settings))
             for sql in statements:
                 site.run(sql)
             if is_linked:
                 site.site.enable(name, len(made))
-        return made[-len(names) :]
+        sites = made[-len(names) :]
+        for site in sites if accepts_drops else ():
+            site.peers = sites
+        return sites
 
     yield make
     for site in made:

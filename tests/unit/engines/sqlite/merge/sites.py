@@ -27,6 +27,8 @@ class LocalSite(Pair):
         (directory / name).mkdir(exist_ok=True)
         super().__init__(directory / name, settings)
         self.name = name
+        self.peers = []
+        """The sites whose drops an operator accepts as soon as they stop a link."""
         self.callback_file = directory / name / "rules.py"
         self.callback_file.write_text(CALLBACK_FILE)
         self.site = Site(self, callbacks={"join": "rules.py:join"}, directory=directory / name)
@@ -39,7 +41,17 @@ class LocalSite(Pair):
         return [data for step in steps if type(step) is Published for data in step.messages]
 
     def pull(self, other):
-        return self.site.apply(other.messages())
+        return self.apply(other.messages())
+
+    def apply(self, messages):
+        try:
+            return self.site.apply(messages)
+        except MergeStopped as error:
+            if error.reason != "conflict" or not self.peers:
+                raise
+        for peer in self.peers:
+            self.site.accept_drops(peer.name, [peer.site.state()])
+        return self.site.apply(messages)
 
     def checksums(self):
         with closing(apsw.Connection(str(self.paths[0]))) as connection:
@@ -68,10 +80,10 @@ def deliver_some(rng, site, sites):
     """Offer a random run of messages, shuffled and with duplicates. Early ones are refused."""
     pool = rng.choice(sites).messages()
     if rng.random() < 0.6:
-        site.site.apply(pool[: len(pool) - rng.randrange(min(6, len(pool)))] * 2)
+        site.apply(pool[: len(pool) - rng.randrange(min(6, len(pool)))] * 2)
     for message in rng.choices(pool[-8:], k=6):
         try:
-            site.site.apply([message])
+            site.apply([message])
         except MergeStopped as error:
             if error.reason != "gap":
                 raise

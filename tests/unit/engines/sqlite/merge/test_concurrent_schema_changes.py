@@ -8,7 +8,8 @@ from tests.unit.engines.sqlite.merge.sites import exchange
 from primacy.engines.sqlite.storage.images import encode
 from primacy.engines.sqlite.storage.merge.checksums import object_definitions
 from primacy.engines.sqlite.storage.merge.messages import Define, Message
-from primacy.errors import Rejected
+from primacy.errors import NotFound, Rejected
+from primacy.multiprimary.site import MergeStopped
 
 SCHEMA = (
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)",
@@ -25,7 +26,7 @@ def merge(make_sites):
     """Run statements at one site and one more at another. Returns a site, and all records."""
 
     def run(first, second):
-        a, b = make_sites(*SCHEMA)
+        a, b = make_sites(*SCHEMA, accepts_drops=True)
         a.together(*first.split(";"))
         b.run(second)
         exchange(a, b)
@@ -115,7 +116,7 @@ def test_row_that_an_index_cannot_hold_is_withheld(merge, is_index_first):
         ("ALTER TABLE t ADD z", {"column": "z"}, {"sql": "z"}),
     ],
 )
-def test_write_that_a_rebuild_discards_is_recorded(merge, second, key, lost):
+def test_write_that_an_accepted_rebuild_discards_is_recorded(merge, second, key, lost):
     _, (record, *others) = merge(REBUILD, second)
     assert [each.losing for each in others] == [{"v": 5, "w": 2}] * second.startswith("UPDATE")
     assert (record.kind, record.key, record.losing, record.losing_site) == (
@@ -124,6 +125,47 @@ def test_write_that_a_rebuild_discards_is_recorded(merge, second, key, lost):
         lost,
         "b",
     )
+
+
+@pytest.mark.parametrize(
+    "write", ["INSERT INTO t VALUES(3, 3, 3)", "UPDATE t SET v = 5", "DELETE FROM t WHERE id = 2"]
+)
+@pytest.mark.parametrize(
+    "rebuild",
+    [
+        REBUILD,
+        f"ALTER TABLE t RENAME TO old; {SCHEMA[0]}; INSERT INTO t SELECT * FROM old;DROP TABLE old",
+    ],
+)
+def test_rebuild_that_meets_a_write_stops_the_link_until_it_is_accepted(make_sites, rebuild, write):
+    a, b = make_sites(*SCHEMA)
+    for _ in range(2):  # An acceptance does not cover later rebuilds.
+        a.together(*rebuild.split(";"))
+        b.run(write)
+        a.site.accept_drops("b", [b.site.state()])
+        with pytest.raises(MergeStopped, match=r"site a dropped or rebuilt .* while site b wrote"):
+            a.pull(b)
+        if not write.startswith("DELETE"):  # A deleted row leaves no trace at its own site.
+            written = b.checksums()
+            with pytest.raises(MergeStopped, match="site a dropped or rebuilt"):
+                b.pull(a)
+            assert b.checksums() == written
+        for site in (a, b):
+            site.site.accept_drops("a", [a.site.state()])
+        exchange(a, b)
+        assert a.site.conflicts()[0].losing_site == "b"
+
+
+def test_rebuild_does_not_stop_writes_to_other_tables_or_earlier_ones(make_sites):
+    a, b = make_sites(*SCHEMA)
+    b.run("UPDATE t SET v = 5")
+    a.pull(b)
+    a.together(*REBUILD.split(";"))
+    b.run("INSERT INTO u VALUES(1, 1, 1)")
+    exchange(a, b)
+    assert (b.execute("SELECT v FROM t"), a.losses()) == ([(5,), (5,)], [])
+    with pytest.raises(NotFound, match="no site 'c'"):
+        a.site.accept_drops("c")
 
 
 @pytest.mark.parametrize(
@@ -161,7 +203,9 @@ def test_later_of_two_renames_wins(make_sites, rename, write, query):
 
 
 def test_record_names_the_key_of_a_dropped_table(make_sites):
-    a, b = make_sites("CREATE TABLE t(v, w, x, CONSTRAINT k PRIMARY KEY(w DESC, v))")
+    a, b = make_sites(
+        "CREATE TABLE t(v, w, x, CONSTRAINT k PRIMARY KEY(w DESC, v))", accepts_drops=True
+    )
     a.run("DROP TABLE t")
     b.run("INSERT INTO t VALUES(1, 2, 3)")
     exchange(a, b)

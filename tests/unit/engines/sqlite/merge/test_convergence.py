@@ -88,7 +88,8 @@ def test_sites_converge_and_counters_are_exact(make_sites, monkeypatch, seed):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_writes_converge_while_one_site_renames_and_drops(make_sites, seed):
     rng = random.Random(seed)
-    sites = make_sites("CREATE TABLE x(id INTEGER PRIMARY KEY, p, q)", names="abc")
+    table = "CREATE TABLE x(id INTEGER PRIMARY KEY, p, q)"
+    sites = make_sites(table, names="abc", accepts_drops=True)
     for step in range(1, 121):
         (table, other), (column, second) = rng.sample("xy", 2), rng.sample("pqr", 2)
         migrations = [

@@ -152,7 +152,7 @@ def test_concurrent_row_gets_the_default_of_a_strict_table(make_sites):
 
 
 def test_write_to_a_dropped_table_is_kept_as_a_conflict(make_sites):
-    a, b = make_sites(TABLE)
+    a, b = make_sites(TABLE, accepts_drops=True)
     a.together("DROP TABLE t", TABLE)
     b.run("INSERT INTO t VALUES(1, 'late')")
     exchange(a, b)

@@ -122,7 +122,9 @@ def test_visible_rows_are_a_function_of_the_merged_state(make_sites, monkeypatch
     monkeypatch.setattr(OldClock, "wall_s", lambda _: 1e9 + rng.uniform(0, 20))
     schema = [f"CREATE TABLE {name}{definition}" for name, definition in TABLES.items()]
     first = "INSERT INTO users(id, name) VALUES(0, 'a'), (1, 'b')"
-    *sites, late = make_sites(*schema, f"CREATE {INDEXES['by_slug']}", first, names="abcd")
+    *sites, late = make_sites(
+        *schema, f"CREATE {INDEXES['by_slug']}", first, names="abcd", accepts_drops=True
+    )
     for number, site in enumerate(sites[:2], 2):  # Not every seed makes a collision by chance.
         site.run(f"INSERT INTO users(id, name) VALUES({number}, 'c')")
     sites[0].pull(sites[1])
@@ -165,7 +167,8 @@ def change_schema(rng, site, statements):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_objects_converge_while_one_site_renames_and_drops(make_sites, seed):
     rng = random.Random(seed)
-    sites = make_sites("CREATE TABLE x(id INTEGER PRIMARY KEY, p, q)", names="abc")
+    table = "CREATE TABLE x(id INTEGER PRIMARY KEY, p, q)"
+    sites = make_sites(table, names="abc", accepts_drops=True)
     for step in range(1, 101):
         (table, other), (column, second) = rng.sample("xy", 2), rng.sample("pqr", 2)
         name, value = rng.choice("ij"), rng.choice([1, 2, 3, "''"])

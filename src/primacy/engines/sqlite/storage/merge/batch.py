@@ -175,6 +175,7 @@ class Batch:
         if table is None:
             if not isinstance(operation, PinRow):
                 drop = self._schema.renames.unseen(None, operation.table, message)[-1]
+                self._schema.check_drop(operation.table, drop=drop.stamps[0], write=message.stamp)
                 # Any key columns beyond those of the dropped definition are named 1, 2 and so on.
                 names = chain(key_columns(drop.definition), map(str, count(1)))
                 key = dict(zip(names, operation.key, strict=False))

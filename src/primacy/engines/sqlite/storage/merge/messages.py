@@ -24,7 +24,7 @@ from primacy.errors import Rejected
 
 Key = tuple[Cell, ...]
 Values = dict[str, Cell]
-Reason = Literal["gap", "fork", "skew", "callback", "schema"]
+Reason = Literal["gap", "fork", "skew", "callback", "schema", "conflict"]
 
 
 class MergeStopped(Rejected):
@@ -206,7 +206,15 @@ class NotePeer(Packed, tag=26):
     is_older: bool
 
 
-Request = Enable | Disable | Apply | SetRule | ClearConflicts | Restore | Discard | NotePeer
+class AcceptDrops(Packed, tag=27):
+    """Lets the tables that were dropped up to these positions discard concurrent writes."""
+
+    positions: dict[int, int]
+
+
+Request = (
+    Enable | Disable | Apply | SetRule | ClearConflicts | Restore | Discard | AcceptDrops | NotePeer
+)
 
 
 class Question(Packed):

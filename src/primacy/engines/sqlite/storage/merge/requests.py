@@ -32,6 +32,7 @@ from primacy.engines.sqlite.storage.merge.checksums import table_checksums
 from primacy.engines.sqlite.storage.merge.definitions import fold, normalized
 from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
 from primacy.engines.sqlite.storage.merge.messages import (
+    AcceptDrops,
     Apply,
     ClearConflicts,
     Disable,
@@ -100,6 +101,8 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
             _check_values(metadata, rule)
         case ClearConflicts():
             return Reply(_clear_conflicts(metadata, request.through_id))
+        case AcceptDrops():
+            writer.schema.accept_drops(request.positions)
         case Restore():
             return _restore(writer, request)
         case Discard():

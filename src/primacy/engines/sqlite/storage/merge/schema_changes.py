@@ -14,6 +14,10 @@ of three outcomes:
 - The sites cannot both be right, as with two different tables of one name. `MergeStopped` is
   raised, and the link stops.
 
+A dropped table may be the first half of a rebuild, whose copy lacks the rows that other sites wrote
+meanwhile. Such writes stop the link until an operator has accepted the drop, and are then recorded.
+That only delays the merge, so the sites converge whichever of them stop.
+
 A *site* is one of the linked clusters, all of which accept writes. A *stamp* is a clock value that
 orders changes and identifies their site. A `Message` has a site's operations, their stamp, and what
 its writer had `seen` of each site. A rename is *unseen* if that writer did not know of it. A *rule*
@@ -55,7 +59,7 @@ from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, VERSIONS, Me
 from primacy.engines.sqlite.storage.merge.objects import Objects
 from primacy.engines.sqlite.storage.merge.renames import COPY_AGAIN, Renames
 from primacy.engines.sqlite.storage.merge.rows import RowState
-from primacy.engines.sqlite.storage.merge.stamps import has_seen
+from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen, origin_of
 from primacy.engines.sqlite.storage.merge.translation import Renaming, translated_column
 from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import OWN, Schema
@@ -65,6 +69,8 @@ _DROPPED = "its table, or a column that it needs, was dropped or rebuilt"
 
 _FORMER_RULE = "former rule"
 """The kind of setting that keeps the rules of a dropped table."""
+_ACCEPTED = "accepted drops"
+"""The kind of setting with the stamp up to which an origin's drops may discard writes."""
 
 
 def table_operation(before: Schema, after: Schema) -> tuple[SchemaOperation, str] | None:
@@ -287,6 +293,24 @@ class SchemaChanges:
             self._objects.alter(f"ALTER TABLE {quoted(table.name)} RENAME TO {quoted(new)}")
         self.record(Rename(table.name, None, new), message.stamp, table.table.sql)
 
+    def accept_drops(self, positions: Positions) -> None:
+        for origin, stamp in positions.items():
+            self._metadata.put_setting(_ACCEPTED, str(origin), "", "", stamp)
+
+    def check_drop(self, table: str, *, drop: int, write: int) -> None:
+        """Raise `MergeStopped` unless a drop may discard a write. The arguments are stamps."""
+        metadata = self._metadata
+        accepted = f"SELECT 1 FROM {SETTINGS} WHERE kind = ? AND name = ? AND stamp >= ?"
+        if not metadata.execute(accepted, (_ACCEPTED, str(origin_of(drop)), drop)).get:
+            site = metadata.site_of(drop)
+            raise MergeStopped(
+                "conflict",
+                f"site {site} dropped or rebuilt the table {table} while site "
+                f"{metadata.site_of(write)} wrote to it",
+                hint=f"Stop writing to the table, and run `primacy link resolve --keep {site}`. "
+                "That moves those writes to `primacy conflicts list`. Repeat the ones you need.",
+            )
+
     def _keep_unseen_rows(self, table: LinkedTable, message: Message) -> None:
         """Record the rows that were written without the knowledge of the site that drops them."""
         metadata = self._metadata
@@ -297,6 +321,7 @@ class SchemaChanges:
             )
             stamp = max(inserts, default=0) or state.unseen_update(message.seen)
             if stamp and (values := table.read(metadata.execute, key)) is not None:
+                self.check_drop(table.name, drop=message.stamp, write=stamp)
                 lost = table.spelled(values)
                 metadata.keep_loss(table.table.name, table.named_key(key), lost, stamp, _DROPPED)
 
