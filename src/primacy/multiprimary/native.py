@@ -111,7 +111,7 @@ class NativeLink:
             self._follow_repair()
         if what := conflicts.describe_open(own):
             channels.remove(own, run.peer)
-            hint = f"`primacy conflicts list` shows both versions. {RESOLVE_HINT}"
+            hint = f"`primacy conflicts list` has the details. {RESOLVE_HINT}"
             run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
         elif (channel := channels.channels(own).get(run.peer)) is None:
             self._last_applied_count = 0

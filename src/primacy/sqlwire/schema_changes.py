@@ -37,6 +37,7 @@ _KEEP_ROWS = re.compile(
 """The first words of the clauses of `ALTER TABLE` that compute no value."""
 _PARTITION_COMMAND = re.compile(r"(?!REPAIR )\w+ PARTITION(ING)?|PARTITION BY|CONVERT TABLE")
 """The first two words of those that only move or remove rows. They end the statement."""
+_LOSES_PARTITION = frozenset((verb, "PARTITION") for verb in ("TRUNCATE", "DROP", "CONVERT"))
 _INDEXES = frozenset({"INDEX", "KEY", "UNIQUE", "FULLTEXT", "SPATIAL", "FOREIGN", "CHECK"})
 # With one of these words, ADD computes values for the existing rows, or may change them.
 _COMPUTING = frozenset({"AUTO_INCREMENT", "SERIAL", "AS", "PRIMARY", "VERSIONING"})
@@ -90,6 +91,27 @@ def named_objects(code: Sequence[Token], schema: str) -> list[Named]:
         for each in objects
         if _is_valid(each)
     ]
+
+
+def removed_tables(code: Sequence[Token], schema: str) -> dict[TableName, bool]:
+    """Return the tables from which a statement removes or moves rows. True marks a TRUNCATE.
+
+    An empty name stands for all tables of its database.
+    """
+    code = without_settings(code)
+    words = [each.keyword for each in code]
+    if words[:1] == ["TRUNCATE"]:
+        return {leading_name(code[1 + (words[1:2] == ["TABLE"]) :]).within(schema): True}
+    is_replacing = words[1:3] == ["OR", "REPLACE"]
+    loses_partition = not _LOSES_PARTITION.isdisjoint(pairwise(words))
+    found = []
+    for each in named_objects(code, schema):
+        is_replaced = is_replacing and (each.is_whole_table or each.kind == "schema")
+        if each.is_dropped or is_replaced or loses_partition:
+            found.append(TableName(each.schema, each.name))
+        if each.rows_from:
+            found.append(each.rows_from)
+    return dict.fromkeys(found, False)
 
 
 def _named_accounts(code: Sequence[Token]) -> list[Named]:
@@ -151,7 +173,8 @@ def without_settings(code: Sequence[Token]) -> Sequence[Token]:
     words = [each.keyword for each in code]
     if words[:2] != ["SET", "STATEMENT"]:
         return code
-    starts = (i for i in range(3, len(code)) if words[i - 1] == "FOR" and words[i] in _VERBS)
+    verbs = _VERBS | {"TRUNCATE"}
+    starts = (i for i in range(3, len(code)) if words[i - 1] == "FOR" and words[i] in verbs)
     return code[next(starts, len(code)) :]
 
 

@@ -21,5 +21,15 @@ def run(site, sql):
         return [row[0] for row in cursor]
 
 
+def script(site, text):
+    for statement in text.split(";"):
+        run(site, statement)
+
+
+def root_session(site):
+    socket = site.config.state_dir("a") / "run/db.sock"
+    return pymysql.connect(unix_socket=str(socket), autocommit=True)
+
+
 def values(site):
     return run(site, "SELECT v FROM t ORDER BY v")

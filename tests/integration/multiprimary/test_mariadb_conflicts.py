@@ -4,7 +4,7 @@ from random import Random
 
 import pymysql
 import pytest
-from tests.integration.multiprimary.mariadb_sql import run, values
+from tests.integration.multiprimary.mariadb_sql import run, script, values
 from tests.integration.multiprimary.sites import LONG_LEASE, command, links, verify, wait_for
 
 from primacy.local.group import local_group
@@ -70,11 +70,6 @@ def sites(request):
 @pytest.fixture(autouse=True)
 def _tables(sites):
     script(sites[0], SCHEMA)
-
-
-def script(site, text):
-    for statement in text.split(";"):
-        run(site, statement)
 
 
 def is_stopped(site):

@@ -3,9 +3,8 @@
 import time
 from contextlib import suppress
 
-import pymysql
 import pytest
-from tests.integration.multiprimary.mariadb_sql import run
+from tests.integration.multiprimary.mariadb_sql import root_session, run
 from tests.integration.multiprimary.sites import DEADLINE_S, command, links, verify, wait_for
 
 from primacy.local.group import local_group
@@ -25,10 +24,6 @@ def sites():
 
 def data_of(site):
     return site.config.state_dir("a") / "data"
-
-
-def root_session(site):
-    return pymysql.connect(unix_socket=str(site.config.state_dir("a") / "run/db.sock"))
 
 
 def wait_closely(condition):

@@ -149,3 +149,28 @@ def test_any_text_gives_only_possible_names():
         for change in changes(" ".join(start + rng.choices(words, k=rng.randrange(8)))):
             assert 0 < len(change.named.schema) <= 64 or change.named.kind == "account"
             assert "😀" not in change.named.name
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("/* x */ truncate `é`", {"d.é": True}),
+        ("SET STATEMENT lock_wait_timeout = 1 FOR TRUNCATE TABLE o.T WAIT 1", {"o.t": True}),
+        ("DROP TABLE t, o.u", {"d.t": False, "o.u": False}),
+        ("CREATE OR REPLACE TABLE t (id INT)", {"d.t": False}),
+        ("RENAME TABLE t TO former, new TO t", {"d.t": False, "d.new": False}),
+        ("ALTER TABLE t DROP PARTITION p", {"d.t": False}),
+        ("ALTER TABLE t EXCHANGE PARTITION p WITH TABLE u", {"d.t": False, "d.u": False}),
+        ("DROP DATABASE o", {"o.": False}),
+        ("ALTER TABLE t ADD PARTITION (PARTITION p VALUES LESS THAN (9))", {}),
+        ("ALTER TABLE t ADD v INT DEFAULT (TRUNCATE(1.5, 0))", {}),
+        ("CREATE TABLE IF NOT EXISTS t (id INT)", {}),
+        ("CREATE OR REPLACE INDEX i ON t (v)", {}),
+        ("DROP TEMPORARY TABLE t", {}),
+    ],
+)
+def test_tables_that_lose_rows_without_row_events(sql, expected):
+    text = sql.encode()
+    statement = LoggedStatement(bytes(8), text, text, syntax("mariadb"), "d", 45)
+    found = statement.removed_tables(folds_case=True)
+    assert {str(name): is_truncated for name, is_truncated in found.items()} == expected

@@ -304,6 +304,9 @@ def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool
         time = datetime.fromtimestamp(each["time_s"], UTC).isoformat()
         site = each["site"]
         echo(printable(f"{time}  {each['state']}  {each['table']}"))
+        if "problem" in each:  # It concerns a whole table, so there are no versions to show.
+            echo(printable(f"    {each['problem']}"))
+            continue
         # An open conflict has no winner yet.
         if each["state"] == "open":
             versions = [("local", each["local"]), (f"received (site {site})", each["received"])]

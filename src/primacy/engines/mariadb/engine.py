@@ -46,6 +46,7 @@ from primacy.engines.mariadb.recovery.split_partitions import (
     unreadable_table,
 )
 from primacy.engines.mariadb.recovery.unfinished_table import Creation, UnfinishedTable
+from primacy.engines.mariadb.recovery.unlogged_changes import Doubt
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
@@ -74,7 +75,7 @@ class MariaDbEngine(BinlogEngine):
         self._schema_lock = SchemaLock(settings, self._notices)
         self._unfinished = UnfinishedTable(settings)
         self.catalog = CatalogWatch(
-            settings, self._seals, self._notices, self.damage, self._server.relay_logs
+            settings, self._seals, self._keep_alone, self.damage, self._server.relay_logs
         )
         self.one_phase = OnePhaseCommits(settings, self._seals)
         self._checks = CrashChecks(
@@ -87,6 +88,7 @@ class MariaDbEngine(BinlogEngine):
             catalog=self.catalog,
             damage=self.damage,
             notices=self._notices,
+            keep_alone=self._keep_alone,
         )
         self._repair_lock = asyncio.Lock()
         """Keeps the node's own check from reporting a table that a start is about to repair."""
@@ -191,6 +193,7 @@ class MariaDbEngine(BinlogEngine):
         self.damage.report(partition_damage or await self.damage.check_definitions())
         await self._finish_links()
         await self._checks.run()
+        await to_its_end(site_recovery.remove_former_logs, self._settings.layout.data)
 
     async def _check_partitions(self) -> str:
         async with self._repair_lock:
@@ -212,7 +215,16 @@ class MariaDbEngine(BinlogEngine):
             await self._unfinished.remove_orphans(each)
             complete = partial(site_recovery.complete_drop, transaction=each)
             await self._unfinished.run(complete)
-        await to_its_end(site_recovery.remove_former_logs, data)
+
+    async def _keep_alone(self, doubts: list[Doubt]) -> None:
+        """Go on with data that may differ from the log, since there is no other copy."""
+        data = self._settings.layout.data
+        remedy = "Take a full backup."
+        if read_identity(data) is not None:
+            doubts = await self._unfinished.run(partial(site_recovery.settle_doubts, data, doubts))
+            remedy += " This site's links have stopped; see `primacy link status`."
+        if doubts:
+            self._notices.add_event("log-incomplete", doubts[0].finding, remedy=remedy)
 
     def _has_unchecked_crash(self) -> bool:
         return self._checks.are_due

@@ -15,12 +15,16 @@ from primacy.engines.mariadb.data_checks import NAMES_SHOWN, Obstacle
 from primacy.model import Finding
 from primacy.sqlwire.table_names import TableName
 
-_DECODED = """CONVERT(CONVERT(BINARY
-  SUBSTRING_INDEX(SUBSTRING_INDEX(NAME, '#', 1), '/', {}) USING filename) USING utf8mb4)"""
-"""Decodes the database (1) or the table (-1) from InnoDB's `db/table#P#partition`."""
+
+def decoded(column: str, part: int) -> str:
+    """Return SQL for the database (1) or the table (-1) in InnoDB's `db/table#P#partition`."""
+    encoded = f"SUBSTRING_INDEX(SUBSTRING_INDEX({column}, '#', 1), '/', {part})"
+    return f"CONVERT(CONVERT(BINARY {encoded} USING filename) USING utf8mb4)"
+
+
 # The name of an unfinished table begins with `#`.
 _TABLES = f"""
-SELECT DISTINCT {_DECODED.format(1)} AS db, {_DECODED.format(-1)} AS tbl
+SELECT DISTINCT {decoded("NAME", 1)} AS db, {decoded("NAME", -1)} AS tbl
 FROM information_schema.INNODB_SYS_TABLES WHERE NAME NOT LIKE '%/#%' AND {{}} ORDER BY 1, 2"""
 _VERSIONED = """TABLE_ID IN (
   SELECT TABLE_ID FROM information_schema.INNODB_SYS_COLUMNS WHERE PRTYPE & 0xC000 = 0x4000 {})"""

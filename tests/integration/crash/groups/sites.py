@@ -14,6 +14,7 @@ from tests.integration.crash.work import Work, commit_row, next_key
 
 import primacy
 from primacy.health.drill.connections import open_connection
+from primacy.replication.suspicion import CRASHED
 
 WORK = ("update", "delete", "rewrite", "drop", "index", "truncate", "savepoints", "contention")
 MARIADB_WORK = ("copy", "partition", "large-value")
@@ -92,6 +93,9 @@ class Sites(GroupBed):
                 return True
         links = json.loads(self.output_of(self.group.members[site], "link", "status").stdout)
         stopped = [each for each in links.get("links", ()) if each["state"] == "stopped"]
+        if stopped and CRASHED in stopped[0]["error"]:  # Its log may lack a change.
+            self.output_of(self.group.members[site], "link", "resolve", "--keep", site)
+            return False
         assert not stopped, f"a link of {site} has stopped: {stopped[0]['error']}"
         return False
 
@@ -103,8 +107,8 @@ class Sites(GroupBed):
     def _drop_undecided(self) -> None:
         """Drop the tables whose last change had no answer, if each site has one of its outcomes.
 
-        A MariaDB site with one node can keep a TRUNCATE or a change of partitions that its log
-        lacks. The manual then has the operator make the sites equal.
+        A MariaDB site stops its links if its log may lack a change, such as one of partitions.
+        The manual then has the operator make the sites equal.
         """
         undecided = {name: each for name, each in self.ledger.tables.items() if len(each) > 1}
         for site in self.nodes:

@@ -11,7 +11,11 @@ GRANT = "GRANT SELECT ON shop.* TO app"
 
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
-    [("SELECT 1", "SELECT 1", (7, CATALOG)), (GRANT, "SELECT 1", None), ("SELECT 1", GRANT, None)],
+    [
+        ("SELECT 1", "SELECT 1", ("0-1-7", CATALOG)),
+        (GRANT, "SELECT 1", None),
+        ("SELECT 1", GRANT, None),
+    ],
 )
 def test_change_that_overlaps_the_reading_prevents_a_record(monkeypatch, before, after, expected):
     running = [{"head": before}]

@@ -23,6 +23,7 @@ from primacy.engines.mariadb.binlog.events import HEADER, TABLE_MAP, checksum_by
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Conflict
+from primacy.sqlwire.table_names import TableName
 
 # These are the type codes of the row events. `COMPRESSED` maps each compressed type to its own.
 WRITE = 23
@@ -65,6 +66,10 @@ class Table(NamedTuple):
     @property
     def width(self) -> int:
         return _read_count(BytesIO(self.columns))
+
+    @property
+    def table_name(self) -> TableName:
+        return TableName(self.database, self.name)
 
     @property
     def label(self) -> str:

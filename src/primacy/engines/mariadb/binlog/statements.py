@@ -21,6 +21,7 @@ from primacy.sqlwire.schema_changes import (
     is_schema_change,
     named_objects,
     names_utf8,
+    removed_tables,
     shown_statement,
 )
 from primacy.sqlwire.table_names import TableName
@@ -87,12 +88,8 @@ class LoggedStatement:
         `folds_case` says that the server stores the names of tables in lower case.
         """
         text = self.text[:CHANGE_BYTES_MAX]
-        decodings = [text.decode(errors="replace")]
-        has_known_encoding = text.isascii()
-        with suppress(LookupError):
-            codec = charset_by_id(self.collation % _NO_PAD).encoding
-            decodings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
-            has_known_encoding = True
+        decodings = self._decodings()
+        has_known_encoding = text.isascii() or len(decodings) > 1
         is_valid_utf8 = "\ufffd" not in decodings[-1]
         is_readable = (has_known_encoding or is_valid_utf8) and text == self.text  # Not cut off.
         changes: list[SchemaChange] = []
@@ -117,6 +114,24 @@ class LoggedStatement:
             # Two readings of one rename would pass the rows on twice.
             changes += [it for it in found if it.named not in seen]
         return changes
+
+    def removed_tables(self, *, folds_case: bool = False) -> dict[TableName, bool]:
+        """Return the tables that lose rows without a row event. True marks a TRUNCATE."""
+        found = {}
+        for sql in set(self._decodings()):
+            code = [each for each in tokens(sql, self.syntax) if not each.is_blank]
+            for name, is_truncated in removed_tables(code, self.schema).items():
+                found[TableName(*map(str.lower, name)) if folds_case else name] = is_truncated
+        return found
+
+    def _decodings(self) -> list[str]:
+        """Return the text in the client's character set, if that is known, and then as UTF-8."""
+        text = self.text[:CHANGE_BYTES_MAX]
+        decodings = [text.decode(errors="replace")]
+        with suppress(LookupError):
+            codec = charset_by_id(self.collation % _NO_PAD).encoding
+            decodings.insert(0, text.decode(_CODECS.get(codec, codec), errors="replace"))
+        return decodings
 
 
 def _spelled(named: Named, *, folds_case: bool) -> Named:

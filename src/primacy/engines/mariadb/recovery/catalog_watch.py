@@ -8,8 +8,8 @@ crash can leave one without the other. The `Catalog` summarises what they can ch
    records the catalog with the log's position, unless one of those statements is running.
 2. After a crash, `examine` compares the recovered data with that record, before any write.
 3. A copy whose data may differ from its log is reported as damaged. Its log is still right, so it
-   can serve the other nodes until it is replaced. A cluster with one node only gets the advice to
-   take a full backup.
+   can serve the other nodes until it is replaced. A cluster with one node has no other copy, so
+   its doubts go to `keep_alone`.
 
 A replica's applier can begin a `TRUNCATE` or a `CREATE TABLE ... SELECT` before the relay log is
 synced, and a power cut then leaves an empty table that neither log explains. So a replica records
@@ -26,6 +26,7 @@ its log entry, or the reverse.
 
 import asyncio
 import hashlib
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
@@ -39,13 +40,13 @@ from primacy.engines.mariadb.binlog import events
 from primacy.engines.mariadb.binlog.files import RelayLogSyncer, binary_logs, log_number
 from primacy.engines.mariadb.binlog.transactions import Transaction, transactions
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
-from primacy.engines.mariadb.gtid import DOMAIN, sequence_of
+from primacy.engines.mariadb.gtid import DOMAIN, parse_list, sequence_of
 from primacy.engines.mariadb.inexact_logging import tables_where
-from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.recovery.position_table import POSITION_TABLE
 from primacy.engines.mariadb.recovery.unlogged_changes import (
     Catalog,
+    Doubt,
     Kind,
     LogTail,
     doubts,
@@ -57,7 +58,6 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import replace_durably
 from primacy.engines.seals import Seals
 from primacy.errors import PrimacyError
-from primacy.replication.suspicion import CRASHED
 from primacy.runtime.files import sync_directory
 from primacy.runtime.processes import boot_id
 from primacy.runtime.threads import to_its_end
@@ -73,7 +73,9 @@ SAVE_EVERY_S = 10.0
 HEAD_CHARS = 4096
 FOLLOWING = -1
 """The `epoch` of a replica's record."""
-INCOMPLETE_REMEDY = "Take a full backup. If this is a linked site, run `primacy link verify`."
+
+type KeepAlone = Callable[[list[Doubt]], Awaitable[None]]
+"""Deals durably with the doubts of a node that must go on with its data."""
 
 _TABLES = "information_schema.INNODB_SYS_TABLES WHERE NOT LOCATE('#sql', NAME)"
 _LAST_TABLE_ID = f"SELECT MAX(TABLE_ID) FROM {_TABLES}"
@@ -99,7 +101,6 @@ _RUNNING = (
 )
 _FIRST_CLIENT_ERROR = 2000
 """Errors from this number on are taken for failures of the connection, not of the table."""
-_FINDING = CRASHED + " during or just after {}, so the data may differ from the log"
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -118,6 +119,8 @@ class Record(msgspec.Struct, frozen=True):
     catalog: Catalog
     finding: str = ""
     boot: str = ""
+    position: str = ""
+    """The end of the log in all domains. A site's clients do not write in that of `sequence`."""
 
 
 class CatalogWatch:
@@ -138,14 +141,14 @@ class CatalogWatch:
         self,
         settings: MariaDbSettings,
         seals: Seals,
-        notices: Notices,
+        keep_alone: KeepAlone,
         damage: NodeDamage,
         relay_logs: RelayLogSyncer,
     ) -> None:
         self._relay_logs = relay_logs
         self._settings = settings
         self._seals = seals
-        self._notices = notices
+        self._keep_alone = keep_alone
         self._damage = damage
         self._has_reported = False
         """Whether this agent has passed the record's finding on."""
@@ -192,19 +195,17 @@ class CatalogWatch:
             is_in_relay_log = next_to_apply is not None and bool(
                 next_to_apply.statement and next_to_apply.flags & events.DDL
             )
-            doubt = ""
+            found = []
             if record.epoch != FOLLOWING or not (is_in_relay_log or record.boot == boot_id().hex()):
                 tail = await asyncio.to_thread(self._read_tail, record)
-                judge = partial(_first_doubt, record=record, tail=tail)
-                doubt = await self._session.run(judge, within_s=self._settings.timing.start_s)
-            if doubt:
-                finding = _FINDING.format(doubt)
-                if len(self._settings.peers) > 1:
-                    await self._save(msgspec.structs.replace(record, finding=finding))
-                    self.report_finding()
-                    return
-                # A single node has no other copy to be replaced from, so it warns and carries on.
-                self._notices.add_event("log-incomplete", finding, remedy=INCOMPLETE_REMEDY)
+                judge = partial(_doubts, record=record, tail=tail)
+                found = await self._session.run(judge, within_s=self._settings.timing.start_s)
+            if found and len(self._settings.peers) > 1:
+                await self._save(msgspec.structs.replace(record, finding=found[0].finding))
+                self.report_finding()
+                return
+            if found:
+                await self._keep_alone(found)
             # This start of the server now counts as examined.
             starts = self._seals.notes.starts
             await self._save(msgspec.structs.replace(record, starts=starts, boot=boot_id().hex()))
@@ -217,7 +218,8 @@ class CatalogWatch:
     def _read_tail(self, record: Record) -> LogTail:
         files = binary_logs(self._settings.layout.data)
         newer = [each for each in files if log_number(each) >= record.log_number]
-        return read_tail(transactions(newer, after={DOMAIN: record.sequence}))
+        after = {each.domain: each.sequence for each in parse_list(record.position)}
+        return read_tail(transactions(newer, after=after | {DOMAIN: record.sequence}))
 
     async def renew(self, *, even_if_equal: bool = False) -> None:
         """Record the catalog, unless a statement is running that could leave the log behind."""
@@ -237,7 +239,7 @@ class CatalogWatch:
                 read = _read_logged if notes.led_epoch else _read_applied
                 if (logged := await self._session.run(read, within_s=within_s)) is None:
                     return
-                sequence, catalog = logged
+                position, catalog = logged
                 if even_if_equal or known is None or known.catalog != catalog:
                     if notes.led_epoch:
                         await self._session.run(_sync_sequences, within_s=within_s)
@@ -245,7 +247,9 @@ class CatalogWatch:
                         await to_its_end(self._relay_logs.sync)
                     run = (notes.incarnation, notes.led_epoch or FOLLOWING, notes.starts)
                     number = max(map(log_number, files), default=0)
-                    await self._save(Record(*run, number, sequence, catalog, boot=boot_id().hex()))
+                    place = number, sequence_of(position)
+                    boot = boot_id().hex()
+                    await self._save(Record(*run, *place, catalog, boot=boot, position=position))
 
     async def _save(self, record: Record) -> None:
         await to_its_end(replace_durably, self._path, msgspec.json.encode(record))
@@ -267,23 +271,23 @@ class CatalogWatch:
             await clock.sleep(min(max(EVERY_S, rest_s), SAVE_EVERY_S))
 
 
-def _read_logged(connection: Connection) -> tuple[int, Catalog] | None:
-    """Return a sequence, and a catalog that has all changes up to it and none that is not logged.
+def _read_logged(connection: Connection) -> tuple[str, Catalog] | None:
+    """Return a position, and a catalog that has all changes up to it and none that is not logged.
 
     A logged change has taken effect unless its statement is running before the catalog is read. A
     change in the catalog has been logged unless its statement is running afterwards.
     """
     rows(connection, "SET SESSION lock_wait_timeout = 0")
-    sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
+    position = str(value(connection, "SELECT @@gtid_binlog_pos"))
     if _may_be_changing(connection):
         return None
     catalog = _read_catalog(connection)
-    return None if _may_be_changing(connection) else (sequence, catalog)
+    return None if _may_be_changing(connection) else (position, catalog)
 
 
-def _read_applied(connection: Connection) -> tuple[int, Catalog]:
-    sequence = sequence_of(str(value(connection, "SELECT @@gtid_binlog_pos")))
-    return sequence, Catalog(integer(connection, _LAST_TABLE_ID), partitions="", objects="")
+def _read_applied(connection: Connection) -> tuple[str, Catalog]:
+    position = str(value(connection, "SELECT @@gtid_binlog_pos"))
+    return position, Catalog(integer(connection, _LAST_TABLE_ID), partitions="", objects="")
 
 
 def _sync_sequences(connection: Connection) -> None:
@@ -330,8 +334,8 @@ def _read_catalog(connection: Connection) -> Catalog:
     )
 
 
-def _first_doubt(connection: Connection, record: Record, tail: LogTail) -> str:
-    """Describe the first doubt about the recovered data, or return an empty string.
+def _doubts(connection: Connection, record: Record, tail: LogTail) -> list[Doubt]:
+    """Return the doubts about the recovered data.
 
     `TRUNCATE` gives a table a new InnoDB ID. An empty table with a higher ID than any recorded
     may therefore have been truncated, and `doubts` checks whether the log explains it.
@@ -342,8 +346,8 @@ def _first_doubt(connection: Connection, record: Record, tail: LogTail) -> str:
     empty = (each for each in new if each != POSITION_TABLE and _is_empty(connection, each))
     if record.epoch == FOLLOWING:
         unexplained = (each for each in empty if each not in tail.empty_tables)
-        return next((f"a TRUNCATE or CREATE TABLE of {each}" for each in unexplained), "")
-    return next(doubts(record.catalog, _read_catalog(connection), tail, empty), "")
+        return [Doubt.about(f"a TRUNCATE or CREATE TABLE of {each}") for each in unexplained]
+    return list(doubts(record.catalog, _read_catalog(connection), tail, empty))
 
 
 def _is_empty(connection: Connection, table: TableName) -> bool:

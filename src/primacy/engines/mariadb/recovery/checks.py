@@ -28,12 +28,12 @@ from primacy.engines.damage import NodeDamage
 from primacy.engines.mariadb.binlog.files import has_crashed
 from primacy.engines.mariadb.binlog.transactions import Transaction, last_logged
 from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.recovery.catalog_watch import INCOMPLETE_REMEDY, CatalogWatch
+from primacy.engines.mariadb.recovery.catalog_watch import CatalogWatch, KeepAlone
 from primacy.engines.mariadb.recovery.crash_record import Crash, CrashRecord
 from primacy.engines.mariadb.recovery.log_correction import dropped_by_recovery
 from primacy.engines.mariadb.recovery.one_phase import OnePhaseCommits
 from primacy.engines.mariadb.recovery.truncation import Truncation, plan_truncation
-from primacy.engines.mariadb.recovery.unlogged_changes import Kind, kind_of
+from primacy.engines.mariadb.recovery.unlogged_changes import Doubt, Kind, kind_of
 from primacy.engines.mariadb.recovery.xa_recovery import XaRecovery, first_log_to_examine
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -55,6 +55,7 @@ class CrashChecks:
         catalog: CatalogWatch,
         damage: NodeDamage,
         notices: Notices,
+        keep_alone: KeepAlone,
     ) -> None:
         self._node = settings.node
         self._data = settings.layout.data
@@ -64,6 +65,7 @@ class CrashChecks:
         self._catalog = catalog
         self._damage = damage
         self._notices = notices
+        self._keep_alone = keep_alone
         self._xa = xa
         self._one_phase = one_phase
         self._settings = settings
@@ -164,16 +166,16 @@ class CrashChecks:
 
     async def _complete_xa(self) -> None:
         if leftovers := await self._one_phase.leftovers():
-            self._report_leftovers()
+            await self._report_leftovers()
             await self._one_phase.commit(leftovers)
         if (first_log := self._crash().xa_from) and (count := await self._xa.repair(first_log)):
             self._notices.events(Event("xa-recovered", {"node": self._node, "count": count}))
 
-    def _report_leftovers(self) -> None:
+    async def _report_leftovers(self) -> None:
         """Report that the data may get more than the log has, before the evidence is gone."""
         finding = f"{CRASHED} around an XA COMMIT ... ONE PHASE, which its log may lack"
         if len(self._settings.peers) > 1:
             self._record.save(replace(self._crash(), finding=finding))
             self._damage.report(finding)
         else:  # A single node has no other copy to be replaced from.
-            self._notices.add_event("log-incomplete", finding, remedy=INCOMPLETE_REMEDY)
+            await self._keep_alone([Doubt(finding)])

@@ -23,17 +23,20 @@ commits, and the catalog's checksum does not show that it took effect:
   does not cover sequences.
 
 Any doubt marks the copy as damaged, so a crash just after a complete statement can cost a needless
-clone.
+clone. A linked site has no other copy, so it logs a `TRUNCATE` that is certain, and otherwise stops
+its links (`sites/recovery.py`).
 """
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain, pairwise
+from typing import NamedTuple
 
 import msgspec
 
 from primacy.engines.mariadb.binlog.transactions import Transaction
+from primacy.replication.suspicion import CRASHED
 from primacy.sqlwire.lexer import Token
 from primacy.sqlwire.table_names import TableName, leading_name
 
@@ -91,12 +94,27 @@ class Catalog(msgspec.Struct, frozen=True):
     default_collation: str = ""
 
 
+class Doubt(NamedTuple):
+    finding: str
+    table: TableName | None = None
+    """A table that is empty and has a new ID."""
+    is_truncated: bool = False
+    """Nothing but a `TRUNCATE` can have given it that ID."""
+
+    @classmethod
+    def about(cls, change: str, table: TableName | None = None) -> Doubt:
+        what = f"{CRASHED} during or just after {change}, so the data may differ from the log"
+        return cls(what, table)
+
+
 @dataclass
 class LogTail:
     """What was logged since a `Catalog` was read."""
 
     empty_tables: set[TableName] = field(default_factory=set)
     """The tables that have had no rows since they were created or truncated."""
+    named: set[str] = field(default_factory=set)
+    """The objects that its statements name, in lower case. An unreadable name is empty."""
     # The number of statements about databases, events, accounts, routines or sequences.
     object_changes: int = 0
     may_be_waiting: bool = False
@@ -120,6 +138,9 @@ def read_tail(log: Iterable[Transaction]) -> LogTail:
         kind = kind_of(code)
         if each.statement is not None:
             _note_statement(tail.empty_tables, code, each.statement.schema, kind)
+            changed = (it.named for it in each.statement.schema_changes())
+            tail.named |= {it.name.lower() if it else "" for it in changed}
+            tail.named |= {it.name.lower() for it in each.statement.removed_tables()}
         if each.statement is not None and kind is Kind.DATABASE_OR_EVENT:
             if next(it.keyword for it in code if it.keyword in _KINDS) == "EVENT":
                 tail.has_event_change = True
@@ -181,16 +202,19 @@ def _logged_databases(before: Catalog, tail: LogTail) -> dict[str, str]:
 
 def doubts(
     before: Catalog, after: Catalog, tail: LogTail, new_and_empty: Iterable[TableName]
-) -> Iterator[str]:
+) -> Iterator[Doubt]:
     """Name the changes on which the data and the log may disagree.
 
     `new_and_empty` are the tables without rows whose ID is beyond those of `before`.
     """
-    if before.partitions != after.partitions:
-        yield "a change of partitions"
+    if has_other_partitions := before.partitions != after.partitions:
+        yield Doubt.about("a change of partitions")
     for table in new_and_empty:
         if table not in tail.empty_tables:
-            yield f"a TRUNCATE of {table}"
+            is_certain = not has_other_partitions and tail.named.isdisjoint(
+                ("", table.name.lower())
+            )
+            yield Doubt.about(f"a TRUNCATE of {table}", table)._replace(is_truncated=is_certain)
     has_changed = before.objects != after.objects
     is_unlogged = has_changed and not tail.object_changes
     # With several logged changes, a new checksum does not prove that the last one took effect.
@@ -199,4 +223,4 @@ def doubts(
         is_unlogged |= tail.has_event_change or before.events != after.events
         is_unlogged |= _logged_databases(before, tail) != after.databases
     if is_unlogged or (tail.may_be_waiting and not has_taken_effect):
-        yield "a change of a database, an account, a routine, a sequence or an event"
+        yield Doubt.about("a change of a database, an account, a routine, a sequence or an event")

@@ -108,6 +108,11 @@ def positions(sql: Connection) -> dict[int, int]:
 def snapshot_positions(sql: Connection) -> dict[int, int]:
     """As `positions`, for the snapshot of the open transaction."""
     file, offset = (row["Value"] for row in rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'"))
+    return positions_at(sql, str(file), int(str(offset)))
+
+
+def positions_at(sql: Connection, file: str, offset: int) -> dict[int, int]:
+    """As `positions`, for an earlier place in the log."""
     return _by_domain(value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", file, offset))
 
 

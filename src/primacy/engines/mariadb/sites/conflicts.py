@@ -8,6 +8,7 @@ site's GTID domain.
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -35,40 +36,65 @@ class RowConflict(NamedTuple):
         return self.change.before == self.change.after
 
 
+class TableConflict(NamedTuple):
+    """The sites may differ in a way that no repair can correct, so an operator must be told."""
+
+    table: str
+    """Empty if it is not known."""
+    domain: int
+    sequence: int
+    problem: str
+
+    @property
+    def row_id(self) -> str:
+        return blake2b(msgspec.msgpack.encode(self), digest_size=16).hexdigest()
+
+
 def position_from(text: str | bytes) -> dict[int, int]:
     return msgspec.json.decode(text, type=dict[int, int])
 
 
-def record(sql: Connection, versions: Versions, found: Iterable[RowConflict]) -> None:
+def record(
+    sql: Connection, versions: Versions, found: Iterable[RowConflict | TableConflict]
+) -> None:
     """Store open conflicts with one commit. Those found before an error are kept."""
     sql.begin()
     try:
         for conflict in found:
-            _record(sql, versions, conflict)
+            if isinstance(conflict, TableConflict):
+                record_table(sql, conflict)
+                continue
+            table, had, received, *_ = conflict.change
+            local, other = (versions.readable(table, each) for each in (had, received))
+            _record(sql, conflict, table.label, {"local": local, "received": other})
     finally:
         if sql.open:
             sql.commit()
 
 
-def _record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
-    table, had, received, *_ = conflict.change
-    shown = {"local": versions.readable(table, had), "received": versions.readable(table, received)}
+def record_table(sql: Connection, conflict: TableConflict) -> None:
+    _record(sql, conflict, conflict.table, {"problem": conflict.problem})
+
+
+def _record(
+    sql: Connection, conflict: RowConflict | TableConflict, table: str, shown: Mapping[str, object]
+) -> None:
     rows(
         sql,
         "REPLACE INTO primacy_site.conflicts"
         " VALUES (%s, %s, %s, UNIX_TIMESTAMP(), %s, %s, %s, _binary %s)",
-        *(conflict.row_id, conflict.domain, conflict.sequence, table.label),
+        *(conflict.row_id, conflict.domain, conflict.sequence, table),
         *(origin_name(sql, conflict.domain), json.dumps(shown), msgspec.msgpack.encode(conflict)),
     )
 
 
 def record_resolved(
-    sql: Connection, conflict: RowConflict, position: str, keep: str, shown: Mapping[str, object]
+    sql: Connection, row_id: str, table: str, position: str, keep: str, shown: Mapping[str, object]
 ) -> None:
     rows(
         sql,
         "INSERT INTO primacy_site.resolved VALUES (NULL, %s, %s, UNIX_TIMESTAMP(), %s, %s, %s)",
-        *(conflict.row_id, position, conflict.change.table.label, keep, json.dumps(shown)),
+        *(row_id, position, table, keep, json.dumps(shown)),
     )
 
 
@@ -82,9 +108,10 @@ def close_resolved(sql: Connection) -> None:
     )
 
 
-def open_conflicts(sql: Connection) -> Iterator[RowConflict]:
-    for row in rows(sql, "SELECT encoded FROM primacy_site.conflicts"):
-        yield msgspec.msgpack.decode(cast(bytes, row["encoded"]), type=RowConflict)
+def open_conflicts[T: (RowConflict, TableConflict)](sql: Connection, kind: type[T]) -> Iterator[T]:
+    query = "SELECT encoded FROM primacy_site.conflicts WHERE (versions LIKE %s) = %s"
+    for row in rows(sql, query, '{"problem"%', kind is TableConflict):
+        yield msgspec.msgpack.decode(cast(bytes, row["encoded"]), type=kind)
 
 
 def describe_open(sql: Connection) -> str:
@@ -92,8 +119,10 @@ def describe_open(sql: Connection) -> str:
 
     The text names no values, since it goes to the store, whose readers are not SQL users.
     """
-    for row in rows(sql, "SELECT site, table_name FROM primacy_site.conflicts LIMIT 1"):
-        return f"site {row['site']} and another site changed the same row of {row['table_name']}"
+    columns = "site, table_name, JSON_VALUE(versions, '$.problem') AS problem"
+    for row in rows(sql, f"SELECT {columns} FROM primacy_site.conflicts LIMIT 1"):
+        what = f"site {row['site']} and another site changed the same row of {row['table_name']}"
+        return str(row["problem"] or what)
     return ""
 
 

@@ -22,7 +22,8 @@ from itertools import takewhile
 from primacy.engines.archiving import LogPurged
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
 from primacy.engines.mariadb.sites import catalog, channels, conflicts
-from primacy.engines.mariadb.sites.conflicts import RowConflict, position_from
+from primacy.engines.mariadb.sites.conflicts import RowConflict, TableConflict, position_from
+from primacy.engines.mariadb.sites.hidden_changes import HiddenChanges
 from primacy.engines.mariadb.sites.log_stream import Place, Server, Transaction
 from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
 
@@ -85,7 +86,7 @@ def _set_checked(sql: Connection, link: str, position: Mapping[int, int]) -> Non
 
 def _compare(
     own: Server, peer: Server, versions: Versions, domain: int, sequences: range
-) -> Iterator[RowConflict]:
+) -> Iterator[RowConflict | TableConflict]:
     """Read one domain's transactions from both logs side by side, and yield the conflicts.
 
     For each transaction of the peer, one of these applies:
@@ -94,14 +95,17 @@ def _compare(
       ones.
     - It is a repair. The writes that it has replaced without knowing of them conflict.
     - Both logs have its whole rows, and they differ. The rows that differ conflict.
-    - Otherwise there is no conflict.
+    - Otherwise its logged rows do not conflict.
+
+    `HiddenChanges` then judges the rows that these transactions have changed without logging them.
     """
+    hidden = HiddenChanges(own, peer, versions)
     own_log = own.log_of(domain, sequences.start - 1)
     place = None
     logged = next(own_log, None)
     for sent in peer.log_of(domain, sequences.start - 1):
         if (sequence := sent.gtid.sequence) not in sequences:
-            return
+            break
         while logged and logged.gtid.sequence < sequence:
             logged = next(own_log, None)
         conflicting = {}
@@ -110,6 +114,7 @@ def _compare(
             conflicting = _differences(versions, versions.changes(sent), {})
         else:
             place = logged.place
+            hidden.note(sent)
             if (repair_position := _repair_position(logged)) is not None:
                 yield from _overwritten_by_repair(own, versions, logged, repair_position)
             elif sent.digest() != logged.digest() and sent.has_whole_rows and logged.has_whole_rows:
@@ -118,6 +123,7 @@ def _compare(
                 )
         for row_id, change in conflicting.items():
             yield RowConflict(row_id, domain, sequence, place, change)
+    yield from hidden.conflicts()
 
 
 def _recent_place(sql: Connection, following: Transaction | None) -> Place:

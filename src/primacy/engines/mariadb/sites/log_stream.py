@@ -2,8 +2,8 @@
 
 The detection and repair of conflicts need the row events of this site and of its peers, whose files
 are on other hosts. `Server` therefore asks for the log as a replica would, either from a GTID
-position or from a `Place`, and stops at its end. Only table maps and row events are kept. A domain
-is left out by asking for it from the sequence `NEVER`.
+position or from a `Place`, and stops at its end. It keeps table maps, row events and each
+transaction's first statement. A domain is left out by asking for it from the sequence `NEVER`.
 """
 
 import struct
@@ -26,11 +26,13 @@ from primacy.engines.mariadb.binlog.events import (
     MAGIC,
     MARIADB_GTID,
     MARIADB_GTID_BODY,
+    QUERIES,
     ROTATE,
     TABLE_MAP,
     checksum_bytes,
 )
 from primacy.engines.mariadb.binlog.row_events import RowEvent, RowWriter, Table
+from primacy.engines.mariadb.binlog.statements import LoggedStatement, logged_statement
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.errors import LOG_REFUSED, code_of
 from primacy.engines.mariadb.gtid import DOMAIN, NEVER, Gtid
@@ -54,13 +56,14 @@ class Place(NamedTuple):
     offset: int = _FIRST_OFFSET
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Transaction:
     """The row events of one transaction, readable only until the next is taken from its stream."""
 
     gtid: Gtid
     place: Place
     buffer: IO[bytes]
+    statement: LoggedStatement | None = None
 
     def events(self) -> Iterator[RowEvent]:
         """Yield the events that have whole rows."""
@@ -173,5 +176,7 @@ def _transactions(events: Iterator[bytes]) -> Iterator[Transaction]:
                 current = Transaction(gtid, Place(file, end - size), buffer)
             elif kind == TABLE_MAP or kind in _ROWS:
                 buffer.write(_BUFFERED.pack(kind, len(body)) + body)
+            elif kind in QUERIES and current and not current.statement:
+                current.statement = logged_statement(kind, body, "mariadb")
         if current:
             yield current

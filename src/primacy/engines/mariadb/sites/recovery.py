@@ -9,6 +9,7 @@ link creates its channel again. The relay logs are set aside until the start has
 show which of the statements that recovery logs belong to another site. All functions block.
 
 A site never truncates its binary log after a crash, because a link may have read the transactions.
+A local change that the log may lack is logged, or else stops the links (`settle_doubts`).
 
 A *site* is one of several linked clusters that all accept writes. A *link* applies another site's
 changes through a replication *channel*. Each site writes in its own GTID domain, and `DOMAIN` is
@@ -41,7 +42,8 @@ from primacy.engines.mariadb.recovery.log_correction import (
 )
 from primacy.engines.mariadb.recovery.salvage import forget_channels
 from primacy.engines.mariadb.recovery.unfinished_table import creation_in
-from primacy.engines.mariadb.sites import catalog
+from primacy.engines.mariadb.recovery.unlogged_changes import Doubt
+from primacy.engines.mariadb.sites import catalog, conflicts
 from primacy.engines.mariadb.sites.channels import PREFIX, log_next_as
 from primacy.engines.programs import Owner
 from primacy.runtime.files import sync_directory
@@ -62,9 +64,10 @@ def set_channels_aside(data: Path, owner: Owner) -> None:
 
 
 def remove_former_logs(data: Path) -> None:
-    for path in data.glob(f"{_FORMER}*"):
-        path.unlink()
-    sync_directory(data)
+    if paths := list(data.glob(f"{_FORMER}*")):
+        for path in paths:
+            path.unlink()
+        sync_directory(data)
 
 
 def find_site_correction(data: Path) -> Correction | None:
@@ -116,6 +119,41 @@ def complete_drop(sql: Connection, transaction: Transaction) -> None:
             rows(sql, "SET SESSION foreign_key_checks = 0")
             log_next_as(sql, transaction.gtid)
             rows(sql, f"{found[1]} IF EXISTS {text[found.end() :]}")
+
+
+def settle_doubts(data: Path, doubts: list[Doubt], sql: Connection) -> list[Doubt]:
+    """Log each `TRUNCATE` that is certain, and return the other doubts, which stop the links.
+
+    Nothing has written since the crash, so the table is still empty. A mere suspicion is not
+    logged, because it would remove the rows that other sites have written meanwhile.
+    """
+    if (own := catalog.local_origin(sql)) is None:
+        return doubts
+    # A link will empty or create these tables again, and log that.
+    repeated = set[TableName]()
+    for each in interrupted_transactions(sql, data):
+        if each.statement:
+            repeated.update(each.statement.removed_tables())
+        if creation := creation_in(each):
+            repeated.add(creation.table)
+    remaining = []
+    for doubt in doubts:
+        table = doubt.table
+        if table and (table in repeated or table.schema == catalog.DATABASE):
+            continue
+        if table and doubt.is_truncated:
+            rows(
+                sql, "SET sql_log_bin = 1, foreign_key_checks = 0, gtid_domain_id = %s", own.domain
+            )
+            with suppress(pymysql.OperationalError):  # A versioned table cannot be truncated.
+                rows(sql, f"TRUNCATE {table.quoted}")
+                continue
+        rows(sql, "SET sql_log_bin = 0")
+        source = own.domain, catalog.positions(sql).get(own.domain, 0)
+        problem = f"site {own.name}: {doubt.finding}"
+        conflicts.record_table(sql, conflicts.TableConflict(str(table or ""), *source, problem))
+        remaining.append(doubt)
+    return remaining
 
 
 def drop_unfinished_table(sql: Connection, site: str) -> bool:

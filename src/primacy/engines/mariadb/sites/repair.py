@@ -15,6 +15,8 @@ these steps:
 3. Try to insert every version. If a rival is in the way, delete it too, and choose again.
 4. Insert the winners. A row whose winner no longer fits goes back to an earlier version.
 5. Record the winning and losing versions, and the position up to which writes were considered.
+
+A conflict of a whole table is only recorded as resolved. The operator is told to compare the sites.
 """
 
 import json
@@ -25,7 +27,8 @@ from functools import partial
 from primacy.engines.mariadb.binlog.row_events import DELETE, WRITE, Image, Table
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.sites import catalog, channels, conflicts
-from primacy.engines.mariadb.sites.conflicts import RowConflict
+from primacy.engines.mariadb.sites.conflicts import RowConflict, TableConflict
+from primacy.engines.mariadb.sites.hidden_changes import cascading_from
 from primacy.engines.mariadb.sites.log_stream import Place, Server, Transaction
 from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
 from primacy.errors import Conflict
@@ -92,12 +95,12 @@ class _Row:
         return [each for each in dict.fromkeys(images) if each != self.winner]
 
 
-def repair(own: Server, keep: str) -> int:
-    """Give each conflicting row the version of the site `keep`. Return the number of rows."""
+def repair(own: Server, keep: str) -> str:
+    """Give each conflicting row the version of the site `keep`, and say what was done."""
     with own.connect() as session, row_versions(own) as versions:
-        count = _Repair(own, session, versions, keep).commit()
+        done = _Repair(own, session, versions, keep).commit()
     conflicts.close_resolved(own.sql)
-    return count
+    return done
 
 
 class _Repair:
@@ -108,11 +111,12 @@ class _Repair:
         self._keep = keep
         self._kept = {each.domain for each in catalog.origins(own.sql) if each.name == keep}
         self._rows = _disputed_rows(own.sql, versions)
+        self._tables = list(conflicts.open_conflicts(own.sql, TableConflict))
         rows(session, "SET sql_log_bin = 1")
         self._writer = own.writer(session)
 
-    def commit(self) -> int:
-        """Run the steps of the module's introduction, and return the number of rows repaired."""
+    def commit(self) -> str:
+        """Run the steps of the module's introduction, and say what was done."""
         self._session.begin()
         # A table that has been dropped since has no shape.
         existing = [row for row in self._rows.values() if self._versions.shape(row.table)]
@@ -134,12 +138,28 @@ class _Repair:
         self._revert([it for it in existing if not self._insert(it, it.winner)])
         self._record(position)
         self._session.commit()
-        return len(self._rows)
+        return self._describe()
+
+    def _describe(self) -> str:
+        """Count the repaired rows, and name the tables that the repair cannot make equal."""
+        # A cascade may have run at the site that deleted a row or changed its key.
+        removed = (it for it in self._rows.values() if None in (it.winner, *it.losers()))
+        children = cascading_from(self._own.sql, {each.table.table_name for each in removed})
+        names = {*map(str, children), *(each.table or "other tables" for each in self._tables)}
+        done = f"conflicting rows that now have the version of site {self._keep}: {len(self._rows)}"
+        if not names:
+            return done
+        return (
+            f"{done}. The log lacks changes to {', '.join(sorted(names))}, so the sites may still"
+            " differ there. Run `primacy link verify`, and copy each table that differs from the"
+            " site of your choice, as the guide to conflicts describes."
+        )
 
     def _choose_winners(self) -> str:
         """Choose each row's winner. Return the position up to which writes were considered."""
         position = json.dumps(catalog.positions(self._own.sql))
-        for logged in self._own.log_from(min(row.since for row in self._rows.values())):
+        since = min((row.since for row in self._rows.values()), default=None)
+        for logged in self._own.log_from(since) if since else ():
             for row_id, change in self._versions.changes(logged, only=self._rows).items():
                 self._rows[row_id].note_logged(logged, change)
         for row in self._rows.values():
@@ -195,17 +215,22 @@ class _Repair:
 
     def _record(self, position: str) -> None:
         readable = self._versions.readable
+        record = partial(conflicts.record_resolved, self._session)
         for row in self._rows.values():
             losing = [readable(row.table, each) for each in row.losers()]
             shown = {"winning": readable(row.table, row.winner), "losing": losing}
-            conflicts.record_resolved(self._session, row.first, position, self._keep, shown)
+            record(row.first.row_id, row.table.label, position, self._keep, shown)
+        for each in self._tables:
+            problem: dict[str, object] = {"problem": each.problem, "winning": None, "losing": []}
+            record(each.row_id, each.table, position, self._keep, problem)
         conflicts.record_repair(self._session, position)
 
 
 def _disputed_rows(sql: Connection, versions: Versions) -> dict[str, _Row]:
     """Group the open conflicts by row. Raises `Conflict` if a table's width has changed."""
     disputed: dict[str, _Row] = {}
-    for conflict in sorted(conflicts.open_conflicts(sql), key=lambda it: (it.place, it.sequence)):
+    found = conflicts.open_conflicts(sql, RowConflict)
+    for conflict in sorted(found, key=lambda it: (it.place, it.sequence)):
         table = conflict.change.table
         if (shape := versions.shape(table)) and shape.width != table.width:
             what = f"the columns of {table.label} have changed since its conflict"

@@ -58,7 +58,7 @@ def resolve(own: Server, peers: Sequence[Peer], keep: str) -> str:
     conflicts.close_resolved(own.sql)
     if conflicts.describe_open(own.sql):
         channels.remove_all(own.sql)
-        return f"conflicting rows that now have the version of site {keep}: {repair(own, keep)}"
+        return repair(own, keep)
     for gtid in filter(None, failed):  # Skip only what the operator has been shown.
         if gtid in obstacles and not channels.is_applied(own.sql, gtid):
             return _skip(own.sql, gtid, keep)

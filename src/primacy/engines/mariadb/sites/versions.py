@@ -28,7 +28,8 @@ from primacy.engines.mariadb.sites.log_stream import Server, Transaction
 
 _COLUMNS = (
     "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual,"
-    " COLUMN_NAME AS name, CHARACTER_SET_NAME AS charset, COLLATION_NAME AS collation"
+    " COLUMN_NAME AS name, CHARACTER_SET_NAME AS charset, COLLATION_NAME AS collation,"
+    " GENERATION_EXPRESSION <=> 'ROW END' AS is_row_end"
     " FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
     " ORDER BY ORDINAL_POSITION"
 )
@@ -36,10 +37,15 @@ _KEY_PREFIXES = (
     "SELECT COLUMN_NAME AS name, SUB_PART AS length FROM information_schema.STATISTICS"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_NAME = 'PRIMARY'"
 )
-_HAS_PLAIN_ROWS = (
-    "SELECT 1 FROM information_schema.TABLES"
-    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND TABLE_TYPE = 'BASE TABLE'"
+_KIND = (
+    "SELECT TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
 )
+_VERSIONED = "SYSTEM VERSIONED"
+_PERIOD: list[Row] = [
+    {"name": name, "is_key": 0, "is_virtual": 0, "is_row_end": name == "row_end"}
+    for name in ("row_start", "row_end")
+]
+"""The hidden columns at the end of a versioned table that does not declare its own."""
 _HIDDEN_COLUMNS = (
     "SELECT DISTINCT INDEX_NAME FROM information_schema.STATISTICS"
     " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_TYPE = 'HASH'"
@@ -66,7 +72,11 @@ class Shape(NamedTuple):
     key: list[int]
     stored: list[int]
     weights: dict[int, str]
-    """For each string in the key, a query with the same result for all values that are one key."""
+    """For each string, a query with the same result for all values that are one key."""
+    names: list[str]
+    """In lower case."""
+    is_versioned: bool
+    """The end of a row's period is then a part of its key, so each old version is a row."""
 
 
 class Versions:
@@ -83,12 +93,34 @@ class Versions:
     def shape(self, table: Table) -> Shape | None:
         """Return the table's shape, or None if conflicts in it are not tracked.
 
-        That applies to sequences, to dropped, keyless and system-versioned tables, and to
-        primacy's.
+        That applies to sequences, to dropped and keyless tables, and to primacy's.
         """
+        shape = self._any_shape(table)
+        return shape if shape and shape.key else None
+
+    def _any_shape(self, table: Table) -> Shape | None:
         if table not in self._shapes:
             self._shapes[table] = _shape(self._own.sql, table)
         return self._shapes[table]
+
+    def indexes(self, table: Table, columns: Sequence[str]) -> list[int]:
+        """Return where these columns are in an image, or nothing if it lacks one of them."""
+        names = shape.names[: table.width] if (shape := self._any_shape(table)) else []
+        wanted = [each.lower() for each in columns]
+        return list(map(names.index, wanted)) if set(wanted) <= set(names) else []
+
+    def weights(self, table: Table, columns: Sequence[str], image: Image) -> tuple[object, ...]:
+        """Return the values of some columns in the form in which an index compares them."""
+        shape = self._any_shape(table)
+        return self._weights(shape, self.indexes(table, columns), image) if shape else ()
+
+    def _weights(self, shape: Shape, indexes: Sequence[int], image: Image) -> tuple[object, ...]:
+        return tuple(
+            value(self._own.sql, shape.weights[at], cell.hex())
+            if (cell := image[at]) is not None and at in shape.weights
+            else cell
+            for at in indexes
+        )
 
     def changes(
         self, transaction: Transaction, only: Container[str] | None = None
@@ -116,10 +148,7 @@ class Versions:
                         yield self._row_id(table, shape, after), Change(table, None, after, after)
 
     def _row_id(self, table: Table, shape: Shape, image: Image) -> str:
-        key: dict[int, object] = {at: image[at] for at in shape.key}
-        for at, query in shape.weights.items():
-            key[at] = value(self._own.sql, query, (image[at] or b"").hex())
-        identity = table.database, table.name, list(key.values())
+        identity = table.database, table.name, self._weights(shape, shape.key, image)
         return blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
 
     def are_equal(self, table: Table, one: Image | None, other: Image | None) -> bool:
@@ -133,10 +162,11 @@ class Versions:
         """Have the server decode a row, by inserting it into an empty copy of its table."""
         if image is None:
             return None
+        period = "FOR SYSTEM_TIME ALL" if (it := self.shape(table)) and it.is_versioned else ""
         try:
             with self._scratch(table) as (sql, writer, scratch):
                 writer.write(scratch, WRITE, [image])
-                (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch")
+                (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch {period}")
         except pymysql.MySQLError:  # The table has been altered since.
             row = {f"@{at}": each for at, each in enumerate(image, 1)}
         return {name: _json_value(each) for name, each in row.items()}
@@ -177,24 +207,28 @@ def row_versions(own: Server) -> Iterator[Versions]:
 
 
 def _shape(sql: Connection, table: Table) -> Shape | None:
-    """Read a table's shape from the server, or return None if it is not tracked."""
+    """Read a table's shape from the server, or return None if it has no rows to track."""
     names = table.database, table.name
-    if table.database == DATABASE or not rows(sql, _HAS_PLAIN_ROWS, *names):
+    kind = value(sql, _KIND, *names)
+    if table.database == DATABASE or kind not in ("BASE TABLE", _VERSIONED):
         return None
     with held_table(sql, quoted(*names)) as is_table:
-        columns = rows(sql, _COLUMNS, *names) if is_table else []
+        columns = [*rows(sql, _COLUMNS, *names)] if is_table else []
+    if kind == _VERSIONED and not any(each["is_row_end"] for each in columns):
+        columns += _PERIOD
     stored = [at for at, each in enumerate(columns[: table.width]) if not each["is_virtual"]]
     key = [at for at in stored if columns[at]["is_key"]]
-    if not key:
-        return None
+    key += [at for at in stored if key and columns[at]["is_row_end"] and at not in key]
     indexed_lengths = {each["name"]: each["length"] for each in rows(sql, _KEY_PREFIXES, *names)}
     weights = {
         at: _weight_query(columns[at], prefix_bytes, indexed_lengths.get(columns[at]["name"]))
         for at, prefix_bytes in enumerate(length_prefixes(table))
         # Strings are the values that begin with their length.
-        if prefix_bytes and at in key
+        if prefix_bytes and at in stored
     }
-    return Shape(len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names)), key, stored, weights)
+    width = len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names))
+    column_names = [str(each["name"]).lower() for each in columns]
+    return Shape(width, key, stored, weights, column_names, kind == _VERSIONED)
 
 
 def _weight_query(column: Row, prefix_bytes: int, indexed_length: object) -> str:
@@ -203,7 +237,7 @@ def _weight_query(column: Row, prefix_bytes: int, indexed_length: object) -> str
     A key may ignore case, accents, trailing spaces, and all but its first characters.
     """
     text = f"SUBSTRING(UNHEX(%s), {prefix_bytes + 1})"
-    if collation := column["collation"]:
+    if collation := column.get("collation"):
         text = f"CONVERT({text} USING {column['charset']}) COLLATE {collation}"
     if indexed_length:
         text = f"LEFT({text}, {indexed_length})"
