@@ -5,9 +5,9 @@ from urllib.parse import urlsplit
 import pymysql
 
 
-def run(site, sql):
+def session(site):
     url, tls = urlsplit(site.url), site.config.admin_tls()
-    with pymysql.connect(
+    return pymysql.connect(
         host=url.hostname,
         port=url.port,
         user=url.username,
@@ -15,7 +15,11 @@ def run(site, sql):
         database="app",
         ssl=tls and {"ca": tls.ca_file},
         autocommit=True,
-    ) as connection:
+    )
+
+
+def run(site, sql):
+    with session(site) as connection:
         cursor = connection.cursor()
         cursor.execute(sql)
         return [row[0] for row in cursor]

@@ -122,8 +122,9 @@ def test_one_command_resolves_all_rows_at_all_sites(sites, n):
             "SELECT v FROM t WHERE u = 1",
             ["again"],
         ),
+        ("TRUNCATE child", "INSERT INTO child VALUES (1, 1)", "SELECT id FROM child", [1]),
     ],
-    ids=["counter", "foreign-key", "recreated"],
+    ids=["counter", "foreign-key", "recreated", "truncate"],
 )
 def test_resolving_at_each_stopped_site_converges(sites, at_one, at_two, query, expected):
     def resolve():

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pymysql
 import pytest
-from tests.integration.multiprimary.mariadb_sql import root_session, run, script
+from tests.integration.multiprimary.mariadb_sql import root_session, run, script, session
 from tests.integration.multiprimary.sites import command, links, verify, wait_for
 
 from primacy.engines.mariadb.recovery.catalog_watch import NOTE_NAME
@@ -69,9 +69,8 @@ def contents(sites, table):
 
 def copy_table(site, table):
     """These are the statements of the guide."""
-    with root_session(site) as session:
+    with session(site) as connection:
         for statement in (
-            "USE app",
             "SET foreign_key_checks = 0",
             f"CREATE TABLE saved LIKE {table}",
             f"INSERT INTO saved SELECT * FROM {table}",
@@ -79,7 +78,7 @@ def copy_table(site, table):
             f"INSERT INTO {table} SELECT * FROM saved",
             "DROP TABLE saved",
         ):
-            session.cursor().execute(statement)
+            connection.cursor().execute(statement)
     verify(site)
 
 
@@ -201,12 +200,12 @@ def crash_before_logging(site, *statements):
     """
 
     def wait_for_lock():
-        with suppress(pymysql.MySQLError), root_session(site) as session:
-            session.cursor().execute("TRUNCATE app.heap")
+        with suppress(pymysql.MySQLError), root_session(site) as waiter:
+            waiter.cursor().execute("TRUNCATE app.heap")
 
     (note,) = site.config.state_dir("a").rglob(NOTE_NAME)
-    with root_session(site) as holder, root_session(site) as session:
-        cursor = session.cursor()
+    with root_session(site) as holder, root_session(site) as writer:
+        cursor = writer.cursor()
         cursor.execute("SELECT MAX(TABLE_ID) FROM information_schema.INNODB_SYS_TABLES")
         (last_id,) = cursor.fetchone()
         wait_for(lambda: json.loads(note.read_text())["catalog"]["last_table_id"], last_id)
