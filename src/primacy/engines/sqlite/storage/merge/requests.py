@@ -75,8 +75,11 @@ def handle(writer: LinkedWriter, params: Params) -> bytes:
     match params:
         case [bytes(data)]:
             try:
+                request = _decode(data)
+                if not writer.is_enabled and not isinstance(request, Enable | Disable):
+                    raise not_linked()
                 with writer.own_writes():
-                    return encode(_dispatch(writer, _decode(data)))
+                    return encode(_dispatch(writer, request))
             except msgspec.DecodeError as error:
                 what = f"a message between sites cannot be read: {error}"
                 raise Rejected(what, hint="Run the same release at all sites.") from error
@@ -85,8 +88,6 @@ def handle(writer: LinkedWriter, params: Params) -> bytes:
 
 
 def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
-    if not writer.is_enabled and not isinstance(request, Enable | Disable):
-        raise not_linked()
     metadata = writer.metadata
     match request:
         case Apply():
