@@ -1,9 +1,6 @@
 """Replicated SQL databases with automatic failover, and distributed locks and elections."""
 
-import sys
 from typing import TYPE_CHECKING, Any, cast
-
-from primacy.moved import MovedModules
 
 if TYPE_CHECKING:  # These load lazily, because the guard imports this package and must stay small.
     from contextlib import AbstractContextManager
@@ -83,10 +80,6 @@ __all__ = [
     "threadsafety",
     "transactional",
 ]
-
-# This finder serves the import paths of earlier releases. It comes first, or the `__pycache__` that
-# a moved package leaves behind would pass for a package.
-sys.meta_path.insert(0, MovedModules())
 
 _SHARDED = "primacy+shards:"
 

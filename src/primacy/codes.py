@@ -37,7 +37,6 @@ class ReasonCode(StrEnum):
     AGENT_STOPPED = "agent-stopped"
     PRIMARY_VANISHED = "primary-vanished"
     SWITCHOVER_BEGUN = "switchover-begun"
-    STEPPED_DOWN = "stepped-down"
 
     # A primary asks for a switchover.
     PRIMARY_DATA_WRONG = "primary-data-wrong"
@@ -83,6 +82,7 @@ class FindingCode(StrEnum):
     NO_MAJORITY = "no-majority"
     STORE_UNREADABLE = "store-unreadable"
     STORE_FILLING = "store-filling"
+    UPGRADE_INCOMPLETE = "upgrade-incomplete"
     NO_PRIMARY = "no-primary"
     PAUSED = "paused"
     DEGRADED = "degraded"

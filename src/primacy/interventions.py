@@ -262,14 +262,6 @@ SECTIONS = (
                 "cluster.causes:__call__",
                 is_sent=True,
             ),
-            Row(
-                ReasonCode.STEPPED_DOWN,
-                "A primary of release 0.5.0 or earlier has stepped down, for any of the reasons"
-                " above.",
-                "cluster.earlier_codes:_PHRASES",
-                delay="That of the reason",
-                is_sent=True,
-            ),
         ),
     ),
     Section(
@@ -754,6 +746,12 @@ SECTIONS = (
                 "sharding.transactions.resolver:resolve",
                 delay=f"{resolver.GRACE_S:g} s",
                 effect="It is committed if that was decided, and otherwise rolled back.",
+            ),
+            Row(
+                "upgrade-incomplete",
+                "The cluster has not reached the feature level of release 0.8.0.",
+                "daemon.agent_tasks.feature_sync:sync_feature_level",
+                effect="The node serves nothing until all nodes have started with this release.",
             ),
             Row(
                 "feature-level",

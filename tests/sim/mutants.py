@@ -36,7 +36,6 @@ from tests.sim import planted_statements as statements
 from tests.sim import planted_store as store
 from tests.sim.found_at import FOUND_AT
 
-from primacy.runtime.features import Level
 from primacy.sim.node import Parts
 from primacy.sim.run import Assembly, genuine, run_seed
 from primacy.sim.settings import EngineName, Setup, draw
@@ -46,25 +45,23 @@ SEEDS_AT_ONCE = 5
 SIMILAR_MAX = 100
 SIMILAR_WITHIN = 30_000
 DURATION_S = 60.0
-RECORDED_LEVEL = 4
-"""The feature level at which the seeds of `FOUND_AT` were found, unless a mutant names another."""
 
 
 def with_parts(**parts: Any) -> Assembly:
     """Return an assembly in which these classes replace the production ones."""
 
     def assembly(setup: Setup) -> Parts:
-        return replace(genuine(setup), **{"level": RECORDED_LEVEL, **parts})
+        return replace(genuine(setup), **parts)
 
     return assembly
 
 
-def with_store(level: int = RECORDED_LEVEL, **parts: Any) -> Assembly:
+def with_store(**parts: Any) -> Assembly:
     """Like `with_parts`, for the components of a store member."""
 
     def assembly(setup: Setup) -> Parts:
         whole = genuine(setup)
-        return replace(whole, store=replace(whole.store, **parts), level=level)
+        return replace(whole, store=replace(whole.store, **parts))
 
     return assembly
 
@@ -86,12 +83,12 @@ SQLITE: dict[str, Assembly] = {
 """Mutants that run with the SQLite engine's model."""
 
 DAMAGE: dict[str, Assembly] = {
-    "mismatch-blames-replica": with_parts(agent=damage.BlamesTheReplica, level=Level.V5),
-    "copy-unchecked": with_parts(engine=damage.TrustsAnyCopy, level=Level.V5),
-    "returns-uncompared": with_parts(agent=damage.ReturnsUncompared, level=Level.V5),
-    "restarted-seal-trusted": with_parts(agent=damage.TrustsRestartedMembers, level=Level.V5),
-    "votes-after-forgetting": with_store(raft=damage.RaftThatVotesAtOnce, level=Level.V5),
-    "commits-the-forgotten": with_store(raft=damage.RaftThatTrustsHeartbeats, level=Level.V5),
+    "mismatch-blames-replica": with_parts(agent=damage.BlamesTheReplica),
+    "copy-unchecked": with_parts(engine=damage.TrustsAnyCopy),
+    "returns-uncompared": with_parts(agent=damage.ReturnsUncompared),
+    "restarted-seal-trusted": with_parts(agent=damage.TrustsRestartedMembers),
+    "votes-after-forgetting": with_store(raft=damage.RaftThatVotesAtOnce),
+    "commits-the-forgotten": with_store(raft=damage.RaftThatTrustsHeartbeats),
 }
 """Mutants that only the seeds with damaged disks detect."""
 
@@ -106,23 +103,23 @@ PARTIAL: dict[str, Assembly] = {
 """Mutants that only the seeds with partial failures detect."""
 
 FORKS: dict[str, Assembly] = {
-    "reported-beyond-a-hole": with_parts(engine=forks.ReportsBeyondTheHole, level=Level.V6),
-    "torn-record-kept": with_parts(engine=forks.KeepsTheTornRecord, level=Level.V6),
-    "rewind-not-interrupted": with_parts(agent=forks.FinishesItsRewind, level=Level.V6),
-    "removed-log-awaited": with_parts(engine=forks.WaitsForRemovedLog, level=Level.V6),
-    "cloned-only-when-spare": with_parts(agent=forks.ClonesOnlyWhenSpare, level=Level.V6),
+    "reported-beyond-a-hole": with_parts(engine=forks.ReportsBeyondTheHole),
+    "torn-record-kept": with_parts(engine=forks.KeepsTheTornRecord),
+    "rewind-not-interrupted": with_parts(agent=forks.FinishesItsRewind),
+    "removed-log-awaited": with_parts(engine=forks.WaitsForRemovedLog),
+    "cloned-only-when-spare": with_parts(agent=forks.ClonesOnlyWhenSpare),
 }
 """Mutants that only the seeds with torn records and rewinds detect."""
 
 STALLS: dict[str, Assembly] = {
-    "leader-leaves-a-stall": with_store(raft=stalls.LeavesAnyStall, level=Level.V7),
-    "leader-stays-hung": with_store(raft=stalls.NeverLeavesItsDisk, level=Level.V7),
-    "stall-taken-for-a-hang": with_parts(agent=stalls.CountsStalls, level=Level.V7),
+    "leader-leaves-a-stall": with_store(raft=stalls.LeavesAnyStall),
+    "leader-stays-hung": with_store(raft=stalls.NeverLeavesItsDisk),
+    "stall-taken-for-a-hang": with_parts(agent=stalls.CountsStalls),
 }
 """Mutants that only the seeds with stalled disks detect."""
 
 STATEMENTS: dict[str, Assembly] = {
-    name: with_parts(level=Level.V10, **parts)
+    name: with_parts(**parts)
     for name, parts in {
         "unchecked-elected": {"agent": statements.overlooking("checks", in_election=True)},
         "unexamined-elected": {"agent": statements.overlooking("examination", in_election=True)},
@@ -171,7 +168,7 @@ MUTANTS: dict[str, Assembly] = {
     "key-of-an-old-lease": with_store(member=raft.MemberThatKeepsKeys),
     "lease-cut-by-new-leader": with_store(member=store.CutsLeases),
     "lease-cut-by-restart": with_store(member=store.CutsLeasesAfterRestarts),
-    "heartbeat-names-no-lease": with_store(member=stalls.NamesNoLease, level=Level.V7),
+    "heartbeat-names-no-lease": with_store(member=stalls.NamesNoLease),
     "watch-skips": with_parts(client=store.SkippingClient),
     "lease-from-the-reply": with_parts(holding=store.TrustsTheReply),
     "fence-after-the-lease": with_parts(holding=store.HoldsTooLong),
@@ -297,7 +294,7 @@ def hunt(name: str, seeds: Sequence[int]) -> Found:
     began_s, engine = time.process_time(), engine_of(name)
     for tried, seed in enumerate(seeds, 1):
         verdict = run_seed(seed, DURATION_S, engine=engine, assembly=MUTANTS[name])
-        without = with_parts(level=verdict.choices.level, **SURROUNDINGS.get(name, {}))
+        without = with_parts(**SURROUNDINGS.get(name, {}))
         if (
             verdict.broken
             and not run_seed(seed, DURATION_S, engine=engine, assembly=without).broken

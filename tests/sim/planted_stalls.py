@@ -1,11 +1,8 @@
 """Mutants of renewals in memory, and of the handling of stalled disks."""
 
-from dataclasses import replace
-
 from primacy.cluster.agent import Agent
 from primacy.consensus.machine import Send
 from primacy.consensus.raft.messages import Heartbeat
-from primacy.consensus.raft.node import Raft
 from primacy.coordination.embedded.member import StoreMember
 from primacy.sim.store.member_host import SeenRaft
 
@@ -13,8 +10,12 @@ from primacy.sim.store.member_host import SeenRaft
 class LeavesAnyStall(SeenRaft):
     """The leader steps down over its disk, whether or not the others have one that works."""
 
-    def __init__(self, *arguments, limits):
-        Raft.__init__(self, *arguments, limits=replace(limits, waits_out_stalls=False))
+    def step(self, now_s, event):
+        core = self._core
+        self._election._hung_disk.should_leave = lambda: (  # noqa: SLF001 - the planted bug.
+            not core.is_sole_voter and core.disk_silent_s >= core.timing.disk_silence_max_s
+        )
+        return super().step(now_s, event)
 
 
 class NeverLeavesItsDisk(SeenRaft):

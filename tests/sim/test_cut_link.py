@@ -7,8 +7,9 @@ import pytest
 from tests.sim.mutants import with_parts
 
 from primacy.consensus.machine import LinksLossy, TransferLeadership
+from primacy.consensus.raft.bridging import Bridging
+from primacy.consensus.raft.disk_lag import DiskLag
 from primacy.consensus.raft.timing import Timing
-from primacy.runtime.features import Level
 from primacy.sim import run
 from primacy.sim.core.disk import DiskRates
 from primacy.sim.settings import DAMAGE_SEEDS, draw
@@ -48,7 +49,7 @@ def noticed_loss(context, primary, leader):
     context.after(0.6, notice)
 
 
-def epochs_around(fault, seed, consensus, monkeypatch, level=Level.V6):
+def epochs_around(fault, seed, consensus, monkeypatch):
     """Return the primary and its epoch, before the fault and long after it."""
     setup = draw(DAMAGE_SEEDS[seed])
     quiet = replace(
@@ -59,9 +60,7 @@ def epochs_around(fault, seed, consensus, monkeypatch, level=Level.V6):
         fault_every_s=1e9,
     )
     monkeypatch.setattr(run, "draw", lambda *_: quiet)
-    simulation = run.Run(
-        seed, consensus=consensus, assembly=with_parts(client=AgentStore, level=level)
-    )
+    simulation = run.Run(seed, consensus=consensus, assembly=with_parts(client=AgentStore))
     context = simulation._context  # noqa: SLF001 - the faults' view of the cluster.
     seen = []
 
@@ -99,7 +98,8 @@ def test_primary_keeps_its_epoch(seed, fault, consensus, monkeypatch):
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("fault", [cut_link, unnoticed_loss])
 def test_primary_is_deposed_if_the_leadership_does_not_move(fault, consensus, monkeypatch):
-    before, after = epochs_around(fault, 0, consensus, monkeypatch, level=Level.V5)
+    monkeypatch.setattr(Bridging, "should_offer", lambda *_: False)
+    before, after = epochs_around(fault, 0, consensus, monkeypatch)
     assert after != before
 
 
@@ -109,8 +109,8 @@ def set_sync_time(node, sync_s, monkeypatch):
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
-@pytest.mark.parametrize(("level", "moves"), [(Level.V6, True), (Level.V5, False)])
-def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, level, moves, monkeypatch):
+@pytest.mark.parametrize("moves", [True, False])
+def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, moves, monkeypatch):
     leaders = []
 
     def slow_disk(context, _primary, leader):
@@ -118,7 +118,9 @@ def test_leadership_leaves_a_disk_that_is_slow_but_not_hung(consensus, level, mo
         for after_s in (0, 3):
             context.after(after_s, lambda: leaders.append(context.leader()))
 
-    before, after = epochs_around(slow_disk, 0, consensus, monkeypatch, level=level)
+    if not moves:
+        monkeypatch.setattr(DiskLag, "is_lasting", lambda *_, **__: False)
+    before, after = epochs_around(slow_disk, 0, consensus, monkeypatch)
     assert None not in leaders
     assert (leaders[0] != leaders[1]) == moves
     assert after == before or not moves

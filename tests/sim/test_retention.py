@@ -96,11 +96,8 @@ def test_store_has_the_same_keys_after_twice_as_many_changes(engine):
     assert any("record-expired" in line and "bootstrap" in line for line in lines)
 
 
-@pytest.mark.parametrize("level", [8, 9])
-def test_primary_that_returns_from_before_the_horizon_is_cloned_and_keeps_its_data(engine, level):
-    with calm_cluster(
-        engine, assembly=lambda setup: replace(simulator.genuine(setup), level=level)
-    ) as run:
+def test_primary_that_returns_from_before_the_horizon_is_cloned_and_keeps_its_data(engine):
+    with calm_cluster(engine) as run:
         former = run.nodes[run._primary()]
         former.crash()
         wait(run, 10)
@@ -109,7 +106,7 @@ def test_primary_that_returns_from_before_the_horizon_is_cloned_and_keeps_its_da
         former.boot()
         recover(run)
         assert counts["history"] == KEPT
-        assert (counts["branches"], len(former.engine.damage.kept)) == {8: (6, 0), 9: (3, 1)}[level]
+        assert (counts["branches"], len(former.engine.damage.kept)) == (3, 1)
 
 
 @pytest.mark.parametrize("seed", [settings.SHUTDOWN_SEEDS[0], *SOAK])

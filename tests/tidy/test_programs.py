@@ -1,12 +1,10 @@
 """The modules that a release starts with `python -m` keep their paths.
 
 After an upgrade in place, the units and the running processes of the previous release start the
-new files under the old names. A program that moves needs an entry in `moved.py`.
+new files under the old names. A program that moves leaves a stub there for one release.
 """
 
 from pathlib import Path
-
-from primacy.moved import current_name
 
 PACKAGE = Path(__file__).parents[2] / "src/primacy"
 
@@ -21,7 +19,9 @@ STARTED_BY_PROCESSES = {
     "primacy.daemon.backup.proof_process",
     "primacy.daemon.config_check.host",
     "primacy.daemon.doctor.start_check",
+    "primacy.daemon.config_checker",
     "primacy.daemon.services",
+    "primacy.daemon.start_check",
     "primacy.demo.writers",
     "primacy.deploy.tasks",
     "primacy.engines.guard",
@@ -30,6 +30,7 @@ STARTED_BY_PROCESSES = {
     "primacy.local.forwarder",
     "primacy.local.gateway",
     "primacy.local.relay",
+    "primacy.operations.backup.proof_process",
     "primacy.sim.lab",
 }
 SENT_AS_SOURCE = {"primacy.deploy.remote"}
@@ -42,7 +43,7 @@ def test_the_listed_modules_and_no_others_are_programs():
         if '\nif __name__ == "__main__"' in path.read_text()
     }
     released = NAMED_BY_UNITS | STARTED_BY_PROCESSES | SENT_AS_SOURCE
-    assert programs == {current_name(name) or name for name in released}
+    assert programs == released
 
 
 def test_other_releases_find_the_version_and_the_feature_level():

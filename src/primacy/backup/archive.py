@@ -107,9 +107,7 @@ def check_owner(label: Label | None, owner: str, url: str) -> None:
         )
 
 
-def create_label(
-    storage: Storage, passphrase: str, cluster: str, engine: str, owner: str, version: int = FORMAT
-) -> None:
+def create_label(storage: Storage, passphrase: str, cluster: str, engine: str, owner: str) -> None:
     """Create the archive, unless one exists."""
     storage.create_directory()
     if storage.list(HEADS):  # Only the label is lost, and a new one would not fit the objects.
@@ -117,7 +115,7 @@ def create_label(
     ident = secrets.token_hex(16)
     check = Envelope(ident, passphrase).key_check
     label = Label(
-        format=version, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
+        format=FORMAT, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
     )
     storage.put(LABEL, io.BytesIO(msgspec.json.encode(label)), replace=False)
 

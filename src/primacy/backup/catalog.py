@@ -41,8 +41,6 @@ from primacy.replication.records import Unapplied
 HEADS, BASES, LOGS, KEYS, VERIFIED = "head/", "base/", "log/", "keys/", "verified/"
 PARTS, BLOCKS, PINS, DAMAGED = "parts/", "blocks/", "pins/", "damaged/"
 UNREPLAYABLE = DAMAGED + "replay/"
-BASE_FORMAT = 2
-"""The newest format in which a base backup has objects of its own only."""
 SHARING_FORMAT = 3
 SPARE = ".spare"
 """The suffix of a head's second copy, which has the same history but an older end."""

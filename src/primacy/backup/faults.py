@@ -21,7 +21,6 @@ from primacy.backup.catalog import VERIFIED
 from primacy.engines.archiving import Checked, Fault, Presence
 from primacy.errors import Corrupt, NotFound, Unavailable
 from primacy.model import Finding
-from primacy.runtime.features import Level
 
 FAULTS = VERIFIED + "faults"
 """The findings of the last verification. It exists only if there were any."""
@@ -86,14 +85,11 @@ def _findings(faults: Sequence[Fault]) -> tuple[Finding, ...]:
     )
 
 
-def record(archive: Archive, base_id: str, verdict: Verdict, level: int) -> None:
-    """Note in the archive that a backup has passed, and what is wrong with the database.
-
-    `level` is the cluster's feature level, as far as this host knows it.
-    """
+def record(archive: Archive, base_id: str, verdict: Verdict) -> None:
+    """Note in the archive that a backup has passed, and what is wrong with the database."""
     if not verdict.findings:
         archive.storage.delete(FAULTS)
-    elif verdict.is_confirmed and level >= Level.V6:
+    elif verdict.is_confirmed:
         archive.write(FAULTS, [msgspec.json.encode(verdict.findings)])
     archive.write(VERIFIED + base_id, [verdict.summary.encode()])
 

@@ -53,7 +53,6 @@ class Prover:
     """Makes a reader from what `ComparableRestorer.opened` yields."""
     look_up: LookUp
     """Tells whether the live database has a fault too, in which case the backup is faithful."""
-    feature_level: int
     report: Report
 
     def prove(self, base: Base, taken: ArchivedSample, parent: Path) -> str:
@@ -77,7 +76,7 @@ class Prover:
         if unreadable_tables:
             summary = f"{verdict.summary}, not compared: {abridged(unreadable_tables)}"
             verdict = replace(verdict, summary=summary)
-        record(archive, base.id, verdict, self.feature_level)
+        record(archive, base.id, verdict)
         return verdict.summary
 
     def _compare(self, base: Base, taken: ArchivedSample, data: Path) -> list[str]:

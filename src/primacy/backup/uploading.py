@@ -1,8 +1,7 @@
 """Uploads a base backup in parallel parts, and removes one that was not finished.
 
-The engine writes its backup as one stream. In formats 1 and 2, that is cut into parts of about
-equal size. From format 3, `sharing.py` stores only the blocks that an earlier backup lacks. Either
-way, the backup does not exist for readers until the caller has published its manifest
+The engine writes its backup as one stream. `sharing.py` stores the blocks of it that an earlier
+backup lacks. The backup does not exist for readers until the caller has published its manifest
 (`pins.publish`).
 """
 
@@ -12,15 +11,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import IO, Any, cast
 
-from msgspec.structs import replace
-
 from primacy.backup import pins
-from primacy.backup.archive import PART_BYTES, Archive
-from primacy.backup.catalog import BASE_FORMAT, BASES, PINS, SHARING_FORMAT, Base, part_name
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import BASES, PINS, SHARING_FORMAT, Base
 from primacy.backup.sharing import SharingWriter
 from primacy.backup.transfers import Transfers
 from primacy.clock import Clock
@@ -52,9 +48,8 @@ class Upload:
     """An empty directory for temporary files."""
     archived: int | None = None
     """A sequence that the node has reached, and after which all log is being archived."""
-    format: int = BASE_FORMAT
     parent: Base | None = None
-    """From format 3, the backup with which to share the blocks that have not changed."""
+    """The backup with which to share the blocks that have not changed."""
     progress: Callable[[int], None] = lambda _: None
     """Receives the number of bytes read so far, and may raise to stop the backup."""
 
@@ -67,37 +62,29 @@ def upload_base(archive: Archive, source: BackupSource, upload: Upload, clock: C
     # If the engine cannot wait for a slow archive, pieces are kept on disk meanwhile.
     scratch = None if source.can_pause else upload.scratch
     transfers = Transfers(archive.envelope, scratch, lambda: upload.progress(out.size_bytes))
-    writer = (
-        SharingWriter(archive, transfers, upload.id, upload.parent)
-        if upload.format >= SHARING_FORMAT
-        else _PartWriter(archive, transfers, upload)
-    )
+    writer = SharingWriter(archive, transfers, upload.id, upload.parent)
     out = _Output(writer.write)
-    # Given this, an engine may rely on the archived log, which format 1 does not allow.
-    archived = upload.archived if upload.format > 1 else None
     try:
-        info = source.write_base(cast("IO[bytes]", out), upload.scratch, archived)
+        info = source.write_base(cast("IO[bytes]", out), upload.scratch, upload.archived)
         time_s = round(clock.wall_s(), 3)
         writer.finish()
     except BaseException:
         archive.storage.close()  # The transfers then stop retrying.
         transfers.abandon()
         raise
-    base = Base(
+    shared = writer.shared
+    return Base(
         id=upload.id,
         node=upload.node,
         info=info,
         time_s=time_s,
         parts=writer.parts,
         size_bytes=out.size_bytes,
-        format=upload.format,
+        format=SHARING_FORMAT,
         stored_bytes=writer.stored_bytes,
+        shared=shared,
+        full_s=upload.parent.full_s if upload.parent and shared else time_s,
     )
-    if isinstance(writer, _PartWriter):
-        return base
-    shared = writer.shared
-    full_s = upload.parent.full_s if upload.parent and shared else time_s
-    return replace(base, shared=shared, full_s=full_s)
 
 
 def remove_unfinished(archive: Archive, base_id: str) -> None:
@@ -130,37 +117,3 @@ class _Output(io.RawIOBase):
         self.size_bytes += len(data)
         self._take(data)
         return len(data)
-
-
-class _PartWriter:
-    """Cuts the stream into the parts of formats 1 and 2."""
-
-    def __init__(self, archive: Archive, transfers: Transfers, upload: Upload) -> None:
-        self._archive = archive
-        self._transfers = transfers
-        self._upload = upload
-        self._buffer = bytearray()
-        self._sizes: list[int] = []
-        self.parts = 0
-
-    @property
-    def stored_bytes(self) -> int:
-        return sum(self._sizes)
-
-    def write(self, data: bytes) -> None:
-        self._buffer += data
-        if len(self._buffer) >= PART_BYTES:
-            self._end_part()
-
-    def finish(self) -> None:
-        if self._buffer:
-            self._end_part()
-        self._transfers.finish()
-
-    def _end_part(self) -> None:
-        name = part_name(self._upload.id, self.parts, self._upload.format)
-        data, self._buffer, self.parts = self._buffer, bytearray(), self.parts + 1
-        self._transfers.submit(partial(self._send, name), data)
-
-    def _send(self, name: str, data: bytearray) -> None:
-        self._sizes.append(self._archive.write_small(name, [data]))

@@ -31,7 +31,6 @@ from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.operations.backup.access import open_archive
 from primacy.operations.backup.engines import backup_adapter
-from primacy.runtime.features import FIRST_LEVEL, FeatureGate
 from primacy.runtime.memory import use_one_heap
 
 CATCH_UP_S = 4.0
@@ -77,11 +76,6 @@ class Opened:
         if config is None or node is None:
             return None
         return backup_adapter(config.cluster.engine).backup_source(config, node).look_up
-
-    def feature_level(self) -> int:
-        """Return the level that a node on this host has recorded, or without one the lowest."""
-        config, node = self.config, self._local_node()
-        return FeatureGate(config.state_dir(node)).level if config and node else FIRST_LEVEL
 
     def _local_node(self) -> NodeId | None:
         if (config := self.config) is None or not self.is_configured:

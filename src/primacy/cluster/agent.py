@@ -70,7 +70,6 @@ from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
 from primacy.replication.records import HANDOVER_KEY, PREFIX, PRIMARY_KEY, SWITCHOVER_KEY
 from primacy.replication.suspicion import REACHED_PREFIX
-from primacy.runtime.features import Level
 from primacy.runtime.tasks import watched
 from primacy.telemetry import Event, Sink
 
@@ -417,7 +416,7 @@ class Agent:
             failing=self._failures,
         )
         # Time in which the whole store stood still does not count as a fault of one node.
-        return self._stalls.discounted(view, now_s) if store.level >= Level.V7 else view
+        return self._stalls.discounted(view, now_s)
 
     def _snapshot(self) -> AgentSnapshot:
         return AgentSnapshot(

@@ -8,13 +8,12 @@ reports with the history. No decision depends on them.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from primacy.clock import Clock
-from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.fault_findings import finding_of
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.codes import FindingCode, ReasonCode
@@ -87,25 +86,22 @@ class CauseRecorder:
             with contextlib.suppress(asyncio.QueueFull):
                 self._waiting.put_nowait((self._clock.now_s(), report))
 
-    async def run(self, store: Store, is_enabled: Callable[[], bool]) -> None:
-        """Write reports until cancelled. Only a node's first report of an epoch is kept.
-
-        A report is dropped while `is_enabled` returns False.
-        """
+    async def run(self, store: Store) -> None:
+        """Write reports until cancelled. Only a node's first report of an epoch is kept."""
         while True:
             at_s, report = await self._waiting.get()
             await self._clock.sleep(SETTLE_S)
             # Whatever has cost a primary its lease happened within about two leases.
             delays = self._delays(since_s=at_s - 2 * self._ttl_s)
-            await self._write(store, replace(report, delays=delays), is_enabled)
+            await self._write(store, replace(report, delays=delays))
             # A report without a code is the successor's. It may also know why the old agent
             # stopped.
             if not report.code and (former := self._of_stopped_agent(report.epoch)) is not None:
-                await self._write(store, former, is_enabled)
+                await self._write(store, former)
 
-    async def _write(self, store: Store, report: EndReport, is_enabled: Callable[[], bool]) -> None:
+    async def _write(self, store: Store, report: EndReport) -> None:
         key = f"{epoch_key(CAUSES_PREFIX, report.epoch)}/{report.node}"
-        while is_enabled():
+        while True:
             with contextlib.suppress(PrimacyError):
                 await store.txn(Txn(compares=(absent(key),), then=(Put(key, encoded(report)),)))
                 break
@@ -166,7 +162,7 @@ def cause_of(
         return Cause()
     relevant = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
     parts = [f"{each.node} {each.reason}" for each in relevant if each.reason]
-    codes = [code_of(each) for each in relevant if each.reason and each.epoch == previous.epoch]
+    codes = [each.code for each in relevant if each.reason and each.epoch == previous.epoch]
     # Prefer any code to `SWITCHOVER_BEGUN`, which sorts last. A primary that steps down while its
     # successor takes over has the more telling reason.
     code = min(codes, key=lambda each: each == ReasonCode.SWITCHOVER_BEGUN, default="")

@@ -219,8 +219,7 @@ class DamageHandler:
         self._note_fatal_record(donor, view)
         key = node_key(COPIES_PREFIX, view.node)
         is_first = _is_first_copy(view, self.policy) and donor not in view.store.suspects
-        # `tracks_damage` says that the feature level allows these records.
-        if view.store.tracks_damage and not is_first:
+        if not is_first:
             record = _copy_record(view, donor)
             if record != view.store.copies.get(view.node):
                 await self._put(key, encoded(record))
@@ -231,7 +230,7 @@ class DamageHandler:
             self._builder.damage = replace(known, bad_donors=known.bad_donors | {donor})
             raise
         self._builder.damage = replace(self._builder.damage, bad_donors=frozenset())
-        if view.store.tracks_damage and is_first:
+        if is_first:
             # `voter` is the only incarnation of the node that has a vote.
             voter = (await self._engine.observe()).incarnation or Incarnation("")
             first = CopyRecord(node=view.node, donor=donor, epoch=view.store.epoch, voter=voter)

@@ -65,8 +65,6 @@ class DamageRecords:
         Marks on data that has since been replaced are left out, and so are records from before
         `first_epoch`, whose history a restore in place has discarded.
         """
-        if not store.tracks_damage:
-            return store
         first = store.first_epoch
         incarnations = {node: status.incarnation for node, status in store.nodes.items()}
         return replace(

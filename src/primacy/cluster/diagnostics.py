@@ -56,8 +56,6 @@ class Outdated(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     release: str = ""
     """Empty for a release that does not tell."""
-    holds_level: bool = False
-    """Whether the process keeps the cluster's feature level from rising."""
 
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True):

@@ -56,7 +56,6 @@ from primacy.engines.upgrading import Upgrades
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Incarnation, Revision
 from primacy.replication.records import BranchRecord
-from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 
@@ -252,13 +251,13 @@ class Executor:
         self.steps.begin("sealing")
         observation = await self._engine.seal(action.epoch)
         self._builder.observe(observation, self._clock.now_s())
-        is_restarted = view.store.tracks_damage and self._builder.damage.is_restarted
+        is_restarted = self._builder.damage.is_restarted
         note = seal_note(
             view.node,
             action.epoch,
             observation,
             is_restarted=is_restarted,
-            has_followed=view.store.level >= Level.V8 and has_followed(view, self._policy),
+            has_followed=has_followed(view, self._policy),
         )
         await self._txn(seal_txn(view.store, note), "seal")
 

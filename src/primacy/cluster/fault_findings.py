@@ -5,7 +5,6 @@ The publisher adds them to the node's status, from which `status` and `doctor` t
 
 from collections.abc import Iterator
 
-from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.progress import CRASH_LOOP_EXITS
 from primacy.cluster.view import View
 from primacy.codes import FindingCode
@@ -16,7 +15,6 @@ from primacy.replication.records import NodeStatus
 DISK_FAILED = "its disk has failed"
 WRITES_FAIL = "its writes fail"
 AGENT_STOPPED = "its agent stopped because"
-"""Earlier releases recognise these three phrases, so they must not change."""
 
 STALL_SHOWN_AFTER_S = 5.0
 ERROR_SHOWN_AFTER_S = 2.0
@@ -33,7 +31,7 @@ def fault_findings(view: View) -> tuple[Finding, ...]:
 def finding_of(status: NodeStatus | None, *codes: FindingCode) -> Finding | None:
     """Return the node's first finding that has one of `codes`."""
     findings = status.findings if status else ()
-    return next((each for each in findings if code_of(each) in codes), None)
+    return next((each for each in findings if each.code in codes), None)
 
 
 def agent_stopped(error: str) -> Finding:

@@ -44,6 +44,12 @@ async def require_level(store: Store, needed: Level, what: str) -> None:
         raise level_too_low(what, needed, level)
 
 
+async def require_current(store: Store) -> None:
+    """Raise `Rejected` if the cluster may have nodes of a release before 0.8.0."""
+    if await cluster_level(store) < Level.V9 and (await store.range(EPOCH_KEY)).items:
+        await require_level(store, Level.V9, "this command")
+
+
 async def start_at_newest(store: Store) -> None:
     """Give a cluster that has never had a primary the newest level."""
     await store.txn(Txn((absent(EPOCH_KEY), absent(LEVEL_KEY)), (_put_level(NEWEST_LEVEL),)))

@@ -179,6 +179,3 @@ def unexpected_count(sending: Sending, store: StoreView, *, is_strict: bool) -> 
 def connection_count(sending: Sending, node: NodeId) -> int:
     """Count a node's connections to this server. An old one may linger after it reconnects."""
     return sending.connections.get(node, int(node in sending.receivers))
-
-
-is_known_silent = is_known_not_to_acknowledge  # The name in the manual of release 0.2.0.

@@ -9,8 +9,7 @@ server has not replicated since it started, which is the only time at which its 
 older copy. `is_cut` says that the node has truncated or rewound its log on purpose.
 
 `store.reached` has those published positions. A node's *shortfall* describes the records that it
-has lost, and is empty if it has lost none. `store.tracks_damage` says that the feature level allows
-these records.
+has lost, and is empty if it has lost none.
 """
 
 from primacy.cluster.view import StoreView, View
@@ -23,7 +22,7 @@ from primacy.replication.suspicion import Reached
 def newly_reached(view: View) -> Reached | None:
     """Return the record to publish with this node's status, if its position has advanced."""
     engine, known = view.engine, view.store.reached.get(view.node)
-    if not view.store.tracks_damage or view.damage.is_restarted or engine.incarnation is None:
+    if view.damage.is_restarted or engine.incarnation is None:
         return None
     is_same = known is not None and known.incarnation == engine.incarnation
     position = min(engine.applied, engine.received)

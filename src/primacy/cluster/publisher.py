@@ -31,7 +31,6 @@ from primacy.engines.api import ServerState
 from primacy.errors import PrimacyError
 from primacy.model import ORIGIN, NodeId, Position, Revision
 from primacy.replication.records import DECISIONS_PREFIX, Decision, DivergedRecord, NodeStatus
-from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 PUBLISH_AT_MOST_EVERY_S = 0.25
@@ -143,7 +142,7 @@ class Publisher:
             age_s = self._clock.now_s() - published_at_s
             # While the database hangs, write in every round. `StoreStalls` learns from these writes
             # whether the store hangs too, in which case the database is not given up.
-            is_probing = view.engine.state is ServerState.HUNG and view.store.level >= Level.V7
+            is_probing = view.engine.state is ServerState.HUNG
             if is_probing or _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:
                     sent_at_s = self._clock.now_s()
@@ -202,7 +201,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
     members = view.store.durability.members if view.store.durability else ()
     # Under load, some commit is always waiting briefly for its acknowledgement.
     waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0
-    mismatch = engine.replication.mismatch if view.store.tracks_damage else ""
+    mismatch = engine.replication.mismatch
     return NodeStatus(
         node=view.node,
         incarnation=engine.incarnation,
@@ -254,7 +253,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         unchecked=engine.unchecked,
         mismatch=mismatch,
         mismatch_by=view.damage.mismatch_by if mismatch else ORIGIN,
-        unapplied=view.damage.unapplied if view.store.level >= Level.V7 else None,
+        unapplied=view.damage.unapplied,
         bad_donors=tuple(sorted(view.damage.bad_donors)),
         wall_s=view.wall_s,
     )

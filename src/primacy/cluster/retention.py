@@ -45,7 +45,6 @@ from primacy.replication.records import (
     encoded,
     epoch_key,
 )
-from primacy.runtime.features import Level
 
 GROWING_PREFIXES = (
     HISTORY_PREFIX,
@@ -89,7 +88,7 @@ def expired_records(
         oldest = Epoch(int(history[-kept].key.removeprefix(HISTORY_PREFIX)))
         dismissed = set(_dismissed_keys(view, before=oldest))
         expired += [each for each in items if each.key in dismissed]
-        if view.store.level >= Level.V9 and _have_all_reached(oldest, view, policy):
+        if _have_all_reached(oldest, view, policy):
             horizon = max(horizon, oldest)
     return expired + _expired_branches(items, horizon, view.store, policy), horizon
 
@@ -98,11 +97,10 @@ def forget_txn(store: StoreView, expired: Collection[KeyValue], horizon: Epoch) 
     """Delete the records, unless another node was faster, and note what has been forgotten."""
     compares = [unchanged(each.key, each.mod) for each in expired]
     changes: list[Op] = [Delete(each.key) for each in expired]
-    if store.level >= Level.V9:
-        history = [decoded(HistoryRecord, each.value) for each in _under(HISTORY_PREFIX, expired)]
-        forgotten = Forgotten(horizon=horizon, totals=store.forgotten.totals.including(history))
-        compares.append(unchanged(FORGOTTEN_KEY, store.forgotten_mod))
-        changes.append(Put(FORGOTTEN_KEY, encoded(forgotten)))
+    history = [decoded(HistoryRecord, each.value) for each in _under(HISTORY_PREFIX, expired)]
+    forgotten = Forgotten(horizon=horizon, totals=store.forgotten.totals.including(history))
+    compares.append(unchanged(FORGOTTEN_KEY, store.forgotten_mod))
+    changes.append(Put(FORGOTTEN_KEY, encoded(forgotten)))
     return Txn(tuple(compares), tuple(changes))
 
 

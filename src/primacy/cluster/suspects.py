@@ -24,7 +24,6 @@ from dataclasses import dataclass
 import msgspec
 
 from primacy.clock import Clock
-from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Compare, Delete, Op, Put, Store, Txn, unchanged
 from primacy.coordination.pagination import read_all
 from primacy.coordination.records import read, read_prefix
@@ -61,7 +60,6 @@ from primacy.replication.suspicion import (
     on_side_of,
     origins,
 )
-from primacy.runtime.features import Level
 from primacy.verification.records import read_summary
 
 DETAILS_KEPT = 4
@@ -107,8 +105,6 @@ async def mark_suspect(
 
     An operator's decision against the data that clients have seen also marks the copies of it.
     """
-    if await cluster_level(store) < Level.V5:
-        return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         old_mark = marks.suspects.get(member.node)
@@ -131,7 +127,6 @@ async def inherit_mark(store: Store, clone: Member) -> Revision:
 
     Returns 0 if there is no record of the clone any more.
     """
-    level = await cluster_level(store)
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         if clone.node not in marks.copies:  # A restore in place has discarded the clone.
@@ -139,16 +134,11 @@ async def inherit_mark(store: Store, clone: Member) -> Revision:
         copy = msgspec.structs.replace(marks.copies[clone.node], awaits_mark=False)
         changed = marks_after_clone(clone, copy.donor, marks.suspects)
         changes = [Put(node_key(COPIES_PREFIX, clone.node), encoded(copy))]
-        changes += [_put(each) for each in changed if _is_storable(each, level)]
+        changes += [_put(each) for each in changed]
         result = await store.txn(Txn(marks.compares(marks.members), tuple(changes)))
         if result.is_success:
             return result.revision
     raise _contended()
-
-
-def _is_storable(mark: SuspectRecord, level: int) -> bool:
-    """Whether every node can read this mark. The field `has_seen_data` needs feature level 7."""
-    return mark.has_seen_data is None or level >= Level.V7
 
 
 async def record_mismatch(
@@ -166,7 +156,6 @@ async def record_mismatch(
     have been replaced since they were compared are left out. With `protects_authors`, a majority
     against a copy that has been primary since the last equal comparison is a dispute too.
     """
-    level = await cluster_level(store)
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         present = [marks.members.intersection(group) for group in groups]
@@ -194,8 +183,8 @@ async def record_mismatch(
             elif judgement.author in group:
                 side = [each for each in judgement.disputed if each in group]
                 voted = _marks_of_vote(judgement.author, side, others, detail, wall_s)
-                changes += [_put(each) for each in voted if _is_storable(each, level)]
-        if not changes or level < Level.V5:
+                changes += [_put(each) for each in voted]
+        if not changes:
             return judgement
         if (await store.txn(Txn(marks.compares(marks.members), tuple(changes)))).is_success:
             return judgement
@@ -229,8 +218,6 @@ def _marks_of_vote(
 
 async def record_unreplicated(store: Store, clock: Clock, origin: NodeId, detail: str) -> None:
     """Report a change on `origin` that replication does not reproduce on the other nodes."""
-    if await cluster_level(store) < Level.V5:
-        return
     for _ in range(ATTEMPTS_MAX):
         marks = await _read_marks(store)
         earlier = marks.suspects.get(origin)

@@ -219,6 +219,3 @@ class FailedUpstreams:
 
 def _reports_healthy(nodes: Mapping[NodeId, NodeStatus], node: NodeId) -> bool:
     return node in nodes and nodes[node].is_healthy_replica
-
-
-Detours = FailedUpstreams  # The name in the manual of release 0.1.0.

@@ -33,7 +33,6 @@ from primacy.replication.records import (
 from primacy.replication.restore import RestoreRecord
 from primacy.replication.suspicion import CopyRecord, Reached, SuspectRecord
 from primacy.replication.upgrade import UpgradeRecord
-from primacy.runtime.features import FIRST_LEVEL, Level
 
 DISK_FULL = "the disk of this node is full"
 """The common prefix of reasons that concern a full disk."""
@@ -114,10 +113,8 @@ class StoreView:
     """The last epoch in which an operator stopped all nodes."""
     recent_failover_count: int = 0
     """Automatic failovers of the last five minutes."""
-    level: int = FIRST_LEVEL
-    """The cluster's feature level."""
     claimed_for_s: float = math.inf
-    """The time since this agent saw the epoch being claimed, if that was at level 6 or later."""
+    """The time since this agent saw the epoch being claimed."""
     suspects: Mapping[NodeId, SuspectRecord] = field(default_factory=dict)
     """The marks on the nodes' present data."""
     suspects_for_s: float = 0.0
@@ -126,11 +123,6 @@ class StoreView:
     """The origin of each node's last clone."""
     reached: Mapping[NodeId, Reached] = field(default_factory=dict)
     """The furthest position that each node is known to have applied."""
-
-    @property
-    def tracks_damage(self) -> bool:
-        """Whether all nodes understand the records about damaged and older copies."""
-        return self.level >= Level.V5
 
     def is_doubted(self, node: NodeId) -> bool:
         """Whether the node's data is marked as suspected.

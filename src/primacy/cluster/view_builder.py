@@ -73,7 +73,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.restore import FIRST_EPOCH_KEY, RESTORE_KEY, RestoreRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
-from primacy.runtime.features import LEVEL_KEY, Level
+from primacy.runtime.features import LEVEL_KEY
 
 ALARM_SHOWN_S = 600.0
 """How long an unexpected acknowledger stays in the status, since it may come back."""
@@ -93,7 +93,6 @@ SINGLE_KEYS: dict[str, tuple[str, type]] = {
     RESTORE_KEY: ("restore", RestoreRecord),
     FIRST_EPOCH_KEY: ("first_epoch", int),
     UPGRADE_KEY: ("upgrade", UpgradeRecord),
-    LEVEL_KEY: ("level", int),
     FORGOTTEN_KEY: ("forgotten", Forgotten),
     STOPPED_KEY: ("stopped_epoch", int),
 }
@@ -169,7 +168,7 @@ class Records:
         if key in SINGLE_KEYS:
             self._apply_single(key, after, now_s)
             if key == EPOCH_KEY:
-                self._note_claim(now_s)
+                self._claimed_at_s = now_s
         elif key.startswith(SEALS_PREFIX):
             _put(self._seals, NodeId(key[len(SEALS_PREFIX) :]), after, _seal_with_mod)
         elif key.startswith(TASKS_PREFIX):
@@ -248,11 +247,6 @@ class Records:
     def _record(self, key: str) -> object | None:
         held = self._single.get(key)
         return held[0] if held else None
-
-    def _note_claim(self, now_s: float) -> None:
-        """Note when the epoch changed, for the early acknowledgements of feature level 6."""
-        level = self._record(LEVEL_KEY)
-        self._claimed_at_s = now_s if isinstance(level, int) and level >= Level.V6 else -math.inf
 
     @property
     def has_primary(self) -> bool:

@@ -44,11 +44,6 @@ from primacy.config.sections import (
 )
 from primacy.config.sqlite import Sqlite
 
-# The names of release 0.1.0.
-ROUTER_DOORS = ROUTER_PORTS
-SERVER_DOORS = SERVER_PORTS
-door_keys = port_keys
-
 __all__ = [
     "CONFIG_BYTES_MAX",
     "CONFIG_NAME",
@@ -62,10 +57,8 @@ __all__ = [
     "NODES_MAX",
     "OWNED_SETTINGS",
     "PROFILES",
-    "ROUTER_DOORS",
     "ROUTER_PORTS",
     "SECRET_BYTES",
-    "SERVER_DOORS",
     "SERVER_PORTS",
     "Api",
     "Cluster",
@@ -78,7 +71,6 @@ __all__ = [
     "Router",
     "Section",
     "Sqlite",
-    "door_keys",
     "is_loopback",
     "load",
     "parse",

@@ -55,8 +55,6 @@ class EngineKeys:
     """The value of `{socket}`, relative to the node's `run` directory."""
     sql_client: str = ""
     """The function that builds the command line of its own client, for `primacy sql`."""
-    create_user_sql: str = ""
-    """The script for the first user that `init` wrote up to release 0.5.0."""
     password_verifier: str = ""
     """The function that returns the form in which the server stores a password."""
     reserved_users: str = ""
@@ -97,26 +95,10 @@ class EngineKeys:
         """Whether primacy manages the SQL users. Otherwise they are data in the database."""
         return bool(self.users_key)
 
-    def user_script(self, name: str, password: str) -> str:
-        """SQL that creates a user and its database. Neither text can contain a quote."""
-        pattern = name.replace("_", r"\_")  # In GRANT, an underscore is a wildcard.
-        return self.create_user_sql.format(name=name, password=password, pattern=pattern)
-
 
 _MYSQL_RESERVED = (
     r"(?i:public|(information|performance)_schema)|mysql|sys|primacy(_admin|_maintenance|_repl_.*)?"
 )
-_MYSQL_CREATE_USER = """\
-CREATE DATABASE IF NOT EXISTS `{name}`;
-CREATE USER '{name}'@'%' IDENTIFIED BY '{password}';
-GRANT ALL ON `{pattern}`.* TO '{name}'@'%';
-"""
-_POSTGRESQL_CREATE_USER = """\
-CREATE ROLE "{name}" LOGIN PASSWORD '{password}';
-CREATE DATABASE "{name}" OWNER "{name}";
--- For moving rows between shards.
-GRANT SET ON PARAMETER session_replication_role TO "{name}";
-"""
 
 ENGINE_KEYS: Mapping[str, EngineKeys] = {
     "mariadb": EngineKeys(
@@ -132,7 +114,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         admin_command="mariadb --socket={socket}",
         admin_socket="db.sock",
         sql_client="primacy.cli.native_clients:mysql",
-        create_user_sql=_MYSQL_CREATE_USER,
         password_verifier="primacy.engines.mariadb.password_hashes:native_hash",
         reserved_users=_MYSQL_RESERVED,
         adapter="primacy.node.adapters.mariadb:MariaDbAdapter",
@@ -162,7 +143,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         admin_command="mysql --socket={socket}",
         admin_socket="db.sock",
         sql_client="primacy.cli.native_clients:mysql",
-        create_user_sql=_MYSQL_CREATE_USER,
         password_verifier="primacy.engines.mariadb.password_hashes:caching_sha2_hash",
         reserved_users=_MYSQL_RESERVED,
         adapter="primacy.node.adapters.mysql:MySqlAdapter",
@@ -192,7 +172,6 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         admin_command="psql -h {socket} -p {port} -U postgres",
         admin_socket="postgresql",
         sql_client="primacy.cli.native_clients:psql",
-        create_user_sql=_POSTGRESQL_CREATE_USER,
         password_verifier="primacy.engines.postgresql.first_user:verifier",
         reserved_users=r"postgres|template[01]|public|none|pg_.*|primacy_(agent|node_.*)",
         adapter="primacy.node.adapters.postgresql:PostgresAdapter",

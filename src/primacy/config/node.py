@@ -118,8 +118,6 @@ class Node(Section):
     def database_address(self) -> Address:
         return Address(self.host, self.database_port)
 
-    database_door = database_address  # Its name in release 0.1.0.
-
     @property
     def rw(self) -> Address:
         return Address(self.host, self.rw_port)

@@ -194,11 +194,6 @@ class Api(Section):
     """File containing the bearer token (16 to 512 characters, mode 0600) required for requests that
     modify the cluster. Without it, they are accepted only on a loopback address."""
 
-    @property
-    def is_asked_for(self) -> bool:
-        """Whether the file configures the API explicitly. Kept for programs written for 0.1.0."""
-        return self.enabled and bool(self.model_fields_set)
-
 
 class TlsSection(Section):
     """Encryption and certificates. Paths are relative to the configuration file."""
@@ -473,8 +468,6 @@ class Config(Section):
         """Where this node's HTTP API listens."""
         node = self.node(name)
         return Address(self.api.listen or node.listen or node.host, node.api_port)
-
-    api_door = api_address  # Its name in release 0.1.0.
 
     def etcd_url(self, name: str) -> str:
         node = self.node(name)

@@ -35,7 +35,7 @@ from primacy.model import Revision
 
 DEFAULT_TTL_S = 5.0
 
-RELEASE_WITHIN_S = LAST_WORD_S = 1.0  # The second name is kept for programs written for 0.1.0.
+RELEASE_WITHIN_S = 1.0
 """How long a cancelled holder tries to release, so that the next one need not wait a whole TTL."""
 
 _Owner = tuple[int, str, "asyncio.Task[object] | None"]

@@ -69,7 +69,7 @@ from primacy.operations.verify.schedule import Schedule
 from primacy.operations.verify.store_digests import publish_digests
 from primacy.runtime import kept_listeners, loops
 from primacy.runtime.descriptors import allow_open_files
-from primacy.runtime.features import FeatureGate, Level
+from primacy.runtime.features import FeatureGate
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.log_rotation import keep_logs_bounded
 from primacy.runtime.memory import use_one_heap
@@ -177,11 +177,10 @@ def _exit_if_removed(config: Config, node: str) -> None:
         sys.exit(EXIT_REMOVED)
 
 
-# This starts the store first, then the tasks that every node has, then those of a data node or a
-# witness, and last the HTTP API. `monitor` runs the doctor's checks, and its `start_watch` tests
-# whether the node could start again. `supervise_services` runs the side processes, and notes in
-# `kept_services` those of an old release that it has to leave running. `causes` records why a
-# primary was lost, in a format that needs feature level 2.
+# This starts the store and the HTTP API first, then the tasks that every node has, and last those
+# of a data node or a witness. `monitor` runs the doctor's checks, and its `start_watch` tests
+# whether the node could start again. `supervise_services` runs the side processes. `causes` records
+# why a primary was lost.
 async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
     # Each event passes through the monitor, the recorder of causes and the counter to the log.
     counted = Counted(parts.events)
@@ -190,7 +189,6 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
         parts.node, counted, snapshots=window, clock=parts.clock, ttl_s=parts.config.lease_ttl_s
     )
     state_dir = parts.config.state_dir(parts.node)
-    gate = FeatureGate(state_dir)
     monitor = Monitor(replace(parts, events=causes), window)
     parts = replace(parts, events=monitor)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
@@ -203,10 +201,15 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
         # A SQL user may have been removed while this node was away.
         await asyncio.to_thread(mark_users_outdated, state_dir)
         nodes = await _follow_configuration(parts, lifecycle, store, server, tasks)
-        _start_upkeep(parts, lifecycle, store, tasks)
-        tasks.create_task(monitor.run(store, gate), name="doctor")
+        if parts.config.api.enabled:
+            api = tasks.create_task(_api(parts, server, window, counted), name="api")
+            lifecycle.stop_first(api)  # It is slow to stop, so the lease is renewed meanwhile.
+        else:
+            kept_listeners.release("api")  # Close the port if the previous agent has left it open.
+        await _start_upkeep(parts, lifecycle, store, tasks)
+        tasks.create_task(monitor.run(store), name="doctor")
         tasks.create_task(monitor.start_watch.run(), name="start-check")
-        tasks.create_task(supervise_services(parts, store, monitor.kept_services), name="services")
+        tasks.create_task(supervise_services(parts, store), name="services")
         if parts.node in parts.config.data_nodes:
             await _finish_adoption(parts, store)
             # This does nothing unless the cluster starts from a restored backup.
@@ -223,7 +226,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
                 )
             )
             monitor.watch(agent.engine)
-            tasks.create_task(causes.run(store, lambda: gate.allows(Level.V2)), name="causes")
+            tasks.create_task(causes.run(store), name="causes")
             nodes.on_change.append(lambda: agent.set_policy(policy(parts.config)))
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
@@ -236,18 +239,17 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             )
         else:
             tasks.create_task(_serve_as_witness(parts, lifecycle, store), name="witness")
-        if parts.config.api.enabled:
-            api = tasks.create_task(_api(parts, server, window, counted), name="api")
-            lifecycle.stop_first(api)  # It is slow to stop, so the lease is renewed meanwhile.
-        else:
-            kept_listeners.release("api")  # Close the port if the previous agent has left it open.
 
 
-def _start_upkeep(
+async def _start_upkeep(
     parts: Components, lifecycle: ProcessLifecycle, store: DeclaredStore, tasks: asyncio.TaskGroup
 ) -> None:
-    state_dir = parts.config.state_dir(parts.node)
-    tasks.create_task(sync_feature_level(parts, store, lifecycle.name), name="feature-level")
+    """Wait until no node can be older than release 0.8.0, and start the tasks of every node."""
+    state_dir, may_serve = parts.config.state_dir(parts.node), asyncio.Event()
+    levels = sync_feature_level(parts, store, lifecycle.name, may_serve)
+    tasks.create_task(levels, name="feature-level")
+    await may_serve.wait()
+    tasks.create_task(Schedule(parts, store).run(), name="comparisons")
     tasks.create_task(resume_jobs(parts, store), name="jobs")
     tasks.create_task(_sync_security(parts, store), name="security")
     tasks.create_task(keep_logs_bounded(state_dir, parts.clock), name="logs")
@@ -256,11 +258,7 @@ def _start_upkeep(
 async def _start_store(
     parts: Components, store: DeclaredStore, window: SnapshotSlot, tasks: asyncio.TaskGroup
 ) -> StoreServer | None:
-    """Start this node's member of the embedded store, or join the external one.
-
-    Comparisons cover the store and the data, so their schedule starts here too.
-    """
-    tasks.create_task(Schedule(parts, store).run(), name="comparisons")
+    """Start this node's member of the embedded store, or join the external one."""
     if parts.config.store.url:
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")
@@ -308,8 +306,6 @@ async def _follow_configuration(
 
     config_sync.is_router_current = routers.is_current
     config_sync.on_adopted = pass_on_settings
-    # A router of an earlier release cannot follow a change of the nodes, and is restarted.
-    nodes.on_change.append(lambda: tasks.create_task(routers.check_adopted()))
     tasks.create_task(routers.run(), name="router-keeper")
     tasks.create_task(allowed.run(), name="allowed-clients")
     tasks.create_task(nodes.run(), name="nodes")

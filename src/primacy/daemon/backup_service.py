@@ -44,7 +44,6 @@ from primacy.replication.records import (
     decoded,
 )
 from primacy.replication.restore import ORDERS_PREFIX
-from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import free_bytes, make_open_folder
 from primacy.runtime.memory import return_free_memory
 from primacy.telemetry import Event
@@ -52,7 +51,6 @@ from primacy.telemetry import Event
 POLL_S = 1.0
 WATCH_S = 60.0
 """A duty that waits for a change in the store looks again after this time in any case."""
-LEVEL_POLL_S = 0.1
 HOLD_EVERY_S = 3.0
 PROOF_POLL_S = 2.0
 # The archive counts as behind once its lag exceeds `backup.log_every_s` by this much.
@@ -62,13 +60,11 @@ RETRY_MAX_S = 900.0
 
 
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
-    """Run the duties, once the cluster's feature level allows backups."""
+    """Run the duties."""
     directory = parts.config.state_dir(parts.node)
     shutil.rmtree(directory / base_job.SCRATCH, ignore_errors=True)
     shutil.rmtree(directory / PROOF_SCRATCH, ignore_errors=True)
     make_open_folder(directory / base_job.SCRATCH)
-    while not FeatureGate(directory).allows(Level.V3):
-        await parts.clock.sleep(LEVEL_POLL_S)
     client = store_client(parts.config, parts.clock, near=parts.node)
     async with client as store, asyncio.TaskGroup() as tasks:
         node = _Node(parts, store)

@@ -64,10 +64,7 @@ from primacy.runtime import loops
 from primacy.runtime.cgroups import usable_cores
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import (
-    FIRST_LEVEL,
     NEWEST_LEVEL,
-    FeatureGate,
-    Level,
     declare_process,
     declared_level,
 )
@@ -107,7 +104,7 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     """Runs until SIGTERM or SIGINT, or until one of its processes ends."""
     name, run_dir = NodeId(node), config.state_dir(node) / "run"
     make_open_folder(run_dir)
-    mode, siblings = _session_mode(config, name), Siblings(process_count(config, name))
+    mode, siblings = _session_mode(config, name), Siblings(process_count(config))
     shared = _Shared(mode, _reply_gate(config, name), siblings)
     if siblings.count > 1:
         _load_code(config)
@@ -128,15 +125,10 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
             siblings.end_children()
 
 
-def process_count(config: Config, node: NodeId) -> int:
-    """Return the configured number of processes, or by default one for every two cores.
-
-    The default is a single process until the cluster reaches feature level 8. A new node has not
-    recorded a level yet, and gets the usual default at once.
-    """
-    is_upgrading = FIRST_LEVEL < FeatureGate(config.state_dir(node)).level < Level.V8
+def process_count(config: Config) -> int:
+    """Return the configured number of processes, or by default one for every two cores."""
     usual = max(1, min(usable_cores() // 2, DEFAULT_PROCESSES_MAX))
-    return config.router.processes or (1 if is_upgrading else usual)
+    return config.router.processes or usual
 
 
 def _load_code(config: Config) -> None:

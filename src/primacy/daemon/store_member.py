@@ -20,7 +20,6 @@ from primacy.model import Epoch
 from primacy.node.components import Components
 from primacy.node.lifecycle import Halt
 from primacy.replication.records import DivergedRecord
-from primacy.runtime.features import Level
 from primacy.runtime.files import DiskFull, sync_directory
 from primacy.runtime.tasks import in_own_task
 from primacy.telemetry import Event
@@ -111,8 +110,7 @@ async def _report(parts: Components, store: Store, ident: str, why: str, *, path
     )
     while True:
         with suppress(PrimacyError):
-            if await cluster_level(store) >= Level.V5:
-                await store.txn(diverged_txn(record))
+            await store.txn(diverged_txn(record))
             return
         await parts.clock.sleep(RESTART_DELAY_S)
 

@@ -26,8 +26,6 @@ from primacy.errors import Rejected
 from primacy.net.tls import Identity, Kind
 from primacy.security import bundles
 from primacy.security.authority import (
-    CERTIFICATE_DAYS,
-    CLOCK_SKEW,
     Authority,
     PublicKey,
     chain_pem,
@@ -39,8 +37,6 @@ from primacy.security.authority import (
 from primacy.security.inspection import certificates_in, valid_until_s
 
 RENEW_BEFORE = timedelta(days=30)
-EARLIER_LIFETIME = timedelta(days=CERTIFICATE_DAYS) + CLOCK_SKEW
-"""The short lifetime of the certificates that releases up to 0.4.0 issued."""
 OUTDATED = "the hosts have a newer CA than this directory"
 
 Chain = Sequence[x509.Certificate]
@@ -50,8 +46,7 @@ def is_due(chain: Chain, trusted: Chain, authority: Authority) -> bool:
     """Whether to replace a certificate. One that the user has issued is left alone.
 
     A certificate is due if it is missing, or its CA is no longer trusted. It is also due if it
-    expires soon or has the short lifetime of earlier releases, provided that a new one would last
-    longer.
+    expires soon, provided that a new one would last longer.
     """
     if not chain:
         return True
@@ -61,12 +56,7 @@ def is_due(chain: Chain, trusted: Chain, authority: Authority) -> bool:
     if leaf.issuer not in {each.subject for each in trusted}:
         return True
     end = datetime.fromtimestamp(valid_until_s(chain, trusted), UTC)
-    is_earlier = leaf.not_valid_after_utc - leaf.not_valid_before_utc == EARLIER_LIFETIME
-    is_ending = end < datetime.now(UTC) + RENEW_BEFORE
-    # Clients may not trust a new CA yet, so only an expiry justifies the change to it.
-    return end < ca.not_valid_after_utc and (
-        is_ending or (is_earlier and leaf.issuer == ca.subject)
-    )
+    return end < min(ca.not_valid_after_utc, datetime.now(UTC) + RENEW_BEFORE)
 
 
 class Renewal:

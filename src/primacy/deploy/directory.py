@@ -54,35 +54,13 @@ def application_users(config: Config, deployed: Collection[str] = ()) -> dict[st
     """
     users = {}
     first = read_first_user(config.first_user_path)
+    names = [first.name] if first else []
+    if config.users_path is not None and config.users_path.is_file():
+        names = re.findall(r"^(\S+)\s", config.users_path.read_text(), re.MULTILINE)
     for path in sorted(config.directory.glob("*.password")):
-        if path.name in deployed or (first and first.name == path.stem):
+        if path.name in deployed or path.stem in names:
             users[path.stem] = read_first_line(path)
-        definition = config.users_path or path.with_suffix(".sql")
-        if not (USER_NAME.fullmatch(path.stem) and definition.is_file()):
-            continue
-        name, password, text = path.stem, read_first_line(path), definition.read_text()
-        if config.users_path is not None:
-            # SQLite has a file of users. For the other engines, an earlier `init` wrote an SQL
-            # script.
-            is_defined = re.search(rf"^{re.escape(name)}\s", text, re.MULTILINE) is not None
-        else:
-            script = config.engine.user_script(name, password)
-            before_grant = script.partition("\n--")[0] + "\n"  # As release 0.4.0 wrote it.
-            is_defined = text in (script, before_grant)
-        if is_defined:
-            users[name] = password
     return users
-
-
-def users_to_create(config: Config, deployed: Collection[str]) -> list[str]:
-    """Return the users that the nodes do not create, because `init` was of release 0.5.0 or older.
-
-    A user whose password file is `deployed` has logged in before, so only its owner can have
-    dropped it.
-    """
-    if config.engine.has_users_file or config.first_user_path.exists():
-        return []
-    return [name for name in application_users(config) if f"{name}.password" not in deployed]
 
 
 async def fetch(path: Path, sources: Iterable[Login], show: Callable[[str], None]) -> Fetched:

@@ -35,6 +35,7 @@ from primacy.deploy.remote import PYTHON_VERSION, PYTHONS, RELEASES, numbers_in
 from primacy.deploy.servers import Needs
 from primacy.health.doctor.checks import CLOCK_SKEW_MAX_S
 from primacy.operations.config_sync import parsed
+from primacy.runtime.features import Level
 
 PROGRAM_BYTES = 500 << 20
 DATA_BYTES_MIN = 1 << 30
@@ -42,6 +43,10 @@ INSTALL_PACKAGES = "Add --install-packages, or run: apt-get install --no-install
 UV_INSTALL = f"uv python install --no-bin --install-dir {PYTHONS} {PYTHON_VERSION}"
 
 Mode = Literal["deploy", "rollback", "uninstall"]
+REINIT = (
+    "With that release, run `primacy reinit` for each replica. Then repeat this with --force; see"
+    " docs/upgrade-notes.md."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +73,7 @@ class Goal:
     mode: Mode = "deploy"
     only: frozenset[str] = frozenset()
     """The nodes that `node add` or `node replace` sets up. Empty for the whole cluster."""
+    force: bool = False
     may_install_packages: bool = False
     archives: Sequence[str] | None = None
     """The names of the archives in the wheelhouse, or None without a wheelhouse."""
@@ -126,6 +132,8 @@ class HostPlan:
     """The nodes whose installation no longer works."""
     removes: dict[str, Installation] = field(default_factory=dict)
     removes_program: bool = False
+    stops: list[str] = field(default_factory=list)
+    """The nodes that cannot be upgraded while the cluster serves."""
 
     def steps(self, goal: Goal) -> list[str]:
         """Describe the plan for the administrator, one phrase for each step."""
@@ -142,6 +150,7 @@ class HostPlan:
             self.seeds and "copy the initial data",
             self.masks and f"mask {' and '.join(self.masks)}",
             self.profile and f"add the state directory to the AppArmor profile {self.profile}",
+            *(f"stop {node} with all other nodes, for the upgrade" for node in self.stops),
             *(f"start {node}" for node in self.starts),
             *(
                 f"replace the broken installation of {node}{outage}"
@@ -188,6 +197,7 @@ def plan_hosts(
     if goal.mode == "deploy":
         obstacles += [*_check_clocks(facts), *_check_versions(goal, facts)]
         obstacles += _check_durability(goal, facts)
+        obstacles += _plan_stopped_upgrade(goal, facts, plans)
     return plans, obstacles
 
 
@@ -287,6 +297,25 @@ def _plan_nodes(goal: Goal, host: str, facts: Facts, plan: HostPlan) -> None:
             is_started_anew = not service.is_active and old_installation == new_installation
             if not is_started_anew:
                 plan.switches[node] = new_installation
+
+
+def _plan_stopped_upgrade(
+    goal: Goal, facts: Mapping[str, Facts], plans: Mapping[str, HostPlan]
+) -> Iterator[Obstacle]:
+    """Turn the switches into a stop and a start of all nodes, unless the level is that of 0.8.0."""
+    level = max((disk.level for each in facts.values() for disk in each.disks.values()), default=0)
+    if not 0 < level < Level.V9:
+        return
+    for host, plan in plans.items():
+        for node in plan.switches:
+            service = _service(goal, facts[host], node)
+            old = service.installation if service else None
+            may_lack_rows = old is not None and old.age[0] <= (0, 5, 0)
+            if may_lack_rows and goal.config.cluster.engine == "mariadb" and not goal.force:
+                yield Obstacle(host, f"release 0.5.0 can have skipped rows on {node}", REINIT)
+        plan.stops += plan.switches
+        plan.starts |= plan.switches
+        plan.switches = {}
 
 
 def _plan_files(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
@@ -541,18 +570,6 @@ def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
             yield Obstacle(
                 host, problem, "Run NTP on every host, as with `timedatectl set-ntp on`."
             )
-
-
-def needs_comparison(goal: Goal, facts: Facts, node: str) -> bool:
-    """Whether the node may be leaving a release in which a restarted replica could skip rows.
-
-    Its data should then be compared with the other copies.
-    """
-    if goal.mode != "deploy" or goal.config.cluster.engine != "mariadb":
-        return False
-    service = _service(goal, facts, node)
-    installation = service.installation if service else None
-    return installation is None or installation.age[0] <= (0, 5, 0)
 
 
 def next_to_switch(nodes: Sequence[str], status: ClusterAnswer) -> str:

@@ -487,6 +487,10 @@ def switch(*, python: str, config: str, node: str, service: str) -> None:
     start(python=python, config=config, node=node, service=service)
 
 
+def stop(*, service: str) -> None:
+    run("systemctl", "stop", *_units(service))
+
+
 def remove_service(*, python: str, config: str, node: str, service: str) -> None:
     run("systemctl", "stop", *_units(service))
     run(python, "-I", "-m", "primacy.cli.main", "service", "uninstall", "-c", config, "-n", node)

@@ -8,7 +8,8 @@ deployment, `carry_out` then takes these steps, each on all hosts before the nex
 
 1. Install missing packages, and renew certificates.
 2. Install Python and primacy, copy the keys and files, and check that the nodes can run.
-3. Give new nodes their configuration, and start the nodes that are down.
+3. Give new nodes their configuration, and start the nodes that are down. A cluster below the
+   feature level of release 0.8.0 is stopped first, and starts from the new installation.
 4. Switch the nodes of another release one at a time, the primary last.
 5. Apply changed sections, wait for a healthy cluster, and try the users' logins.
 
@@ -38,7 +39,7 @@ from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY, LOGINS_NAME
 from primacy.config.named_files import named_files
 from primacy.deploy import plan, remote, remote_files, ssh, tasks
 from primacy.deploy.certificates import Renewal
-from primacy.deploy.directory import SPARE, application_users, send_files, users_to_create
+from primacy.deploy.directory import SPARE, application_users, send_files
 from primacy.deploy.facts import Facts
 from primacy.deploy.files import kept_note
 from primacy.deploy.hosts import Hosts, Obstructed, on_all, on_each
@@ -98,6 +99,7 @@ class Deployment:
             server_units=adapter_for(config).server_units,
             mode=options.mode,
             only=options.only,
+            force=options.force,
             may_install_packages=options.install_packages,
             archives=None if wheelhouse is None else list(self._archives),
             seed_bytes=sum(each.stat().st_size for each in self._seed.values()) or None,
@@ -349,6 +351,7 @@ class Deployment:
         if not (self._goal.only or plan.has_run(self._facts)):
             await self._try_archive("new", "The program is installed, but no node was started")
         await on_all(self._plans, configure)
+        await on_all(self._plans, self._stop)
         await on_all(self._plans, self._start)
 
     def _bundle(self, nodes: Sequence[str]) -> dict[str, Path]:
@@ -441,7 +444,6 @@ class Deployment:
                 text=self._goal.text,
                 base=digest(self._facts[host].config_text),
                 is_last=host == hosts[-1],
-                timeout_s=self._options.timeout_s,
             )
 
     async def _task(self, host: str, task: Callable[..., object], **arguments: object) -> Any:
@@ -485,6 +487,17 @@ class Deployment:
     def _service(self, host: str, node: str) -> dict[str, str]:
         config = self._facts[host].config_path
         return {"config": config, "node": node, "service": self._goal.service_name(node)}
+
+    async def _stop(self, host: str) -> None:
+        session, host_plan = self._hosts[host], self._plans[host]
+        for node in host_plan.stops:
+            session.show(f"stopping {node}")
+            await session.call(remote.stop, service=self._goal.service_name(node))
+        if host_plan.stops and host_plan.sections:  # The new release may refuse the old file.
+            base = digest(self._facts[host].config_text)
+            await self._task(
+                host, tasks.reconfigure, text=self._goal.text, base=base, is_last=False
+            )
 
     async def _start(self, host: str) -> None:
         session = self._hosts[host]
@@ -539,7 +552,6 @@ class Deployment:
                     service=self._goal.service_name(node),
                     target=target.python,
                     level=target.level,
-                    compares=plan.needs_comparison(self._goal, self._facts[host], node),
                     force=self._options.force,
                     timeout_s=self._options.timeout_s,
                     text=self._goal.text if self._plans[host].sections else "",
@@ -558,13 +570,10 @@ class Deployment:
     async def _set_up_users(self, primary: str) -> dict[str, str]:
         """Log in as each user, after a reset if one is wanted. Returns the refusals' reasons."""
         host, resets = self._config.node(primary).host, self._options.resets_password
-        deployed = {name for each in self._facts.values() for name in each.spare_files}
-        uncreated = users_to_create(self._config, deployed)
         refused = {}
         for user, password in self._users.items():
             task = partial(self._task, host, user=user, password=password)
-            is_needed = resets or user in uncreated
-            if is_needed and await task(tasks.create_user, primary=primary, resets=resets):
+            if resets and await task(tasks.create_user, primary=primary):
                 self._show(f"Created the user and the database {user}.")
             if reason := await task(tasks.log_in, node=primary):
                 refused[user] = reason

@@ -118,12 +118,10 @@ class Server:
             hint="Raise router.processes instead. The SQLite driver finds the primary by itself.",
         )
 
-    def create_user(
-        self, config: Config, primary: str, name: str, password: str, *, resets: bool = False
-    ) -> bool:
+    def create_user(self, config: Config, primary: str, name: str, password: str) -> bool:
         """On the primary's host, create whichever is missing of a user and its database.
 
-        Returns whether anything was missing. An existing user keeps its password unless `resets`.
+        Returns whether anything was missing. An existing user gets the password.
         """
         raise NotImplementedError
 
@@ -202,9 +200,7 @@ class Postgresql(Server):
         relative = f"={quote(config.tls.ca_file)}"
         return {driver: url.replace(relative, absolute) for driver, url in urls.items()}
 
-    def create_user(
-        self, config: Config, primary: str, name: str, password: str, *, resets: bool = False
-    ) -> bool:
+    def create_user(self, config: Config, primary: str, name: str, password: str) -> bool:
         from psycopg.sql import SQL, Identifier
 
         from primacy.engines.postgresql.connection import SESSION
@@ -213,13 +209,12 @@ class Postgresql(Server):
         options = f"{SESSION['options']} -c synchronous_commit=on"
         with superuser(config, primary, options=options) as admin:
             has_role = admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [name]).rowcount
-            if resets or not has_role:
-                # The server may log the statement, so it carries only a hash.
-                hashed = admin.pgconn.encrypt_password(password.encode(), name.encode()).decode()
-                statement = SQL(
-                    "ALTER ROLE {} PASSWORD {}" if has_role else "CREATE ROLE {} LOGIN PASSWORD {}"
-                )
-                admin.execute(statement.format(Identifier(name), hashed))
+            # The server may log the statement, so it carries only a hash.
+            hashed = admin.pgconn.encrypt_password(password.encode(), name.encode()).decode()
+            statement = SQL(
+                "ALTER ROLE {} PASSWORD {}" if has_role else "CREATE ROLE {} LOGIN PASSWORD {}"
+            )
+            admin.execute(statement.format(Identifier(name), hashed))
             if admin.execute("SELECT FROM pg_database WHERE datname = %s", [name]).rowcount:
                 return not has_role
             admin.execute(SQL("CREATE DATABASE {0} OWNER {0}").format(Identifier(name)))
@@ -255,9 +250,7 @@ class MariaDb(Server):
         address = config.node(config.members[0]).rw
         return f"mysql://{_login(user)}{address}/{user or 'DATABASE'}{_tls(config, 'ssl_ca')}"
 
-    def create_user(
-        self, config: Config, primary: str, name: str, password: str, *, resets: bool = False
-    ) -> bool:
+    def create_user(self, config: Config, primary: str, name: str, password: str) -> bool:
         """Create the user and its database, and return False if it has a database grant already."""
         import pymysql
 
@@ -273,11 +266,10 @@ class MariaDb(Server):
                 ) as admin,
                 admin.cursor() as cursor,
             ):
-                if resets:
-                    alter = f"ALTER USER %s@%s {credentials(config, cursor, password)}"
-                    cursor.execute("SELECT user, host FROM mysql.user WHERE user = %s", [name])
-                    for account in cursor.fetchall():
-                        cursor.execute(alter, account)
+                alter = f"ALTER USER %s@%s {credentials(config, cursor, password)}"
+                cursor.execute("SELECT user, host FROM mysql.user WHERE user = %s", [name])
+                for account in cursor.fetchall():
+                    cursor.execute(alter, account)
                 if cursor.execute("SELECT 1 FROM mysql.db WHERE user = %s", [name]):
                     return False
                 cursor.execute(f"CREATE DATABASE IF NOT EXISTS `{name}`")

@@ -35,7 +35,6 @@ from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected, load, parse
 from primacy.config.changes import digest
 from primacy.deploy import remote, remote_commands
-from primacy.deploy.comparison import require_equal_copies
 from primacy.deploy.servers import server_of
 from primacy.engines.sqlite.users import User
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
@@ -43,7 +42,6 @@ from primacy.health.doctor.checks import examiner
 from primacy.health.drill.connections import open_connection
 from primacy.model import NodeId, Revision
 from primacy.node.adapter import adapter_for, server_setting_problems
-from primacy.node.components import Components
 from primacy.node.preflight import check_run
 from primacy.node.store.access import roster, singles_of, store_of
 from primacy.node.store.external import check_leases
@@ -59,11 +57,9 @@ from primacy.operations.config_apply import ConfigChange, distribute, validate
 from primacy.operations.config_sync import replace_config
 from primacy.operations.membership import records
 from primacy.replication.records import PRIMARY_KEY
-from primacy.runtime.features import Level
 from primacy.security.records import Records
 from primacy.security.users import change_sql_user
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
-from primacy.telemetry import ignore
 from primacy.textfile import read_text
 
 POLL_S = 0.5
@@ -195,14 +191,13 @@ async def switch(  # noqa: PLR0913 - all are keywords.
     target: str,
     level: int,
     timeout_s: float,
-    compares: bool = False,
     text: str = "",
     force: bool = False,
 ) -> None:
     """Restart the node from the interpreter `target`, under the rules of a rolling restart.
 
-    With `compares`, a primary hands over only after all copies have compared equal. The file is
-    replaced by `text`, if any, just before the restart, since only `target` may understand it.
+    The file is replaced by `text`, if any, just before the restart, since only `target` may
+    understand it.
 
     `level` is the highest feature level that `target` supports, and `service` the node's unit.
     """
@@ -234,11 +229,6 @@ async def switch(  # noqa: PLR0913 - all are keywords.
             )
             await _wait(obstacle, timeout_s, f"See `journalctl -u {service}` on its host.")
 
-        async def compare() -> None:
-            if compares:
-                parts = Components(loaded, Path(config), NodeId(node), context.clock, ignore)
-                await require_equal_copies(parts, _report)
-
         if len(loaded.data_nodes) < 2:
             await restart()
         else:
@@ -248,23 +238,13 @@ async def switch(  # noqa: PLR0913 - all are keywords.
                 restart,
                 timeout_s=timeout_s,
                 report=_report,
-                before_switchover=compare,
                 force=force,
             )
 
 
-async def reconfigure(
-    *, config: str, text: str, base: str, is_last: bool, timeout_s: float
-) -> None:
+async def reconfigure(*, config: str, text: str, base: str, is_last: bool) -> None:
     """Replace the file whose digest is `base`. On the last host, also publish it in the store."""
     path = Path(config)
-    async with store_of(load(path)) as store:
-
-        async def obstacle() -> str:
-            """An earlier release may be unable to read the file."""
-            return "" if await cluster_level(store) >= Level.V6 else "a node is not upgraded yet"
-
-        await _wait(obstacle, timeout_s, SEE_STATUS)
     if (present := read_text(path)) != text:
         if digest(present) != base:
             raise Rejected(f"{path} has changed meanwhile", hint="Run the command again.")
@@ -275,12 +255,12 @@ async def reconfigure(
             await distribute(store, loaded.members, ConfigChange(text, base), SystemClock())
 
 
-async def create_user(*, config: str, primary: str, user: str, password: str, resets: bool) -> bool:
+async def create_user(*, config: str, primary: str, user: str, password: str) -> bool:
     """Create the application's user, or reset its password. Return whether it was created."""
     loaded = load(Path(config))
     # A server engine keeps its users in the database. SQLite's are changed through the store.
     if not loaded.engine.has_users_file:
-        return server_of(loaded).create_user(loaded, primary, user, password, resets=resets)
+        return server_of(loaded).create_user(loaded, primary, user, password)
 
     def reset(before: User | None) -> User:
         return User(

@@ -80,22 +80,16 @@ class AbandonedWrites:
         self.hint = MAY_STILL_APPLY
         if not may_commit or self._target.wanted is not Wanted.PRIMARY:
             return
-        if greeting is not None and greeting.can_settle:
+        if greeting is not None:
             self._record.sessions.add(greeting.nonce)
             self._record.latest = greeting.nonce
             self.hint = READ_FIRST
 
-    def settle(
-        self, primary: Greeting | None, ask: Callable[[list[bytes]], Steps[Done | Failure]]
-    ) -> Steps[Failure | None]:
-        """Have the primary end the sessions. Returns its refusal, or None on success.
-
-        A primary that does not support `Settle` is not asked. It must have replaced the server that
-        had the sessions, so they have ended already.
-        """
+    def settle(self, ask: Callable[[list[bytes]], Steps[Done | Failure]]) -> Steps[Failure | None]:
+        """Have the primary end the sessions. Returns its refusal, or None on success."""
         record = self._record
         latest, sessions = record.latest, record.sessions.copy()
-        if sessions and primary is not None and primary.can_settle:
+        if sessions:
             answer = yield from ask(list(sessions))
             if isinstance(answer, Failure):
                 return answer

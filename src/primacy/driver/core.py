@@ -39,7 +39,6 @@ from primacy.driver.exceptions import (
     DataError,
     Error,
     InterfaceError,
-    NotSupportedError,
     OutcomeUnknown,
     TransactionAborted,
     Unavailable,
@@ -54,8 +53,6 @@ from primacy.errors import Rejected
 from primacy.sqlwire.commands import is_repeatable_pragma
 from primacy.sqlwire.protocol import (
     FOREIGN_KEYS,
-    OPERATORS,
-    PRIVATE_STATE_VERSION,
     ROLLED_BACK,
     SMALLER_PARTS,
     TEMPORARY_LOST,
@@ -66,13 +63,11 @@ from primacy.sqlwire.protocol import (
     End,
     Failure,
     Fetch,
-    Function,
     Greeting,
     Request,
     Run,
     Settle,
     Statement,
-    affects_queries,
     after_transaction,
     excess_of,
     raised_limit_s,
@@ -86,14 +81,6 @@ RETRY_PAUSE_S = 0.02
 """The pause before retrying a request after a refusal or a lost connection."""
 
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
-
-# The values that these pragmas always have on a server of release 0.1.0.
-_RELEASED_FLAGS = {
-    "foreign_keys": 1,
-    "legacy_alter_table": 0,
-    "query_only": 0,
-    "recursive_triggers": 0,
-}
 
 
 _NONE = Access.NONE
@@ -347,8 +334,6 @@ class Core:
         while True:
             try:
                 channel = self._channel or (yield from self._connected(deadline_s))
-                if self._state_generation != self.generation:
-                    yield from self._restore_state(channel, deadline_s)
                 must_settle = is_first and self.abandoned.must_settle
                 refusal = (yield from self._settle(channel, deadline_s)) if must_settle else None
                 answer = refusal or (
@@ -405,37 +390,10 @@ class Core:
 
         self.is_beyond_token = True  # Another connection of the pool may have settled them.
         try:
-            return (yield from self.abandoned.settle(channel.greeting, ask))
+            return (yield from self.abandoned.settle(ask))
         except Lost as lost:
             # The caller's own request has not been sent yet.
             raise NotSent(str(lost)) from lost
-
-    def _restore_state(self, channel: Channel, deadline_s: float) -> Steps[None]:
-        """Give the connection's pragmas and counters to a new server."""
-        if _has_private_state(channel.greeting):
-            return  # The state travels with the request.
-        if affects_queries(self.state):
-            yield from self._drop()
-            raise Unavailable(
-                "the server runs an older release, which lacks this connection's settings or"
-                " temporary tables",
-                hint="Finish upgrading the cluster.",
-            )
-        if self.state.pragmas:  # Release 0.1.0 would ignore them, so ask before running anything.
-            probe = Run(self._number(), [Statement("SELECT 1", [])], is_read=True, state=self.state)
-            try:
-                answer = yield from self._exchange(channel, probe, deadline_s)
-            except Lost as lost:
-                raise NotSent(str(lost)) from lost
-            if answer.state is None and any(
-                self.state.pragmas.get(name, value) != value
-                for name, value in _RELEASED_FLAGS.items()
-            ):
-                raise Unavailable(
-                    "the server runs an older release, which lacks this connection's pragmas",
-                    hint="Finish upgrading the cluster.",
-                )
-            self._state_generation = self.generation
 
     def _request(self, asked: RunRequest, deadline_s: float) -> Run:
         callbacks = self.callbacks
@@ -459,7 +417,7 @@ class Core:
             None if self._state_generation == self.generation else self.state,
             asked.describe,
             asked.is_deferred,
-            self._declarations(asked) if asked.functions else (),
+            tuple(each.declaration for each in asked.functions) if asked.functions else (),
             self.target.is_patient,
             None if asked.is_read else self.unread.read_at(is_in_transaction=is_in_transaction),
         )
@@ -467,24 +425,6 @@ class Core:
         if excess is not None:
             raise DataError(excess, hint=SMALLER_PARTS)
         return run
-
-    def _declarations(self, asked: RunRequest) -> tuple[Function, ...]:
-        """The functions to declare. An older server would silently use its own LIKE or REGEXP."""
-        declarations = tuple(each.declaration for each in asked.functions)
-        if any(each.name in OPERATORS for each in declarations):
-            self.require_private_state("a program's own LIKE or REGEXP")
-        return declarations
-
-    @property
-    def has_private_state(self) -> bool:
-        """Whether the server supports a connection's own functions and temporary tables."""
-        return _has_private_state(self.greeting)
-
-    def require_private_state(self, feature: str) -> None:
-        if not self.has_private_state:
-            raise NotSupportedError(
-                f"the server's release does not support {feature}", hint="Upgrade the cluster."
-            )
 
     def _exchange(
         self, channel: Channel, request: Request, deadline_s: float
@@ -515,11 +455,6 @@ class Core:
             self.token = later(self.token, answer.token)
             self.unread.note(answer)
             self.is_beyond_token = type(request) is End and not request.is_commit
-            if answer.state is None and answer.rows_affected > 0:  # A server of release 0.1.0.
-                rowid = answer.last_rowid or self.state.last_rowid
-                count = answer.rows_affected
-                total = self.state.total_changes + count
-                self.state = ConnectionState(rowid, count, total, self.state.pragmas)
         else:
             self.has_lost_temporary |= answer.hint == TEMPORARY_LOST
             if self.is_in_transaction and not answer.is_in_transaction:
@@ -608,10 +543,6 @@ class Core:
         if self.is_closed:
             # SQLAlchemy's dialect for sqlite3 recognizes a closed connection by this message.
             raise ConnectionClosed("Cannot operate on a closed database", hint="Connect again.")
-
-
-def _has_private_state(greeting: Greeting | None) -> bool:
-    return greeting is not None and greeting.newest >= PRIVATE_STATE_VERSION
 
 
 def is_refusal(error: BaseException) -> bool:

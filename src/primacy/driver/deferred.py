@@ -84,7 +84,7 @@ class DeferredTransaction:
         """The kind of the server's transaction, once the reads are known to hold in it."""
         self._generation = core.generation
         self._commit_count: int | None = None
-        """The server's count of commits when the reads last held. None up to release 0.4.0."""
+        """The server's count of commits when the reads last held."""
         self._spent_before_s = core.callbacks.spent_s
         core.is_deferred = True
         core.trace_sql("BEGIN")

@@ -87,16 +87,14 @@ class _Registration:
     def matches(self, call: FunctionCall) -> bool:
         return call.name == self.name and self.argument_count in (-1, call.argument_count)
 
-    def refusal(self, core: Core, *, is_built_in: bool = False) -> StatementRefused:
+    def refusal(self, *, is_built_in: bool = False) -> StatementRefused:
         """Return the error for a statement that needs this registration but cannot use it."""
         if self.kind == "collation":
             limitation = "a client's collations are not supported"
         elif is_built_in:
             limitation = "it cannot replace the built-in one here or in the schema"
-        elif core.has_private_state:
-            limitation = "the schema cannot use it"
         else:
-            limitation = "the server's release cannot call it back"
+            limitation = "the schema cannot use it"
         return _NotOnServer(
             f"the {self.kind} {self.name} is registered only in this program, and {limitation}",
             hint=HINT,
@@ -188,7 +186,7 @@ class ClientFunctions:
             name = (missing[1] or "function", folded(missing[2]).removeprefix(ALIAS_PREFIX))
             for each in self._registered.values():
                 if (each.kind, each.name) == name:
-                    raise each.refusal(self._core) from error
+                    raise each.refusal() from error
 
     def _with_functions(self, request: RunRequest, shadowing: list[_Registration]) -> RunRequest:
         """Declare the functions that the statements may call, also through a temporary view."""
@@ -270,10 +268,8 @@ class ClientFunctions:
 
     def _is_on_server(self, own: _Registration) -> Steps[bool]:
         """Whether it is in the server's configuration."""
-        with suppress(StatementRefused):  # Release 0.3.0 cannot be asked.
-            sql = "SELECT primacy_is_configured(?, ?)"
-            return bool((yield from self._ask(sql, [own.kind, own.name]))[0][0])
-        return False
+        sql = "SELECT primacy_is_configured(?, ?)"
+        return bool((yield from self._ask(sql, [own.kind, own.name]))[0][0])
 
     def _check(
         self,
@@ -295,7 +291,7 @@ class ClientFunctions:
                 )
             is_named = (plan is None or each.name in _INLINED) and _is_named(each, statement.sql)
             if is_named or _is_in_plan(each, plan or []):
-                raise each.refusal(self._core, is_built_in=True)
+                raise each.refusal(is_built_in=True)
 
     def _plan(
         self, statement: Statement, functions: tuple[ClientFunction, ...]

@@ -32,7 +32,7 @@ from primacy.sqlwire.protocol import (
 )
 from primacy.sqlwire.scram import proof_of, saslprep
 
-VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
+VERSIONS = Versions("SQL", PROTOCOL_VERSION, PROTOCOL_VERSION)
 
 ATTEMPT_S = 2.0
 """The time limit for one of several hosts, or for a primary that a replica named.
@@ -139,6 +139,8 @@ class Connector:
             VERSIONS.agree(greeting.version, greeting.newest)
         except Rejected as error:
             return error.what
+        if not greeting.can_settle:
+            return f"{greeting.node} runs a release of primacy before 0.8.0, and must be upgraded"
         is_primary = greeting.role is ServerRole.PRIMARY
         match self._target.wanted:
             case Wanted.PRIMARY if not is_primary:

@@ -5,7 +5,7 @@ import operator
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import NotSupportedError
 from primacy.driver.session import Session
-from primacy.sqlwire.protocol import FOREIGN_KEYS, QUERY_FLAGS
+from primacy.sqlwire.protocol import FOREIGN_KEYS
 
 _PRAGMAS = {
     1002: FOREIGN_KEYS,  # SQLITE_DBCONFIG_ENABLE_FKEY
@@ -62,8 +62,6 @@ class Options:
             return
         core = self._session.core
         name = (_PRAGMAS | _INVERTED_PRAGMAS)[option]
-        if name in QUERY_FLAGS and core.greeting is not None:
-            core.require_private_state("this option")
         # The pragma reaches the server with the next request, which the read below makes.
         core.set_pragmas({name: int(is_enabled != (option in _INVERTED_PRAGMAS))})
         yield from self._session.read_pragma(name)

@@ -1,4 +1,4 @@
-"""Runs `guard/command.py`. Processes of every release start and recognise it by this name."""
+"""Runs `guard/command.py`. Running processes start and recognise it by this name."""
 
 import sys
 

@@ -8,7 +8,6 @@ from collections.abc import Collection
 
 from primacy.clock import Clock
 from primacy.cluster.control.health import health_problems
-from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
 from primacy.codes import ReasonCode
@@ -33,7 +32,7 @@ def primary_problems(view: StoreView, nodes: Collection[NodeId], since_s: float)
     """Return why none of `nodes` has reported itself a writable primary since a wall-clock time."""
     if view.primary is None or view.primary.node not in nodes:
         statuses = (view.nodes[name] for name in nodes if name in view.nodes)
-        failing = (each for each in statuses if code_of(each) == ReasonCode.ACTION_FAILED)
+        failing = (each for each in statuses if each.doing_code == ReasonCode.ACTION_FAILED)
         failures = [f"{each.node}: {each.doing}" for each in failing]
         return ["no primary has been elected", *failures]
     status = view.nodes.get(view.primary.node)

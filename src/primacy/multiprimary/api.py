@@ -93,9 +93,6 @@ class SiteEngine(Protocol):
     def check_peer(self, name: str, url: str) -> None:
         """Raise `LinkStopped` unless the site at `url` can be linked under this name."""
 
-    def forget_peer(self, name: str) -> None:
-        """The link to this site has been removed."""
-
     def configure(self, node: NodeId, site: SiteRecord | None) -> None:
         """Make a node send nothing to the blocked sites. None means that the site has left."""
 

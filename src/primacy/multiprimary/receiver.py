@@ -34,7 +34,6 @@ from primacy.errors import Unavailable
 from primacy.multiprimary.api import LinkRun, LinkStopped, PausedByPeer
 from primacy.multiprimary.identity import SiteIdentity, check_identities
 from primacy.multiprimary.site import MergeStopped, Site, SiteState
-from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire.feed import NOW, OLDEST, Batch, Request
 from primacy.sqlwire.protocol import INTEGER_MAX
 
@@ -45,8 +44,6 @@ BUSY_GATHER_S, BUSY_MESSAGES = 0.2, 20
 """The pause after a batch of at least this many messages. Each request slows the peer's writer."""
 SAVE_EVERY_S = 60.0
 """How often the position in the peer's log is stored when there is nothing to apply."""
-LEVEL_EVERY_S = 2.0
-"""How often the sites' feature levels are read while one of them awaits an upgrade."""
 CLOCK_TRUSTED_S = 10.0
 """How long one look at the peer's clock is good for."""
 SPOOL_BYTES = 4 << 20
@@ -91,16 +88,14 @@ class Receiver:
         self._clock = clock
         self._own = state_of(site)
         self._position = self._own.cursors.get(run.peer, OLDEST)
-        self._saved_s = self._level_due_s = clock.now_s()
+        self._saved_s = clock.now_s()
         self._trusts_clock_until_s = -math.inf
-        self._gate = FeatureGate(scratch)
         self._goal: tuple[str, Positions] | None = None
         """A position in the peer's log, and origin positions that include everything before it."""
 
     def run(self) -> None:
         self._set_goal()
         while not self._run.stop.is_set():
-            self._watch_levels()
             if self._run.is_standby:
                 self._stand_by()
                 continue
@@ -121,27 +116,8 @@ class Receiver:
         position = read_page(self._peer, Request(NOW)).position
         peer = state_of(Site(self._peer), f"site {self._run.peer}")
         check_peer_state(self._own, peer, self._run.peer)
-        self._note_level(peer)
         self._goal = position, peer.positions
         self._skip_to_goal()
-
-    def _note_level(self, peer: SiteState) -> None:
-        """Record whether the peer can merge UNIQUE constraints yet, once this site itself can."""
-        own = self._own
-        name = self._run.peer
-        # From feature level 4, a site can withhold a row that violates a constraint.
-        is_older = not peer.can_withhold
-        is_outdated = not own.can_withhold or is_older != (name in own.older_sites)
-        if is_outdated and (own.can_withhold or self._gate.allows(Level.V4)):
-            self._site.note_peer(name, is_older=is_older)
-            self._own = state_of(self._site)
-        self._level_due_s = self._clock.now_s() + LEVEL_EVERY_S
-
-    def _watch_levels(self) -> None:
-        """Until both sites have been upgraded, look for that from time to time."""
-        is_waiting = not self._own.can_withhold or self._run.peer in self._own.older_sites
-        if is_waiting and self._clock.now_s() > self._level_due_s:
-            self._note_level(state_of(Site(self._peer), f"site {self._run.peer}"))
 
     def _has_reached(self, positions: Positions) -> bool:
         self._own = state_of(self._site)

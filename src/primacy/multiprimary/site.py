@@ -41,7 +41,6 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Discard,
     Enable,
     MergeStopped,
-    NotePeer,
     NotRestorable,
     Question,
     Reply,
@@ -52,7 +51,6 @@ from primacy.engines.sqlite.storage.merge.messages import (
 )
 from primacy.engines.sqlite.storage.merge.metadata import (
     CONFLICTS,
-    OLDER_SITE,
     ORIGINS,
     SETTINGS,
     WITHHELD,
@@ -77,10 +75,9 @@ SELECT name, origin, lineage, baseline,
     (SELECT json_group_object(origin || '', stamp) FROM {ORIGINS}),
     (SELECT json_group_object(origin || '', site) FROM {ORIGINS}),
     (SELECT json_group_object(name, value) FROM {SETTINGS} WHERE kind = 'cursor'),
-    (SELECT json_group_array(name) FROM {SETTINGS} WHERE kind = '{OLDER_SITE}'),
     conflicts - cleared
 FROM {SITE}"""
-"""One row with the fields of `SiteState`. Its mappings and sets are in JSON."""
+"""One row with the fields of `SiteState`. Its mappings are in JSON."""
 _CONFLICTS = f"""
 SELECT id, data FROM {CONFLICTS} WHERE id IN (
     SELECT id FROM {CONFLICTS} WHERE part = 0 AND tbl = coalesce(?, tbl) ORDER BY id DESC LIMIT ?)
@@ -107,10 +104,8 @@ class SiteState(msgspec.Struct, frozen=True):
     """How far each peer's change feed has been read."""
     conflicts: int
     """The number of conflict records that have not been cleared."""
-    can_withhold: bool = False
-    """Whether the site has feature level 4, which UNIQUE constraints need."""
-    older_sites: frozenset[str] = frozenset()
-    """The linked sites that were last seen without it."""
+    has_withheld_table: bool = False
+    """A site that release 0.2.0 has linked gets that table with its first withheld row."""
 
 
 class Site:
@@ -147,17 +142,16 @@ class Site:
         find = "SELECT name FROM sqlite_schema WHERE name IN (?, ?)"
         if not (tables := execute(find, (SITE, WITHHELD)).fetchall()):
             return None
-        ((*identity, positions, sites, cursors, older, conflicts),) = execute(_STATE)
+        ((*identity, positions, sites, cursors, conflicts),) = execute(_STATE)
         name, origin, lineage, baseline = identity
         positions = from_json(positions, Positions)
         sites, cursors = (
             from_json(sites, dict[int, str]),
             msgspec.json.decode(cursors),
         )
-        # These are `can_withhold` and `older_sites`.
-        levels = (WITHHELD,) in tables, from_json(older, frozenset[str])
+        has_table = (WITHHELD,) in tables
         return SiteState(
-            name, origin, lineage, baseline, positions, sites, cursors, conflicts, *levels
+            name, origin, lineage, baseline, positions, sites, cursors, conflicts, has_table
         )
 
     def linked_state(self) -> SiteState:
@@ -208,7 +202,7 @@ class Site:
             for each in self.rules():
                 definitions[f"rule {each.table}.{each.column or '*'}"] = each.rule
             tables = table_checksums(query)
-            if state.can_withhold:
+            if state.has_withheld_table:
                 tables |= withheld_checksums(
                     query(f"SELECT tbl, key {_WITHHELD_ROWS} ORDER BY 1, 2")
                 )
@@ -228,7 +222,7 @@ class Site:
         self, table: str | None = None, limit: int = 100, *, only_withheld: bool = False
     ) -> list[ConflictRecord]:
         """The losing versions that this site has recorded, newest first."""
-        if only_withheld and not self.linked_state().can_withhold:
+        if only_withheld and not self.linked_state().has_withheld_table:
             return []
         query = _WITHHELD_CONFLICTS if only_withheld else _CONFLICTS
         rows = self._connection.execute(query, (table and fold(table), limit))
@@ -268,7 +262,7 @@ class Site:
 
     def withheld_ids(self, table: str | None = None) -> list[int]:
         """The ids of the conflict records that hold withheld rows, oldest first."""
-        if not self.linked_state().can_withhold:
+        if not self.linked_state().has_withheld_table:
             return []
         query = f"SELECT conflict {_WITHHELD_ROWS} AND tbl = coalesce(?, tbl) ORDER BY 1"
         return [number for (number,) in self._connection.execute(query, (table and fold(table),))]
@@ -278,7 +272,7 @@ class Site:
         return bool(self._connection.execute(query, (conflict_id,)).fetchall())
 
     def withheld_count(self) -> int:
-        if not self.linked_state().can_withhold:
+        if not self.linked_state().has_withheld_table:
             return 0
         ((count,),) = self._connection.execute(f"SELECT count(*) {_WITHHELD_ROWS}")
         return int(count)
@@ -301,10 +295,6 @@ class Site:
     def transaction(self) -> AbstractContextManager[None]:
         """Make several restores or discards atomic."""
         return self._transaction(read_only=False)
-
-    def note_peer(self, name: str, *, is_older: bool) -> None:
-        """Record whether a linked site lacks feature level 4. This site must have it."""
-        self._call(NotePeer(name, is_older))
 
     def _apply_batch(self, messages: list[bytes], cursor: tuple[str, str] | None) -> int:
         """Merge one batch, and return the number of new messages.

@@ -21,7 +21,7 @@ from primacy.model import Finding
 from primacy.node.components import Components
 from primacy.runtime.files import last_change_ns
 
-PROGRAM = "primacy.daemon.doctor.start_check"
+PROGRAM = "primacy.daemon.start_check"
 """The released name of `daemon/start_check.py`; see `moved.py`."""
 LOOK_EVERY_S = 5.0
 """A *look* only reads the modification times of files, whereas a *check* runs `PROGRAM`. The

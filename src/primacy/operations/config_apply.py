@@ -17,17 +17,15 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.backup.location import UNCONDITIONAL
 from primacy.clock import Clock, SystemClock
 from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.diagnostics import LEASE_RAISED_KEY
-from primacy.cluster.features import cluster_level, require_level
+from primacy.cluster.features import require_current
 from primacy.config import Config, ConfigRejected, Problem
 from primacy.config.changes import (
-    PRELOAD_KEY,
     changes,
     digest,
     is_reload,
@@ -58,7 +56,6 @@ from primacy.replication.records import (
     NodeStatus,
     encoded,
 )
-from primacy.runtime.features import Level
 from primacy.security.redaction import secret_lines
 
 TEXT_BYTES_MAX = 1 << 18
@@ -233,7 +230,7 @@ async def _publish(
     before, change = plan.before, plan.change
     changed = changes(before, plan.after)
     async with store_of(before) as store:
-        absent = await _check_on_nodes(store, plan, warn)
+        absent = await _check_on_nodes(store, plan)
         present = [each for each in before.members if each not in absent]
         if not changed:
             path = change.path or Path()
@@ -257,45 +254,9 @@ async def _publish(
     return rolling_restart.parts_of(databases=needs_server_restart(changed), agents=True), absent
 
 
-# The feature level that the cluster must have reached before a file may set each key.
-_LEVELS_OF_KEYS = {
-    "cluster.on_left_behind": Level.V6,
-    "cluster.minor_updates": Level.V6,
-    "cluster.cache_size": Level.V6,
-    "router.unreplicated_writes": Level.V6,
-    "postgresql.failover_slots": Level.V6,
-    "router.replace_table_select": Level.V7,
-    "durability.absent_failover": Level.V8,
-    "router.processes": Level.V8,
-    "router.interrupted_commits": Level.V9,
-}
-
-
-async def _require_levels(store: Store, plan: Plan) -> None:
-    """Refuse a file with a setting that the cluster's feature level does not allow yet."""
-    written = plan.after.router.model_dump(exclude_unset=True)
-    if written.get("mode") == "session":
-        await require_level(store, Level.V4, 'router.mode = "session"')
-    if plan.after.router.allow is not None:
-        await require_level(store, Level.V5, "router.allow")
-    if written.get("unreplicated_writes") == "strict":
-        await require_level(store, Level.V8, 'router.unreplicated_writes = "strict"')
-    if UNCONDITIONAL in plan.after.backup.url:
-        await require_level(store, Level.V8, f"{UNCONDITIONAL} in backup.url")
-    if any(each.key == PRELOAD_KEY for each in changes(plan.before, plan.after)):
-        await require_level(store, Level.V8, PRELOAD_KEY)
-    for name, level in _LEVELS_OF_KEYS.items():
-        section, key = name.split(".")
-        if key in getattr(plan.after, section).model_fields_set:
-            await require_level(store, level, name)
-
-
-async def _check_on_nodes(store: Store, plan: Plan, warn: Report) -> list[NodeId]:
+async def _check_on_nodes(store: Store, plan: Plan) -> list[NodeId]:
     """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
-    await _require_levels(store, plan)
-    if await cluster_level(store) < Level.V4:
-        warn("warning: the nodes do not check the file until all of them are upgraded")
-        return []
+    await require_current(store)
     members = plan.before.members
     answers = await ask(store, members, plan.change.text, SystemClock())
     if problems := verdict(answers):

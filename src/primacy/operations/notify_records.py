@@ -1,4 +1,4 @@
-"""The store records of notifications, which need feature level 6. They never contain a URL.
+"""The store records of notifications. They never contain a URL.
 
 key under cluster/notify/   value          written by
 ledger                      Ledger         the sending node, in each round
@@ -38,8 +38,7 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     is_problem: bool = False
     """Whether it is a present fault, which makes `primacy status` fail, rather than a risk."""
     topic: str = ""
-    """The first words without figures. They identify a subject that has no code, and releases up
-    to 0.5.0 identify every subject by them."""
+    """The first words without figures. They identify a subject that has no code."""
     code: str = ""
     item: str = ""
     """Tells subjects with the same code and node apart, such as the name of a process."""
@@ -87,7 +86,7 @@ class Incident(msgspec.Struct, kw_only=True):
     announced_rank: int = 0
     announced_topics: list[str] = []
     announced_identities: list[str] = []
-    """One for each of the last topics. A sender of a release up to 0.5.0 drops this list."""
+    """One for each of the last topics."""
     is_flapping: bool = False
     """Whether it keeps returning, so that its end is announced only after a long absence."""
 

@@ -13,7 +13,6 @@ import msgspec
 from primacy.backup.archive import Archive
 from primacy.backup.location import beside
 from primacy.clock import SystemClock
-from primacy.cluster.features import cluster_level, require_level
 from primacy.config import Config
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.guarantees import DeclaredStore
@@ -24,7 +23,6 @@ from primacy.model import Revision
 from primacy.node.components import Components
 from primacy.node.store.access import store_of
 from primacy.operations.backup.access import in_thread, open_archive, own_archive, reason_of
-from primacy.runtime.features import Level
 from primacy.sharding import MAP_KEY
 from primacy.sharding.control import operate, wait_for_change
 from primacy.sharding.map.url import ShardedUrl
@@ -88,7 +86,6 @@ async def _record_points(parts: Components, store: DeclaredStore, url: ShardedUr
 async def _record(
     parts: Components, store: DeclaredStore, url: ShardedUrl, *, is_pruning: bool
 ) -> RestorePoint:
-    await require_level(store, Level.V4, "a restore point")
     archive = await own_archive(parts.config, parts.node, store)
     with closing(archive.storage):
         point = await operate(store, url, take_point)
@@ -130,7 +127,7 @@ async def request_point(config: Config, timeout_s: float, report: Report) -> Poi
     """
     if config.backup.url:
         async with store_of(config) as store:
-            if (await store.range(MAP_KEY)).items and await cluster_level(store) >= Level.V4:
+            if (await store.range(MAP_KEY)).items:
                 return await _request(store, timeout_s, report)
     return None
 

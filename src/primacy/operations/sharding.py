@@ -3,13 +3,11 @@
 import asyncio
 import socket
 
-from primacy.cluster.features import cluster_level
 from primacy.config import Config
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, Step
 from primacy.node.components import Components
 from primacy.node.store.access import store_of, store_url
-from primacy.runtime.features import Level
 from primacy.sharding.map.url import ShardedUrl, map_key
 
 
@@ -17,17 +15,6 @@ def sharded_url(config: Config) -> ShardedUrl:
     secret = map_key(config.base_secret())
     options = {"reads": "consistent"}
     return ShardedUrl(config.cluster.engine, store_url(config), secret=secret, options=options)
-
-
-async def has_barrier(config: Config) -> bool:
-    """Whether consistent reads are possible, for which each shard must be able to hold commits.
-
-    The SQLite server of release 0.2.0, below feature level 4, cannot.
-    """
-    if not config.engine.is_builtin:
-        return True
-    async with store_of(config) as store:
-        return await cluster_level(store) >= Level.V4
 
 
 def job_steps(config: Config, store: DeclaredStore, job: Job) -> list[Step]:

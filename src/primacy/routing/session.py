@@ -50,7 +50,6 @@ from primacy.routing.route import (
 )
 from primacy.routing.siblings import Siblings
 from primacy.routing.view import RouterView
-from primacy.runtime.features import Level
 from primacy.telemetry import Event, Sink
 
 CONNECT_TIMEOUT_S = 2.0
@@ -336,7 +335,7 @@ class BaseSession[ClientT: Side](ABC):
             case ToPeer(_, epoch):
                 intent = Intent.RO if epoch is None else Intent.RW
                 context = self._context
-                is_reader = self.intent is Intent.RO and context.view().feature_level >= Level.V9
+                is_reader = self.intent is Intent.RO
                 forwarded = Forwarded(
                     intent, epoch or Epoch(0), purpose, context.app_name, is_reader
                 )

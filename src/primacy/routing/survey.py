@@ -38,7 +38,6 @@ from primacy.routing.reports import (
 )
 from primacy.routing.session import SessionContext
 from primacy.routing.siblings import Parcel
-from primacy.runtime.features import Level
 from primacy.telemetry import Event
 
 PAGE_ITEMS = 40
@@ -83,7 +82,7 @@ class Surveyor:
             is_due = self._has_blocking_code or clock.now_s() - checked_s >= CODE_EVERY_S
             if not self._is_at_primary:
                 checked_s = float("-inf")
-            elif is_due and self._context.view().feature_level >= Level.V5:
+            elif is_due:
                 checked_s = clock.now_s()
                 with suppress(OSError, PrimacyError):
                     await self._publish_blocking_code()

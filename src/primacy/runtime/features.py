@@ -24,18 +24,19 @@ NEWEST_LEVEL = 10
 LEVEL_FILE = "feature-level"
 LEVEL_KEY = "cluster/features/level"
 
+STOP_AND_START = (
+    "Stop all nodes, install this release on each, and start them all; `primacy deploy` does that."
+    " If a node is lost for good, then run `primacy node remove` for it."
+)
+"""The remedy for a cluster that has not reached the level of release 0.8.0."""
+
 
 class Level(IntEnum):
-    """Formats that are introduced together share a level."""
+    """Formats that are introduced together share a level.
 
-    V1 = 1
-    V2 = 2
-    V3 = 3
-    V4 = 4
-    V5 = 5
-    V6 = 6
-    V7 = 7
-    V8 = 8
+    No node serves below `V9`, the level of release 0.8.0, so code may assume that one.
+    """
+
     V9 = 9
     V10 = 10
 
@@ -45,8 +46,9 @@ def level_too_low(what: str, needed: int, level: int) -> Rejected:
     return Rejected(
         f"{what} needs feature level {needed}, but the cluster is at level {level}",
         hint=(
-            "Upgrade every node, then run `primacy restart --rolling --agents --databases`. "
-            "`primacy status` lists the processes, such as routers, that still run an old release."
+            STOP_AND_START
+            if level < Level.V9
+            else "Upgrade every node, then run `primacy restart --rolling --agents --databases`."
         ),
     )
 
@@ -77,13 +79,12 @@ class FeatureGate:
                 return self._level
         return self._level
 
+    @property
+    def is_recorded(self) -> bool:
+        return self._path.exists()
+
     def allows(self, needed: Level) -> bool:
         return self.level >= needed
-
-    def require(self, needed: Level, what: str) -> None:
-        """Raise `Rejected`, naming `what`, unless the cluster has reached `needed`."""
-        if not self.allows(needed):
-            raise level_too_low(what, needed, self._level)
 
     def record(self, level: int) -> None:
         """Durably note that the cluster has reached `level`. Blocks; raises `OSError`."""

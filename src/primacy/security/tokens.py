@@ -8,12 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current
 from primacy.config import Config
 from primacy.coordination.api import Txn, unchanged
 from primacy.errors import NotFound, Rejected
 from primacy.model import NodeId
-from primacy.runtime.features import Level
 from primacy.security.records import TOKENS_KEY, Records
 
 FILE_NAME = "api-tokens.json"
@@ -95,7 +94,7 @@ async def change_tokens(
     config: Config, records: Records, change: Callable[[Tokens], Tokens]
 ) -> list[NodeId]:
     """Store `change(tokens)`, and return the nodes that have not applied it yet."""
-    await require_level(records.store, Level.V4, "changing API tokens")
+    await require_current(records.store)
     while True:
         before, mod = await records.get(TOKENS_KEY, Tokens)
         before = before or Tokens()

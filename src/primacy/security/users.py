@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current, require_level
 from primacy.config import Config
 from primacy.coordination.api import KEY_BYTES_MAX, Delete, Put, Store, Txn, unchanged
 from primacy.coordination.embedded.access import CLUSTER_PREFIX, GRANTS_PREFIX, Grants
@@ -37,13 +37,11 @@ async def change_sql_user(
             f"the users of a {config.cluster.engine} cluster are managed in SQL",
             hint="Run CREATE USER, GRANT or DROP USER on the primary; the change is replicated.",
         )
-    await require_level(records.store, Level.V2, "changing users")
+    await require_current(records.store)
     while True:
         before, mod = await records.get(USERS_KEY, UserChanges)
         before = before or UserChanges()
         user = change(_with_file(config, before).get(name))
-        if user is not None and user.old_verifier is not None:
-            await require_level(records.store, Level.V5, "keeping an old password")
         entry = None
         if user is not None:
             entry = UserEntry(str(user.verifier), user.is_read_only, str(user.old_verifier or ""))

@@ -21,7 +21,6 @@ from primacy.coordination.api import Compare, Store
 from primacy.driver import exceptions
 from primacy.errors import Compacted, Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import Revision
-from primacy.runtime.features import Level
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map import storage
 from primacy.sharding.map.model import Shard, ShardMap
@@ -93,10 +92,9 @@ class Control:
         """Change the map in a way that moves no rows, so that open transactions can go on.
 
         It raises the *schema fence*, which is checked only when a transaction starts to use a
-        shard. SQLite, and clusters below feature level 6, use the ordinary fence instead.
+        shard. SQLite uses the ordinary fence instead.
         """
-        is_supported = self.call(storage.level_of_store(self.store)) >= Level.V6
-        if DIALECTS[self.map.engine].locks_whole_shard or not is_supported:
+        if DIALECTS[self.map.engine].locks_whole_shard:
             self.publish(change, self.map.shards)
             return
         self.publish(change)

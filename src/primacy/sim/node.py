@@ -7,14 +7,14 @@ Each process can crash or pause by itself. The store member runs in the agent's 
 argument `witness` is the checker of the invariants, and has nothing to do with a witness node.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from primacy.cluster.agent import Agent
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
 from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import NodeId
-from primacy.runtime.features import NEWEST_LEVEL, Level
+from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sim.checks.invariants import Invariants
 from primacy.sim.core.disk import Disk
 from primacy.sim.core.loop import SimClock, SimLoop, new_loop
@@ -42,18 +42,7 @@ class Parts:
     holding: type[PrimaryLease] = PrimaryLease  # Keeps the primary's lease for the agent.
     client: type[SimStore] = SimStore
     level: int = NEWEST_LEVEL
-    """The cluster's feature level. Below 5, a run is as it was with release 0.3.0."""
-
-    @property
-    def member(self) -> StoreParts:
-        """The store's parts, with the behaviours of Raft that this feature level enables."""
-        limits = replace(
-            self.store.limits,
-            doubts_own_disk=self.level >= Level.V5,
-            bridges_cut_links=self.level >= Level.V6,
-            waits_out_stalls=self.level >= Level.V7,
-        )
-        return replace(self.store, limits=limits)
+    """The cluster's feature level."""
 
 
 LATE_START_S = 2.0
@@ -94,7 +83,7 @@ class Node:
             network,
             process=self.agent_process,
             disk=parts.disk(world, self.agent_process, setup.disk),
-            parts=parts.member,
+            parts=parts.store,
             witness=witness,
         )
         self.engine = parts.engine(

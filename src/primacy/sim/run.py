@@ -35,7 +35,6 @@ from primacy.coordination.api import NO_LEASE, Op, Put, Txn
 from primacy.errors import InvariantBroken, PrimacyError
 from primacy.model import NodeId
 from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest, encoded
-from primacy.runtime.features import Level
 from primacy.sim.checks.invariants import Invariants
 from primacy.sim.checks.windows import Histories
 from primacy.sim.core.choices import Choices, Chooser, Luck
@@ -315,8 +314,7 @@ class Run:
         self._contest.start(self._chooser.start_of)
         if self.setup.policy.drain_s:
             self._spawn(partial(report_drains, self.world, self.setup))
-        if self._level >= Level.V5:
-            self._write(Put(LEVEL_KEY, msgspec.msgpack.encode(self._level)))
+        self._write(Put(LEVEL_KEY, msgspec.msgpack.encode(self._level)))
         self.faults.start()
 
     def _new_store(self, node: NodeId, process: Process) -> SimStore:

@@ -20,8 +20,6 @@ from primacy.errors import Corrupt
 from primacy.wire import encode_frame
 
 PROTOCOL_VERSION = 2
-PRIVATE_STATE_VERSION = 2
-"""This version has added a client's functions, its temporary tables and the `QUERY_FLAGS`."""
 
 REQUEST_BYTES_MAX = 16 << 20
 """The size limit of a request, including its SQL and all parameters."""
@@ -205,7 +203,7 @@ class Greeting(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True,
     newest: int = 1
     """The server speaks the versions from `version` to this one; the client's `Login` chooses."""
     can_settle: bool = False
-    """The server understands `Settle`. Releases up to 0.6.0 do not."""
+    """The server understands `Settle`. The driver refuses one that does not."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):

@@ -50,15 +50,12 @@ class TableName(msgspec.Struct, frozen=True, order=True, array_like=True):
 DEFINITIONS = TableName("", "", "")
 """Stands for a table with one row for each definition. PostgreSQL has its catalogs instead."""
 
-OBJECTS = TableName("", "", "the definitions")
-"""On MySQL and MariaDB, the same rows with a hash that ignores harmless spellings. A range whose
-ends are equal has just that object. Only a node that says `knows_objects` may be asked for it."""
 
 EXACT_OBJECTS = TableName("", "", "the definitions with their literals")
-"""`OBJECTS` with the bytes of the defaults and members that a server cannot describe. It is used in
-their place from feature level 9, and is never stored."""
+"""On MySQL and MariaDB, the same rows with a hash that ignores harmless spellings, and covers the
+bytes of defaults and members. A range whose ends are equal has just that object."""
 
-ALL_DEFINITIONS = (DEFINITIONS, OBJECTS, EXACT_OBJECTS)
+ALL_DEFINITIONS = (DEFINITIONS, EXACT_OBJECTS)
 
 
 class Table(msgspec.Struct, frozen=True):

@@ -60,12 +60,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     text: str = ""
     error: str = ""
     opens_views: bool = True
-    """For `version`. Up to release 0.5.0, MariaDB's definitions include the columns of views."""
     knows_objects: bool = False
-    """For `version`. The defaults of these two fields describe a node of an earlier release.
-
-    Releases up to 0.6.0 cannot hash the pseudo-table `OBJECTS`.
-    """
+    """For `version`. A primary of release 0.8.0 needs the opposite of these two defaults."""
 
 
 class Copy:

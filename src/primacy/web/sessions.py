@@ -17,7 +17,6 @@ from primacy.cluster.control.answers import Answer
 from primacy.cluster.control.bodies import EmptyQuery
 from primacy.cluster.control.operations import Operation
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.features import require_level
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read, read_prefix
 from primacy.errors import PrimacyError
@@ -37,7 +36,6 @@ from primacy.routing.reports import (
     SessionReport,
     Survey,
 )
-from primacy.runtime.features import Level
 
 FIRST_PAGE_S = 3.0
 """A router that has not begun to answer by then counts as silent."""
@@ -73,7 +71,6 @@ class SessionsAnswer(Answer, frozen=True, kw_only=True):
 
 async def read_sessions(context: ControlContext) -> SessionsAnswer:
     store = context.store
-    await require_level(store, Level.V5, "listing sessions")
     applications = await read_prefix(store, APP_ROUTERS_PREFIX, AppRouterRecord)
     routers = [*context.roster.members, *map(router_id, applications)]
     pages = await _survey(store, context.clock, routers, wants_sessions=True)
@@ -100,7 +97,6 @@ async def examine_stored_code(store: Store, clock: Clock) -> None:
     The router records which of that code prevents it from moving a session to another server.
     """
     with suppress(PrimacyError):
-        await require_level(store, Level.V5, "examining stored code")
         if primary := (await read(store, PRIMARY_KEY, PrimaryRecord))[0]:
             await _survey(store, clock, [primary.node], wants_sessions=False)
 

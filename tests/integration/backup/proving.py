@@ -31,7 +31,7 @@ def change_backup(cluster, backup, old, new):
     data = contents(archive, base)
     assert old in data
     source = Mock(write_base=lambda out, *_: out.write(data.replace(old, new)))
-    upload = Upload(id=base.id, node=base.node, scratch=None, format=base.format)
+    upload = Upload(id=base.id, node=base.node, scratch=None)
     changed = upload_base(archive, source, upload, SystemClock())
     publish(archive, replace(base, parts=changed.parts, shared={}))
 

@@ -164,7 +164,7 @@ def test_upgrade_during_bulk_work_loses_nothing_and_its_archive_restores(engine,
     with testbed.running(root, engine, SETUP, report, LEASE_S, reconfigure) as bed:
         bed.say(f"the logs are in {root}/logs")
         earlier_backup = run(bed, "backup", "create")["id"]
-        assert run(bed, "node", "list")["feature_level"] == releases.LEVELS[releases.PREVIOUS]
+        assert run(bed, "node", "list")["feature_level"] == 9
         work = Work(bed, 1)
         with work.running(), in_bursts(bed, work):
             bed.wait(work.has_loaded, "a bulk load is acknowledged")

@@ -15,10 +15,11 @@ def test_existing_user_keeps_its_password_until_it_is_reset(engine):
     with secure_cluster(engine, nodes=1) as cluster:
         login = {"config": str(cluster.config_path), "user": "shop"}
 
-        def deploy(password, *, resets):
-            asyncio.run(tasks.create_user(**login, primary="a", password=password, resets=resets))
+        def refusal(password):
             return asyncio.run(tasks.log_in(**login, node="a", password=password))
 
-        assert deploy("first-secret", resets=False) == ""
-        assert tasks.WRONG_PASSWORD.search(deploy("second %@/secret", resets=False))
-        assert deploy("second %@/secret", resets=True) == ""
+        assert asyncio.run(tasks.create_user(**login, primary="a", password="first-secret"))
+        assert refusal("first-secret") == ""
+        assert tasks.WRONG_PASSWORD.search(refusal("second %@/secret"))
+        assert not asyncio.run(tasks.create_user(**login, primary="a", password="second %@/secret"))
+        assert refusal("second %@/secret") == ""

@@ -1,8 +1,6 @@
-"""Data written by release 0.1.0 opens whole, and programs written for it still run."""
+"""Data written by release 0.1.0 opens whole."""
 
 import asyncio
-import subprocess
-import sys
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -26,8 +24,7 @@ SETTINGS = {"cluster": {"name": "released", "engine": "sqlite", "lease_ttl_s": 1
 def upgraded(tmp_path_factory):
     root = tmp_path_factory.mktemp("released")
     with tarfile.open(RELEASES / "state-0.1.0.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(root)
+        archive.extractall(root, filter="tar")
     nodes = LocalCluster(root, clock=SystemClock(), names="abc", settings=SETTINGS)
     with closing(Cluster(nodes)) as cluster:
         cluster.start()
@@ -54,19 +51,3 @@ def test_store_keeps_its_keys_and_history(upgraded):
     assert asyncio.run(values("app/")) == [b"green"]
     history = [decoded(HistoryRecord, raw) for raw in asyncio.run(values(HISTORY_PREFIX))]
     assert [record.epoch for record in history[:2]] == [1, 2]
-
-
-def test_program_written_for_the_release_runs(upgraded):
-    ports = [str(node.store_port) for node in upgraded.config.nodes.values()]
-    line = [sys.executable, RELEASES / "program_0_1_0.py", upgraded.url, *ports]
-    output = subprocess.check_output(line, text=True, timeout=120)
-    assert output == "1 duplicate tea 1 held True host-a"
-
-
-def test_configuration_keeps_its_released_names(upgraded):
-    from primacy.config import ROUTER_DOORS, SERVER_DOORS, door_keys
-
-    node = upgraded.config.node("a")
-    assert {*ROUTER_DOORS, *SERVER_DOORS} <= {*door_keys("sqlite", has_database=True)}
-    assert upgraded.config.api_door("a").port == node.api_port
-    assert node.database_door.port == node.database_port

@@ -8,12 +8,12 @@ from tests.integration.mariadb.conftest import SECRET, A, B, C
 from tests.integration.mariadb.reconfiguring import configure, warns
 
 from primacy.engines.api import ServerState
+from primacy.engines.mariadb import account_repair, accounts, directory, follower
 from primacy.engines.mariadb.accounts import login, replication_account
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.log_retention import hold_log
 from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.model import Epoch
-from primacy.runtime.features import FeatureGate, Level
 
 
 def is_mysql(trio):
@@ -133,7 +133,7 @@ async def test_failing_init_connect_is_reported(trio):
         await trio[A].until(lambda seen: not seen.findings)
 
 
-async def test_replication_passwords_are_renewed(trio):
+async def test_replication_passwords_are_renewed(trio, monkeypatch):
     def password(version):
         return login(SECRET, replication_account(B), version)
 
@@ -146,12 +146,14 @@ async def test_replication_passwords_are_renewed(trio):
         finally:
             session.reset()
 
+    for module in (accounts, account_repair, directory, follower):
+        monkeypatch.setattr(module, "PASSWORD_VERSIONS", (1, 2))
     async with trio:
         await trio.start(A, B)
         await trio.lead(A, 1, B)
         primary, replica = trio[A], trio[B]
         assert await is_accepted(1)
-        FeatureGate(primary.settings.state_dir).record(Level.V5)  # B has not heard of it yet.
+        monkeypatch.undo()
         async with asyncio.timeout(60):
             while await is_accepted(1):
                 await primary.engine.observe()

@@ -13,7 +13,6 @@ from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.seed import check_contents
 from primacy.errors import Rejected, Unavailable
 from primacy.model import Epoch
-from primacy.runtime.features import FeatureGate, Level
 
 
 async def test_tables_outside_innodb_are_named(trio):
@@ -110,7 +109,6 @@ async def test_copy_outlasts_a_silent_backup(trio):
         trio[A].restart_agent()
         await trio.start(A)
         await trio.lead(A, 1, acks=0)
-        FeatureGate(trio[A].settings.state_dir).record(Level.V4)
         shown = []
         async with trio[A].engine.serve():
             await trio[B].engine.clone(A, shown.append)

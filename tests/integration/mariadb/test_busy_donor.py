@@ -3,8 +3,6 @@
 import pytest
 from tests.integration.mariadb.conftest import A, B, C
 
-from primacy.runtime.features import FeatureGate, Level
-
 SLOW_GROUPS = "SET GLOBAL binlog_commit_wait_count = 99, GLOBAL binlog_commit_wait_usec = 200000"
 INSERTS = "FOR id IN 1..1500 DO INSERT INTO shop.t VALUES (id, 0); END FOR"
 
@@ -14,7 +12,6 @@ async def test_a_group_that_commits_as_the_backup_ends_is_counted(trio):
     async with trio, trio[B].engine.serve():
         await trio.up()
         await trio.caught_up(A, B, C)
-        FeatureGate(trio[B].settings.state_dir).record(Level.V8)
         before = (await trio[A].engine.observe()).applied.sequence
         await trio[B].sql(SLOW_GROUPS)
         await trio[A].sql(INSERTS, within_s=60)

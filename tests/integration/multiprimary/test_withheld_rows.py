@@ -1,28 +1,18 @@
 """Withheld rows across a failover, a restore, an upgrade from 0.2.0 and Django migrations."""
 
-import json
-import os
-import subprocess
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from tests import releases
 from tests.integration.multiprimary.django_project import Project
 from tests.integration.multiprimary.sites import (
-    DEADLINE_S,
     LONG_LEASE,
     command,
-    links,
     rows,
     verify,
-    wait_for,
     write,
 )
 
 import primacy
-from primacy.errors import PrimacyError
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
@@ -74,92 +64,6 @@ def test_site_restored_from_a_backup_has_its_withheld_rows(tmp_path):
             command(east, "conflicts", "restore", *withheld_ids(east), "--set", "v=b")
             verify(west)
             assert rows(west, VALUES) == [("a",), ("b",)]
-
-
-@pytest.fixture
-def run(tmp_path):
-    """Runs `primacy up` or `down` of this release or of 0.2.0."""
-    releases.unpack("0.2.0", tmp_path)
-
-    def run_release(*words, is_old=False):
-        sources = (tmp_path if is_old else REPOSITORY) / "src"
-        return subprocess.check_output(
-            [sys.executable, "-P", "-m", "primacy.cli.main", *words, "--dir", tmp_path / "sites"],
-            env=os.environ | {"PYTHONPATH": str(sources)},
-            timeout=DEADLINE_S,
-        )
-
-    yield run_release
-    run_release("down")
-
-
-@pytest.fixture
-def old_sites(run):
-    shape = ("--sites", "2", "--nodes", "1", "--set", "cluster.lease_ttl_s=20", "--json")
-    found = json.loads(run("up", *shape, is_old=True))["sites"].values()
-    return [SimpleNamespace(url=it["url"], config_path=it["config"]) for it in found]
-
-
-def test_sites_linked_by_the_previous_release_are_upgraded_one_by_one(run, old_sites):
-    one, two = old_sites
-    write(one, TABLE)
-    write(one, "INSERT INTO t VALUES(1, 'x'), (2, 'y')")
-    verify(one)
-    command(one, "link", "pause")
-    write(one, "UPDATE t SET v = 'lost' WHERE id = 2")
-    write(two, "UPDATE t SET v = 'a' WHERE id = 2")
-    command(one, "link", "resume")
-    verify(one)
-    assert withheld_ids(one) == []
-
-    run("down", "--node", "site1")
-    run("up")
-    older = "SELECT name FROM _primacy_site_settings WHERE kind = 'older site'"
-    wait_for(lambda: rows(one, older), [("site2",)])
-    with pytest.raises(PrimacyError, match="do not have it: site2"):
-        write(one, INDEX)
-    write(one, "ALTER TABLE t ADD w")
-    for site in (one, two):
-        write(site, "INSERT INTO t(v) VALUES(NULL)")
-    verify(one)
-
-    run("down", "--node", "site2")
-    run("up")
-    wait_for(lambda: rows(one, older), [])
-    wait_for(lambda: links(two), {"site1": "running"})
-    command(one, "link", "pause")
-    write(one, INDEX)
-    write(two, "UPDATE t SET v = 'a' WHERE id = 1")
-    command(one, "link", "resume")
-    verify(one)
-    for site in (one, two):
-        found = command(site, "conflicts", "list")["conflicts"]
-        assert [(it["kind"], it["key"]["id"]) for it in found] == [
-            ("unique", 2),
-            ("update_update", 2),
-        ]
-
-
-def test_older_site_that_missed_the_check_waits_for_its_upgrade(run, old_sites):
-    one, two = old_sites
-    write(one, TABLE)
-    verify(one)
-    command(one, "link", "pause")
-    run("down", "--node", "site1")
-    run("up")
-    wait_for(lambda: command(one, "node", "list")["feature_level"] >= 4, expected=True)
-    write(one, INDEX)
-    for site in (one, two):
-        write(site, "INSERT INTO t(v) VALUES('a')")
-    command(one, "link", "resume")
-    wait_for(lambda: len(withheld_ids(one)), 1)
-    write(one, "UPDATE t SET v = 'b'")
-    wait_for(lambda: links(two), {"site1": "stopped"})
-
-    run("down", "--node", "site2")
-    run("up")
-    verify(one)
-    assert (rows(two, VALUES), len(withheld_ids(two))) == ([("b",)], 1)
 
 
 MODELS = """from django.db import models

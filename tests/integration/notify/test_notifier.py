@@ -6,7 +6,6 @@ import subprocess
 import pytest
 import tomlkit
 from tests.integration.backup.clusters import command, run
-from tests.polling import until
 
 import primacy
 from primacy.clock import SystemClock
@@ -16,7 +15,6 @@ from primacy.node.components import Components
 from primacy.node.store.access import store_of
 from primacy.operations.config_apply import ConfigChange, distribute
 from primacy.operations.config_sync import parsed, replace_config
-from primacy.runtime.features import FeatureGate, Level
 
 pytestmark = pytest.mark.integration
 
@@ -72,8 +70,6 @@ async def turn_on(cluster, text):
 def test_message_outlives_its_sender_and_a_running_cluster_begins_to_send(receiver, tmp_path):
     settings = {"cluster": {"lease_ttl_s": 8.0}}
     with primacy.local_cluster(settings=settings, partitions=False) as cluster:
-        gates = [FeatureGate(cluster.config.state_dir(node)) for node in cluster.nodes]
-        until(lambda: all(gate.allows(Level.V6) for gate in gates))
         section = tomlkit.dumps({"notify": receiver.settings(tmp_path)})
         text = f"{cluster.config_path.read_text()}\n{section}"
         config, _ = parsed(text, cluster.config.directory)

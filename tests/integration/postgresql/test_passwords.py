@@ -11,10 +11,10 @@ from tests.conformance.engine.harness import A, B, C
 from tests.conformance.engine.postgresql import PostgresHarness
 from tests.integration.mariadb.conftest import folder_for_all
 
+from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.connection import Pool
 from primacy.engines.postgresql.settings import AGENT_ROLE, node_role
 from primacy.errors import Unavailable
-from primacy.runtime.features import FeatureGate, Level
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
@@ -40,13 +40,16 @@ async def accepts(settings, role, version):
 async def check_renewal(cluster):
     settings = cluster.harness.settings
     roles = (AGENT_ROLE, node_role(C))
+    for role, verifier in catalog.generations(settings[A])[-1].items():
+        await cluster.harness.sql(A, f"ALTER ROLE {role} PASSWORD '{verifier}'")
     assert [await accepts(settings[A], role, 1) for role in roles] == [True, True]
+    assert await cluster.harness.sql(A, ITERATIONS) == "4096"
 
-    FeatureGate(settings[A].state_dir).record(Level.V5)  # The others have not heard of it yet.
     await cluster[A].upkeep.run_once()
     assert [await accepts(settings[A], role, 2) for role in roles] == [True, True]
     assert [await accepts(settings[A], role, 1) for role in roles] == [False, False]
     assert not (await cluster.seen(A)).findings
+    assert await cluster.harness.sql(A, ITERATIONS) == "1"
     await cluster.write(A)
 
     ended = "SELECT count(pg_terminate_backend(pid, 10000)) FROM pg_stat_replication"
@@ -61,23 +64,6 @@ async def check_renewal(cluster):
     assert [await accepts(settings[B], role, 1) for role in roles] == [False, False]
 
 
-async def check_iterations(cluster):
-    async def iterations(node):
-        await cluster[node].upkeep.run_once()
-        assert not (await cluster.seen(node)).findings
-        return await cluster.harness.sql(node, ITERATIONS)
-
-    assert await iterations(B) == "4096"
-    FeatureGate(cluster.harness.settings[B].state_dir).record(Level.V6)
-    assert await iterations(B) == "1"
-    await cluster.write(B)
-    await cluster.equal(B, A, C)
-    await cluster.hand_over(B, C, A)  # C has not heard of either level.
-    assert await iterations(C) == "1"
-    await cluster.write(C)
-    await cluster.equal(C, A, B)
-
-
 async def test_passwords_are_renewed_without_breaking_replication():
     with folder_for_all() as root:
         harness = PostgresHarness(root)
@@ -85,6 +71,5 @@ async def test_passwords_are_renewed_without_breaking_replication():
             await harness.make_template()
             await (cluster := EngineCluster(harness)).ready()
             await check_renewal(cluster)
-            await check_iterations(cluster)
         finally:
             await harness.close()

@@ -7,6 +7,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 from tests.integration.sharding.bank import ACCOUNTS, ADD, BALANCE, accounts_on, open_bank, transfer
 from tests.integration.sharding.restoring import OWN_SETTINGS, record_point, started
@@ -24,7 +25,7 @@ from primacy.errors import Unavailable
 from primacy.health.doctor import backups
 from primacy.operations.backup.access import open_archive
 from primacy.operations.restore_points import request_point
-from primacy.sharding.map.encoding import needs_compression
+from primacy.sharding.map.encoding import MAP_BYTES_MAX
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves import job
 from primacy.sharding.moves.engines import rows_of
@@ -74,7 +75,7 @@ def test_a_point_during_a_move_and_an_undecided_commit(engine, step, folder, cli
             default = "x" * 1000
             columns = ", ".join(f"c{n} TEXT DEFAULT ('{default}')" for n in range(130))
             db.execute(f"CREATE TABLE wide{number} ({columns if engine == 'sqlite' else 'n INT'})")
-        assert needs_compression(db.shard_map) == (engine == "sqlite")
+        assert (len(msgspec.json.encode(db.shard_map)) > MAP_BYTES_MAX) == (engine == "sqlite")
         with db:
             transfer(db, "before", *pair, 5)
         used_id = db.next_id()

@@ -3,13 +3,14 @@
 from contextlib import closing
 from dataclasses import replace
 
+import msgspec
 import pytest
 from tests.integration.sharding.bank import ACCOUNTS, BALANCE, accounts_on, open_bank, transfer
 from tests.integration.sharding.clusters import engines
 
 import primacy
 from primacy.cli.main import exit_code_of
-from primacy.sharding.map.encoding import needs_compression
+from primacy.sharding.map.encoding import MAP_BYTES_MAX
 from primacy.sharding.map.url import ShardedUrl
 
 pytestmark = pytest.mark.integration
@@ -37,6 +38,6 @@ def test_the_user_changes_rows_and_a_schema_of_many_columns(engine):
         for number in range(8):
             db.execute(f"CREATE TABLE wide{number} ({columns})")
             db.commit()
-        assert needs_compression(db.shard_map)
+        assert len(msgspec.json.encode(db.shard_map)) > MAP_BYTES_MAX
         total = db.execute("SELECT count(*), sum(balance) FROM accounts").fetchone()
         assert total == (ACCOUNTS, ACCOUNTS * BALANCE)

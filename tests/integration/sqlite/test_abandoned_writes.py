@@ -209,30 +209,21 @@ def test_connection_that_may_reach_a_replica_is_not_advised_to_read(router):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", sorted({*releases.COMMITS} - {*releases.since("0.7.0")}))
-def test_server_of_an_earlier_release_is_used_without_advice_to_read(version, tmp_path):
+@pytest.mark.parametrize("version", ["0.4.0", "0.6.0"])
+def test_server_of_an_earlier_release_is_refused(version, tmp_path, monkeypatch):
     source = releases.unpack(version, tmp_path / "release") / "src"
-    with ExitStack() as stack:
-        with pytest.MonkeyPatch.context() as patched:
-            patched.setenv("PYTHONPATH", str(source), prepend=os.pathsep)
-            server = stack.enter_context(Served(tmp_path))
-        router = stack.enter_context(router_to(server))
-        connection = stack.enter_context(closing(primacy.connect(router.url, isolation_level=None)))
-        with pytest.raises(db.OutcomeUnknown) as caught:
-            connection.execute(INSERT)
-        assert caught.value.hint == MAY_STILL_APPLY
-        assert connection.execute(COUNT).fetchone() == (0,)
-        assert count_after_resuming(router, server) == 1
+    monkeypatch.setenv("PYTHONPATH", str(source), prepend=os.pathsep)
+    with Served(tmp_path) as server, pytest.raises(db.OperationalError, match=r"version 1|0\.8\.0"):
+        primacy.connect(server.url, connect_timeout_s=1).execute(COUNT)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", sorted({*releases.COMMITS} - {*releases.since("0.7.0")}))
-def test_driver_of_an_earlier_release_ignores_the_offer_to_settle(server, version, tmp_path):
-    environment = os.environ | {"PYTHONPATH": str(releases.unpack(version, tmp_path) / "src")}
-    script = (
-        f"import primacy; print(primacy.connect({server.url!r}).execute('SELECT 7').fetchone())"
-    )
-    assert subprocess.check_output([sys.executable, "-c", script], env=environment) == b"(7,)\n"
+def test_driver_of_an_earlier_protocol_is_refused(server, tmp_path):
+    environment = os.environ | {"PYTHONPATH": str(releases.unpack("0.4.0", tmp_path) / "src")}
+    script = f"import primacy; primacy.connect({server.url!r}).execute('SELECT 7')"
+    command = [sys.executable, "-c", script]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert "speaks version 2 of the SQL protocol" in done.stderr
 
 
 async def test_read_waits_for_a_commit_that_waits_for_replicas(tmp_path):

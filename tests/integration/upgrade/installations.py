@@ -35,6 +35,7 @@ class Machine:
         self.home = home
         self.config_path = home / ".primacy/primacy.toml"
         self.crashed = set()
+        self.agents = []
 
     def upgrade(self):
         """Replace the files under the running processes, as pip does."""
@@ -65,6 +66,15 @@ class Machine:
             settings += [f"mysql.{each}" for each in MYSQL]
         options += tuple(f"--set={each}" for each in settings)
         return self.run("up", "--engine", engine, "--timeout", WITHIN_S, *options)
+
+    def start(self, node):
+        """Start one node by itself, which `primacy down` stops again."""
+        self.agents.append(
+            subprocess.Popen(
+                [*PRIMACY, "run", "--config", self.config_path, "--node", node],
+                env=os.environ | {"PYTHONPATH": str(self.home / "src")},
+            )
+        )
 
     def level(self):
         return self.run("node", "list")["feature_level"]
@@ -107,6 +117,9 @@ def machine(release):
         finally:
             for name in (".primacy", "restored"):
                 made.run("down", "--kill", "--dir", name, code=None)
+            for agent in made.agents:
+                agent.kill()
+                agent.wait()
             for log in sorted(home.glob(".primacy/**/agent.log")):
                 print(log, log.read_text()[-6000:])  # noqa: T201 - shown on failure.
 

@@ -27,5 +27,4 @@ def primary(archive):
 @pytest.fixture
 def small_parts(monkeypatch):
     """Give each base backup about 20 parts."""
-    monkeypatch.setattr("primacy.backup.uploading.PART_BYTES", 64)
     monkeypatch.setattr(Primary, "padding", bytes(20 * 64))

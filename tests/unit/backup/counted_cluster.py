@@ -132,8 +132,8 @@ class Database:
 
 
 class CountedCluster:
-    def __init__(self, directory, size_bytes=1 << 16, level=NEWEST_LEVEL, **backup):
-        self.clock, self.level, self.store = Clock(), level, None
+    def __init__(self, directory, size_bytes=1 << 16, **backup):
+        self.clock, self.store = Clock(), None
         self.bucket, self.database = Bucket(self.clock), Database(self.clock, size_bytes)
         (directory / "secret").touch(mode=0o600)
         (directory / "secret").write_text("ab" * 32)
@@ -150,7 +150,7 @@ class CountedCluster:
         assert not problems, problems
         for name in nodes:
             (self.config.state_dir(name) / base_job.SCRATCH).mkdir(parents=True)
-            FeatureGate(self.config.state_dir(name)).record(level)
+            FeatureGate(self.config.state_dir(name)).record(NEWEST_LEVEL)
 
     def run(self, scenario):
         """Run the coroutine function `scenario` beside the nodes, and return its result."""
@@ -173,7 +173,7 @@ class CountedCluster:
     async def _run(self, scenario):
         store = self.store = MemoryStore(self.clock)
         status = evidence().status
-        records = {PRIMARY_KEY: replace(status.primary, epoch=1), LEVEL_KEY: int(self.level)}
+        records = {PRIMARY_KEY: replace(status.primary, epoch=1), LEVEL_KEY: NEWEST_LEVEL}
         records[NODES_PREFIX + "b"] = replace(status.nodes["b"], applied=Position(1, 1 << 40))
         await store.txn(Txn(then=tuple(Put(key, encoded(each)) for key, each in records.items())))
         [election] = (await store.range(PRIMARY_KEY)).items

@@ -1,6 +1,9 @@
 """An engine whose log has one byte for each position, and whose database is that log."""
 
-from primacy.backup.catalog import SHARING_FORMAT
+import io
+from itertools import batched
+
+from primacy.backup.catalog import SHARING_FORMAT, Base, part_name
 from primacy.backup.claims import Claims
 from primacy.backup.downloading import parts
 from primacy.backup.restoring import plan_restore, read_chunks
@@ -59,9 +62,26 @@ class Primary:
     def wall_s(self):
         return START_S + len(self.log)
 
-    def upload(self, scratch=None, **options):
+    def upload(self, scratch=None, format=2, **options):  # noqa: A002 - the manifest's name for it.
         upload = Upload(id=new_base_id(self.wall_s()), node="a", scratch=scratch, **options)
-        return upload_base(self.archive, self, upload, self)
+        if format == SHARING_FORMAT:
+            return upload_base(self.archive, self, upload, self)
+        # Earlier releases have cut the stream into parts.
+        info = self.write_base(
+            out := io.BytesIO(), scratch, upload.archived if format > 1 else None
+        )
+        parts = list(map(bytes, batched(out.getvalue(), 64, strict=False)))
+        names = [part_name(upload.id, number, format) for number in range(len(parts))]
+        return Base(
+            id=upload.id,
+            node="a",
+            info=info,
+            time_s=self.wall_s(),
+            parts=len(parts),
+            size_bytes=out.tell(),
+            format=format,
+            stored_bytes=sum(map(self.archive.write_small, names, zip(parts), strict=True)),
+        )
 
     def backup(self, **options):
         self.archive.save(base := self.upload(**options))
@@ -119,7 +139,7 @@ class Files:
 def upload_shared(archive, primary, data, base_id=None, *, node="a", full_every_s=1e9):
     parent = choose_parent(archive.catalog(), node, primary.wall_s(), full_every_s)
     base_id = base_id or new_base_id(primary.wall_s())
-    upload = Upload(id=base_id, node=node, scratch=None, format=SHARING_FORMAT, parent=parent)
+    upload = Upload(id=base_id, node=node, scratch=None, parent=parent)
     return upload_base(archive, Files(primary, data), upload, primary)
 
 

@@ -9,7 +9,6 @@ import pytest
 from primacy.errors import Unavailable
 from primacy.operations.backup import base_job, upkeep
 from primacy.operations.backup.base_job import _attempt_backup
-from primacy.runtime.features import Level
 
 
 def test_attempt_on_a_node_without_a_status_is_recorded_as_failed(monkeypatch):
@@ -27,7 +26,6 @@ def test_attempt_on_a_node_without_a_status_is_recorded_as_failed(monkeypatch):
 
 def test_a_long_migration_leads_to_few_backups_and_the_first_is_prompt(monkeypatch):
     monkeypatch.setattr(base_job, "request_backup", AsyncMock())
-    monkeypatch.setattr(upkeep, "cluster_level", AsyncMock(return_value=Level.V10))
     clock, taken_s = Mock(), []
     keeper = upkeep.Upkeep(Mock(clock=clock), AsyncMock(), Mock(), Mock(), Mock())
     for now_s in range(1, 2 * 3600):

@@ -15,7 +15,6 @@ from primacy.engines.sqlite.backup import checks
 from primacy.engines.sqlite.backup.restorer import SqliteRestorer
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.errors import Corrupt, Rejected, Unavailable
-from primacy.runtime.features import Level
 
 NOTES = """
 CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT, title TEXT);
@@ -142,13 +141,13 @@ def test_errors_of_the_host(message, expected):
     assert is_lack_of_host(message) == expected
 
 
-def verified(archive, fault, presence=None, level=Level.V6):
+def verified(archive, fault, presence=None):
     engine = Engine()
     engine.check = lambda *_: Checked("checked", (fault,) if fault else ())
     plan = plan_restore(archive.catalog(), Target())
     look_up = presence and (lambda _: [presence])
     _, result = inspection.verify(archive, plan, engine, None, ignore, look_up=look_up)
-    faults.record(archive, plan.base.id, result, level)
+    faults.record(archive, plan.base.id, result)
     return result
 
 
@@ -161,13 +160,6 @@ def test_finding_outlasts_its_backup_and_ends_with_the_next_verification(archive
     assert faults.recorded_findings(archive) == found != ()
     verified(archive, None)
     assert faults.recorded_findings(archive) == ()
-
-
-@pytest.mark.usefixtures("primary")
-def test_findings_are_not_archived_during_an_upgrade(archive):
-    fault = Fault(("i",), "i is wrong", "Rebuild.")
-    assert verified(archive, fault, Presence.PRESENT, Level.V5).findings
-    assert faults.FAULTS not in archive.catalog().objects
 
 
 @pytest.mark.usefixtures("primary")

@@ -21,7 +21,6 @@ from primacy.engines.archiving import Target
 from primacy.errors import Rejected
 from primacy.operations.backup import base_job
 from primacy.operations.backup.access import open_archive
-from primacy.runtime.features import Level
 
 __all__ = ["database"]
 MONTH_S = 31 * 86_400
@@ -96,17 +95,6 @@ def test_request_ends_a_long_pause_between_uploads(tmp_path):
         await request_log(cluster.store)
         await asyncio.sleep(1.001)
         assert opened(cluster).tail().end >= position
-
-    cluster.run(scenario)
-
-
-def test_nothing_is_held_back_while_an_earlier_release_may_wait_for_it(tmp_path):
-    cluster = CountedCluster(tmp_path, level=Level.V5)
-
-    async def scenario():
-        await asyncio.sleep(30.5)
-        tail = opened(cluster).tail()
-        assert (tail.end.sequence >= 30, tail.head.write_within_s) == (True, 0)
 
     cluster.run(scenario)
 

@@ -28,7 +28,7 @@ async def cause_after(node, *events):
     for event in events:
         recorder(event)
     async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(recorder.run(store, lambda: True))
+        running = tasks.create_task(recorder.run(store))
         while not (await store.range(CAUSES_PREFIX, is_prefix=True)).items:
             await asyncio.sleep(0.01)
         running.cancel()

@@ -12,7 +12,6 @@ from primacy.cluster.view import PageView
 from primacy.engines.api import Sending
 from primacy.replication.records import SwitchoverRequest
 from primacy.replication.suspicion import SuspectRecord
-from primacy.runtime.features import Level
 
 
 def marks(*nodes):
@@ -20,7 +19,7 @@ def marks(*nodes):
 
 
 def elected(excluded=(), **more):
-    fields = {"primary": record(), "level": Level.V6, "suspects": marks(A)} | more
+    fields = {"primary": record(), "suspects": marks(A)} | more
     engine = seen(A, is_read_only=True, sending=Sending(acks=1, excluded=frozenset(excluded)))
     return primary(store=store(**fields), engine=engine, page=PageView(epoch=E1, state="armed"))
 

@@ -25,13 +25,14 @@ async def test_level_waits_for_a_node_that_was_downgraded_again():
     store = MemoryStore(SystemClock())
     await store.txn(Txn(then=(Put(EPOCH_KEY, encoded(1)),)))
     await features.start_at_newest(store)
-    assert await start_agent(store, "a", "new", 2) == 1
+    assert await start_agent(store, "a", "new", 9) == 1
     assert await start_agent(store, "a", "old") == 1
-    assert await start_agent(store, "b", "new", 2) == 1
-    with pytest.raises(Rejected, match="needs feature level 2"):
-        await features.require_level(store, Level.V2, "this")
-    assert await start_agent(store, "a", "newer", 3) == 2
-    assert await start_agent(store, "b", "old") == 2
+    assert await start_agent(store, "b", "new", 9) == 1
+    with pytest.raises(Rejected, match="needs feature level 9"):
+        await features.require_current(store)
+    assert await start_agent(store, "a", "newer", 10) == 9
+    assert await start_agent(store, "b", "old") == 9
+    await features.require_current(store)
 
 
 def test_new_cluster_starts_at_the_newest_level():
@@ -42,9 +43,9 @@ def test_new_cluster_starts_at_the_newest_level():
 
 def test_gate_follows_the_file_and_refuses_a_later_level(tmp_path):
     gate = FeatureGate(tmp_path)
-    assert not gate.allows(Level.V2)
-    FeatureGate(tmp_path).record(2)
-    assert gate.allows(Level.V2)
+    assert not gate.allows(Level.V9)
+    FeatureGate(tmp_path).record(9)
+    assert gate.allows(Level.V9)
     gate.record(NEWEST_LEVEL + 1)
     with pytest.raises(Rejected, match="supports only"):
         FeatureGate(tmp_path).check_supported()

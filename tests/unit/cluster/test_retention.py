@@ -12,7 +12,7 @@ from primacy.cluster.pruner import BATCH_RECORDS
 from primacy.cluster.retention import BEFORE_HORIZON, expired_records, forget_txn
 from primacy.cluster.view import DamageView
 from primacy.cluster.view_builder import Records
-from primacy.coordination.api import Delete, KeyValue, Put, Txn
+from primacy.coordination.api import KeyValue, Put, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.model import Position
 from primacy.replication.records import BranchRecord, DivergedRecord, Forgotten, encoded, epoch_key
@@ -28,7 +28,6 @@ def items(kind, epochs=range(1, 10), value=b""):
 def with_c_behind(node=B, **more):
     """Node c stopped in epoch 3 and has left the sync set. The others are in epoch 9."""
     fields = {
-        "level": 9,
         "epoch": 9,
         "primary": record(A, 9),
         "durability": durability(9, A, B),
@@ -51,7 +50,6 @@ def test_absent_node_is_passed_and_the_last_branch_of_a_node_stays():
         pytest.param(with_c_behind(durability=durability(9)), SHORT, id="in the sync set"),
         pytest.param(with_c_behind(), replace(SHORT, delayed=frozenset({C})), id="delayed"),
         pytest.param(with_c_behind(reached={}), SHORT, id="position unknown"),
-        pytest.param(with_c_behind(level=8), SHORT, id="earlier release"),
     ],
 )
 def test_branches_stay_for_a_node_that_needs_them(view, policy):
@@ -62,11 +60,6 @@ def test_branches_stay_for_a_node_that_needs_them(view, policy):
 def test_causes_are_bounded_although_no_epoch_opens():
     expired, _ = expired_records(items("causes"), with_c_behind(primary=None), SHORT)
     assert expired == items("causes", range(1, 6))
-
-
-def test_nothing_is_written_during_an_upgrade():
-    (item,) = items("history", [1])
-    assert forget_txn(store(level=8), [item], 0).then == (Delete(item.key),)
 
 
 @pytest.mark.parametrize(
@@ -117,7 +110,7 @@ async def test_full_batch_is_one_transaction_that_only_one_node_commits():
     keys = MemoryStore(SystemClock())
     await keys.txn(Txn(then=tuple(Put(each.key, b"") for each in items("causes", range(100)))))
     batch = (await keys.range("cluster/", is_prefix=True)).items[:BATCH_RECORDS]
-    txn = forget_txn(store(level=9), batch, 0)
+    txn = forget_txn(store(), batch, 0)
     assert [(await keys.txn(txn)).is_success for _ in range(2)] == [True, False]
 
 

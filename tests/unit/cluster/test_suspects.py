@@ -100,13 +100,6 @@ async def test_comparison_of_replaced_data_marks_nothing():
     assert await causes(store) == {}
 
 
-async def test_nothing_is_stored_until_all_nodes_are_upgraded():
-    store = await cluster(is_upgraded=False)
-    await suspects.mark_suspect(store, A, "damaged", "page 7", wall_s=1.0)
-    assert (await differ(store, [A, B], [C])).outvoted == (C,)
-    assert await causes(store) == {}
-
-
 async def with_unreplicated_change():
     store = await cluster()
     await suspects.record_unreplicated(store, SystemClock(), A.node, "t was written")
@@ -294,16 +287,3 @@ async def test_clone_takes_its_donors_side_in_a_dispute_without_a_majority():
     assert await causes(store) == DISPUTE
     await suspects.mark_suspect(store, C2, "damaged", BY_OPERATOR, wall_s=3.0)
     assert await causes(store) == {"c": "damaged"}
-
-
-async def test_copy_of_the_origin_gets_no_mark_that_an_earlier_release_would_misread(monkeypatch):
-    async def level_6(_):
-        return 6
-
-    monkeypatch.setattr(suspects, "cluster_level", level_6)
-    store = await with_unreplicated_change()
-    await cloned(store, B2, A)
-    assert await origins(store) == {"a": True, "c": False}
-    await differ(store, [A, B2], [C])
-    await cloned(store, C2, A)
-    assert await causes(store) == {}

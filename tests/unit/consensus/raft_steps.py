@@ -36,7 +36,9 @@ def member(*terms: int, term: int = 1, voters: tuple[NodeId, ...] = (A, B, C)) -
     hard = HardState(term=Term(term), incarnations=LIVES)
     restored = Restored(hard, entries(*terms), SnapshotMeta(), "a-1")
     limits = Limits(uncommitted_bytes_max=100, trailing_entries=2)
-    return Raft(A, voters, TIMING, restored, lambda: 0.5, 0.0, limits=limits)
+    raft = Raft(A, voters, TIMING, restored, lambda: 0.5, 0.0, limits=limits)
+    raft._replication.recollection.on_caught_up()  # noqa: SLF001 - `test_recollection` has the rest.
+    return raft
 
 
 def leader(*terms: int) -> Raft:

@@ -22,16 +22,14 @@ from primacy.consensus.raft.messages import (
     PreVoteReply,
     PreVoteRequest,
 )
-from primacy.consensus.raft.node import Limits, Raft, Restored
+from primacy.consensus.raft.node import Raft, Restored
 
 
 def restarted(*terms):
     restored = Restored(
         HardState(term=1, incarnations=LIVES), entries(*terms), SnapshotMeta(), "a-1"
     )
-    return Raft(
-        A, (A, B, C), TIMING, restored, lambda: 0.5, 0.0, limits=Limits(doubts_own_disk=True)
-    )
+    return Raft(A, (A, B, C), TIMING, restored, lambda: 0.5, 0.0)
 
 
 def supports(raft, last_index, *, at_s):

@@ -9,11 +9,10 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.embedded.limits import LEVEL_KEY, RAISED_AT_LEVEL
 from primacy.coordination.memory import MemoryStore
 from primacy.errors import Rejected
-from primacy.runtime.features import Level
 
 
 async def test_limits_follow_the_level_of_the_cluster():
-    assert (features.LEVEL_KEY, Level.V4) == (LEVEL_KEY, RAISED_AT_LEVEL)
+    assert (features.LEVEL_KEY, 4) == (LEVEL_KEY, RAISED_AT_LEVEL)
 
     store = MemoryStore(SystemClock())
     lease = (await store.grant(60)).lease

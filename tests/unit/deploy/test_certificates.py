@@ -63,7 +63,7 @@ def test_node_that_was_down_for_years_starts_with_a_successor(config, monkeypatc
         (CA, 90, False),
         (CA, 29, True),
         (CA, 0, True),
-        (CA, 825, True),
+        (CA, 825, False),
         (EARLIER_CA, 825, False),
         (EARLIER_CA, 29, True),
         (Authority.create("shop"), None, True),

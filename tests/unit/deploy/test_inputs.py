@@ -10,7 +10,7 @@ import pytest
 from primacy.cli.main import exit_code_of
 from primacy.config import load
 from primacy.deploy import remote_commands, remote_files, ssh
-from primacy.deploy.directory import application_users, users_to_create
+from primacy.deploy.directory import application_users
 from primacy.deploy.release import running_release, wheels_in
 from primacy.errors import Rejected, Unavailable
 
@@ -57,33 +57,6 @@ def test_only_the_user_of_init_is_created(tmp_path, engine):
     (tmp_path / "admin.password").write_text("secret\n")
     (tmp_path / "admin.sql").write_text("SELECT 1")
     assert application_users(config) == {"app": (tmp_path / "app.password").read_text().strip()}
-
-
-def as_in_earlier_release(config):
-    """Replace the first user's file with the script that `init` used to write."""
-    config.first_user_path.unlink()
-    password = (config.directory / "app.password").read_text().strip()
-    (script := config.directory / "app.sql").write_text(config.engine.user_script("app", password))
-    return script
-
-
-def test_deployment_creates_only_the_user_of_an_earlier_release_and_only_once(tmp_path):
-    config = init(tmp_path, "mariadb")
-    assert users_to_create(config, deployed=()) == []
-    as_in_earlier_release(config)
-    assert users_to_create(config, deployed=()) == ["app"]
-    assert users_to_create(config, deployed=["app.password"]) == []
-
-
-def test_script_of_an_earlier_release_counts_but_an_edited_one_does_not(tmp_path):
-    config = init(tmp_path, "postgresql")
-    script = as_in_earlier_release(config)
-    role, database, comment, grant = script.read_text().splitlines(keepends=True)
-    assert grant == 'GRANT SET ON PARAMETER session_replication_role TO "app";\n'
-    script.write_text(role + database)
-    assert list(application_users(config)) == ["app"]
-    script.write_text(role + database + comment)
-    assert application_users(config) == {}
 
 
 @pytest.mark.parametrize("text", ["-oProxyCommand=x", "db;x", "$(x)", "`x`@db", "a\nb", "x" * 301])

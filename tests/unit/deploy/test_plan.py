@@ -17,8 +17,8 @@ from primacy.deploy.servers import ServerVersion, server_of
 from primacy.deploy.survey import version_of_data, with_lost_config
 
 NODES = {"db1": "a", "db2": "b", "db3": "c"}
-OLD = Installation("/opt/primacy/bin/python", "0.9.0", 4)
-OURS = Installation("/opt/primacy/releases/new/bin/python", "0.10.0", 5)
+OLD = Installation("/opt/primacy/bin/python", "0.9.0", 9)
+OURS = Installation("/opt/primacy/releases/new/bin/python", "0.10.0", 10)
 
 
 def goal(text=TEXT, **changes):
@@ -28,7 +28,7 @@ def goal(text=TEXT, **changes):
     return replace(plain, **changes)
 
 
-def running(node, installation=OURS, level=4, **service):
+def running(node, installation=OURS, level=9, **service):
     return empty(
         node,
         {"has_certificate": True, "has_state": True, "level": level},
@@ -89,7 +89,7 @@ def test_only_missing_steps_are_planned(facts, steps):
         (empty("a", services=running("b").services), "another node: primacy-shop-b"),
         (running("a", Installation("python", "0.11.0", 5)), "older release"),
         (running("a", Installation("python", "0.10.0", 6)), "older release"),
-        (msgspec.structs.replace(running("a", level=6), services={}), "older release"),
+        (msgspec.structs.replace(running("a", level=11), services={}), "older release"),
     ],
 )
 def test_problem_is_reported_for_its_host(facts, problem):
@@ -171,7 +171,7 @@ def test_initial_data_goes_only_to_a_cluster_that_has_never_run():
 def test_rollback_is_refused_once_any_node_has_seen_a_higher_level():
     upgraded, wanted = running("a", previous=OLD), goal(mode="rollback")
     assert decide(upgraded, lambda node: running(node, OLD), wanted) == (["return a to 0.9.0"], [])
-    (problem,) = decide(upgraded, lambda node: running(node, OLD, level=5), wanted)[1]
+    (problem,) = decide(upgraded, lambda node: running(node, OLD, level=10), wanted)[1]
     assert "supports only level 4" in problem
 
 
@@ -330,3 +330,15 @@ def test_deployment_stops_at_an_unconfirmed_acks_of_zero(here, on_hosts, stops):
 
     problems = decide(host("a"), host, goal(here))[1]
     assert ["durability.acks is 0" in each for each in problems] == [True] * stops
+
+
+def test_a_cluster_below_the_level_of_release_0_8_0_is_stopped_for_its_upgrade():
+    def behind(node):
+        return running(node, OLD, level=8)
+
+    steps = [INSTALL, "stop a with all other nodes, for the upgrade", "start a"]
+    assert decide(behind("a"), behind) == (steps, [])
+    plans, _ = plan_hosts(goal(), {host: behind(node) for host, node in NODES.items()})
+    assert [(each.starts, each.switches) for each in plans.values()] == [
+        ({node: OURS}, {}) for node in NODES.values()
+    ]

@@ -16,5 +16,5 @@ def test_unexpected_error_is_reported_and_the_rounds_continue(monkeypatch):
     store = Mock(range=AsyncMock(side_effect=KeyError("gone")))
     monitor = Monitor(Mock(clock=clock, events=events.append), Mock())
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(monitor.run(store, Mock()))
+        asyncio.run(monitor.run(store))
     assert [each.name for each in events] == ["doctor-failed"] * 2

@@ -6,7 +6,7 @@ from tests.unit.routing.mysql_packets import FAILURE, facts_of, moved, query, ru
 from primacy.routing.moving.mysql import stored_code
 from primacy.routing.moving.mysql.effects import Value
 from primacy.routing.moving.mysql.reading import check_reach
-from primacy.routing.moving.mysql.stored_code import Inventory, Source, StoredCode
+from primacy.routing.moving.mysql.stored_code import Inventory, Source
 from primacy.routing.moving.mysql.tracker import Tracker
 from primacy.routing.moving.reasons import Unmovable
 
@@ -175,10 +175,3 @@ def test_a_function_that_the_catalog_lacks_ends_the_session(statement):
     check_reach(inventory.reach(facts_of("SELECT novelty FROM a.t").possible))
     with pytest.raises(Unmovable, match="novelty"):
         check_reach(inventory.reach(facts_of(statement).possible))
-
-
-def test_routers_of_an_earlier_release_get_and_give_a_summary():
-    summary = inventory_of(("TRIGGER", "t", "SET @a = 1")).summary()
-    assert summary == StoredCode("the trigger a.t", "the trigger a.t")
-    code = stored_code.from_summary(summary).reach(facts_of("SELECT 1").possible).code
-    assert (code[0].label, code[0].effects.leaves_state) == ("the trigger a.t", True)

@@ -10,7 +10,6 @@ from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.daemon import router
 from primacy.routing.load import REMEMBERED_S, Load
 from primacy.runtime.cgroups import usable_cores
-from primacy.runtime.features import FeatureGate
 
 TAKE_TURNS = """
 import asyncio, os
@@ -57,20 +56,13 @@ def test_the_lowest_quota_limits_the_cores(tmp_path, monkeypatch, group, files, 
     assert usable_cores(tmp_path) == expected
 
 
-@pytest.mark.parametrize(
-    ("cores", "level", "expected"),
-    [(1, 8, 1), (3, 8, 1), (8, 8, 4), (64, 8, 8), (8, 7, 1), (8, 1, 4)],
-)
-def test_the_default_is_half_the_cores_once_all_nodes_support_it(
-    tmp_path, monkeypatch, cores, level, expected
-):
+@pytest.mark.parametrize(("cores", "expected"), [(1, 1), (3, 1), (8, 4), (64, 8)])
+def test_the_default_is_half_the_cores(tmp_path, monkeypatch, cores, expected):
     monkeypatch.setattr(router, "usable_cores", lambda: cores)
     nodes = tuple((name, "127.0.0.1") for name in "abc")
     text = rendered(InitOptions(name="shop", engine="sqlite", nodes=nodes, state_dir="state"))
     config = checked(text, tmp_path)
-    config.state_dir("a").mkdir(parents=True)
-    FeatureGate(config.state_dir("a")).record(level)
-    assert router.process_count(config, "a") == expected
+    assert router.process_count(config) == expected
 
 
 def test_all_processes_together_hold_no_more_turns_than_there_are():

@@ -12,17 +12,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from primacy.clock import SystemClock
-from primacy.coordination.api import Put, Txn
 from primacy.coordination.embedded.access import Grants
-from primacy.coordination.memory import MemoryStore
 from primacy.errors import Corrupt, Rejected
 from primacy.runtime.features import LEVEL_KEY
-from primacy.sharding import MAP_KEY
 from primacy.sharding.map import encoding
 from primacy.sharding.map.encoding import check_room, decode_map, encode_map
 from primacy.sharding.map.model import Column, Shard, ShardMap, Table
-from primacy.sharding.map.storage import read_map, swap_map
 from primacy.sharding.map.tables import with_schema, with_table
 from primacy.sharding.query.catalog import load_catalog
 from primacy.sharding.query.ddl.validation import check_result
@@ -112,16 +107,6 @@ def test_damaged_compressed_data_is_reported(seed):
 def test_a_later_format_asks_for_an_upgrade():
     with pytest.raises(Rejected, match="format 3"):
         decode_map(msgspec.json.encode(replace(EMPTY, format=3)))
-
-
-async def test_a_compressed_map_waits_for_the_feature_level():
-    store, large = MemoryStore(SystemClock()), with_schema(EMPTY, tables(2000))
-    await store.txn(Txn(then=(Put(LEVEL_KEY, msgspec.msgpack.encode(4)),)))
-    with pytest.raises(Rejected, match="needs feature level 5"):
-        await swap_map(store, large, 0)
-    assert not (await store.range(MAP_KEY)).items
-    await store.txn(Txn(then=(Put(LEVEL_KEY, msgspec.msgpack.encode(5)),)))
-    assert await swap_map(store, large, 0) == await read_map(store) == replace(large, version=1)
 
 
 def test_a_user_may_read_the_feature_level_but_nothing_around_it():

@@ -260,7 +260,7 @@ def verify(  # noqa: PLR0913 - one parameter per option.
         run_to_end(_announce(access))
         raise
     try:
-        faults.record(archive, plan.base.id, verdict, access.feature_level())
+        faults.record(archive, plan.base.id, verdict)
         run_to_end(_announce(access))
     except Unavailable as error:
         complain(f"warning: the verification was not recorded: {error.what}")

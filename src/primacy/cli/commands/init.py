@@ -399,9 +399,6 @@ def _write_user(config: Config, name: str, password: str) -> None:
         return
     user = FirstUser(name, resolve_name(config.engine.password_verifier)(password))
     _write_new(config.first_user_path, user.line, mode=0o600)
-    # Programs for releases up to 0.5.0 give this file to the database's client.
-    script = f"-- Nothing needs to be run, because the first start creates {name}.\n"
-    _write_new(directory / f"{name}.sql", script, mode=0o600)
 
 
 def _write_new(path: Path, text: str, *, mode: int) -> None:

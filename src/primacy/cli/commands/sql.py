@@ -236,12 +236,9 @@ def _resolve_url(url: str | None, config: Path | None, user: str, *, is_read: bo
         return adapter_for(cluster).url(cluster, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
-    from primacy.operations.sharding import has_barrier, sharded_url
+    from primacy.operations.sharding import sharded_url
 
     sharded = sharded_url(cluster)
-    if not run_to_end(has_barrier(cluster)):
-        complain("warning: until the upgrade is complete, each shard reads its own snapshot")
-        sharded = replace(sharded, options={})
     return (replace(sharded, user=user, secret="") if user else sharded).render()
 
 

@@ -10,7 +10,7 @@ import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain
 
 from rich.cells import cell_len
@@ -105,8 +105,7 @@ class Shell:
             complain(f"warning: {printable(warning)}")
 
     def raise_time_limits(self) -> None:
-        with suppress(Rejected):  # Release 0.1.0 lacks the pragma.
-            self._connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
+        self._connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
 
     def _execute(self, text: str) -> Cursor:
         return self._connection.execute(*bound(text))

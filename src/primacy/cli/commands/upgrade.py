@@ -111,7 +111,7 @@ async def _propose(
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await refresh_file(store, config, path)
-        await request.check_supported(config, jobs)
+        request.check_supported(config)
         if (job := await request.unfinished_job(jobs, "upgrade", bin_dir)) is None:
             return await request.propose(config, jobs, bin_dir, progress_printer(), force=force)
         if is_check:
@@ -173,7 +173,7 @@ async def _run(  # noqa: PLR0913 - the last four are options.
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
         await refresh_file(store, config, path)
-        await request.check_supported(config, jobs)
+        request.check_supported(config)
         job = await request.unfinished_job(jobs, action, bin_dir)
         if job is None and proposal is not None:
             job = await request.create_upgrade(jobs, proposal, force=force)

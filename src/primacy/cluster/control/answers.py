@@ -8,7 +8,6 @@ from typing import Annotated
 import msgspec
 
 from primacy.cluster.control.display import Json
-from primacy.cluster.earlier_codes import code_of
 from primacy.model import Finding
 from primacy.replication.backup_proofs import Proof
 from primacy.replication.records import Decision, HistoryRecord, RequestOutcome, SessionCounts
@@ -372,7 +371,7 @@ def decision_answer(decision: Decision) -> DecisionAnswer:
         epoch=decision.epoch,
         at_s=decision.wall_s,
         steps_s=decision.steps_s,
-        code=code_of(decision),
+        code=decision.code,
     )
 
 

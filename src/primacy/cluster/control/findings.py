@@ -29,13 +29,13 @@ from primacy.cluster.control.node_health import (
 )
 from primacy.cluster.control.objectives import describe, measure
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.retention import BEFORE_HORIZON
 from primacy.cluster.view import StoreView
 from primacy.codes import FindingCode
 from primacy.model import Epoch, Finding, NodeId, Role, Severity
 from primacy.replication.records import DivergedRecord
 from primacy.replication.suspicion import BY_OPERATOR, CRASHED, SUSPECTED_DONOR
+from primacy.runtime.features import STOP_AND_START
 
 WRONG_CLOCK_S = 60.0
 """Far more than the age of a live node's status. `primacy doctor` measures smaller errors."""
@@ -85,23 +85,14 @@ def _problem(
 
 def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
     if not snapshot.has_majority:
-        remedy = "Start or reconnect the missing nodes. If they are gone, see `primacy recover`."
-        if snapshot.external_store:
-            remedy = f"Repair {snapshot.external_store}, or the network connection to it."
-        elif snapshot.untrusted and not snapshot.stores:
-            remedy = (
-                "Use the cluster's current certificates on this host. If they have expired,"
-                " `primacy deploy` renews them. If this directory is outdated, run"
-                " `primacy config fetch`."
-            )
-        elif not snapshot.stores:
-            remedy = CUT_OFF_REMEDY
-        elif snapshot.untrusted:
-            remedy = "Renew the certificates with `primacy deploy`, and start any missing node."
-        elif _is_first_start(snapshot):
-            remedy = "Start the missing nodes. If they run, open the ports between the hosts."
+        remedy = _no_majority_remedy(snapshot)
         yield _problem(
             FindingCode.NO_MAJORITY, "availability", "critical", _no_majority(snapshot), remedy
+        )
+    elif snapshot.is_outdated:
+        message = "this release serves nothing until every node of the cluster has started with it"
+        yield _problem(
+            FindingCode.UPGRADE_INCOMPLETE, "availability", "critical", message, STOP_AND_START
         )
     elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
         remedy = _no_primary_remedy(snapshot)
@@ -122,6 +113,24 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             "degraded: no replica acknowledges, so new writes exist only on the primary",
             degraded_remedy(snapshot.durability.primary.node, has_primary=bool(snapshot.primary)),
         )
+
+
+def _no_majority_remedy(snapshot: ClusterStatus) -> str:
+    if snapshot.external_store:
+        return f"Repair {snapshot.external_store}, or the network connection to it."
+    if snapshot.untrusted and not snapshot.stores:
+        return (
+            "Use the cluster's current certificates on this host. If they have expired,"
+            " `primacy deploy` renews them. If this directory is outdated, run"
+            " `primacy config fetch`."
+        )
+    if not snapshot.stores:
+        return CUT_OFF_REMEDY
+    if snapshot.untrusted:
+        return "Renew the certificates with `primacy deploy`, and start any missing node."
+    if _is_first_start(snapshot):
+        return "Start the missing nodes. If they run, open the ports between the hosts."
+    return "Start or reconnect the missing nodes. If they are gone, see `primacy recover`."
 
 
 def _no_primary_remedy(snapshot: ClusterStatus) -> str:
@@ -175,7 +184,7 @@ def _of_nodes(snapshot: ClusterStatus) -> Iterator[Finding]:
         if is_reporting(snapshot, node):
             for each in snapshot.nodes[node].findings:
                 message = f"{node}: {each.message}"
-                yield msgspec.structs.replace(each, message=message, code=code_of(each), node=node)
+                yield msgspec.structs.replace(each, message=message, node=node)
 
 
 def _of_clocks(snapshot: ClusterStatus) -> Iterator[Finding]:

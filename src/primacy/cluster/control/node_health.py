@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.earlier_codes import code_of
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.fault_findings import finding_of
 from primacy.cluster.policy import DEGRADE_ADVICE
@@ -250,7 +249,7 @@ def _of_unreachable(snapshot: ClusterStatus, node: NodeId) -> NodeProblem:
         )
     status = snapshot.nodes.get(node)
     if last_report := finding_of(status, FindingCode.AGENT_STOPPED, FindingCode.DISK_FAILED):
-        return NodeProblem(code_of(last_report), last_report.message, last_report.remedy)
+        return NodeProblem(last_report.code, last_report.message, last_report.remedy)
     # An agent can report without its member of the store only if its disk is full.
     if is_reporting(snapshot, node):
         return NodeProblem(FindingCode.DISK_FULL, "its disk is full", _FREE_SPACE)

@@ -126,20 +126,18 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         raise failure
 
 
-async def restart_with(  # noqa: PLR0913 - the last four are options.
+async def restart_with(
     context: ControlContext,
     node: NodeId,
     perform: Callable[[], Awaitable[None]],
     *,
     timeout_s: float,
     report: Report,
-    before_switchover: Callable[[], Awaitable[None]],
     force: bool = False,
 ) -> None:
     """Take one step of a rolling restart, in which `perform` restarts all processes of `node`.
 
     `perform` returns once the node has reported again. The node may be unhealthy before.
-    If it is the primary, `before_switchover` can refuse the step by raising an error.
     """
     failure: BaseException | None = None
     try:
@@ -148,7 +146,7 @@ async def restart_with(  # noqa: PLR0913 - the last four are options.
             procedure = _RollingRestart(
                 context, watch, PARTS, expected, Progress(), timeout_s, report, force, {node}
             )
-            await procedure.make_way(node, before_switchover)
+            await procedure.make_way(node)
             await perform()
             procedure.excused.clear()
             await procedure.wait_until_healthy()
@@ -220,16 +218,13 @@ class _RollingRestart:
                 hint="Use --agents to restart its agent.",
             )
 
-    async def make_way(
-        self, node: NodeId, before_switchover: Callable[[], Awaitable[None]]
-    ) -> None:
+    async def make_way(self, node: NodeId) -> None:
         """Wait until the cluster can do without `node`, moving the primary role if necessary."""
         await self.wait_until_healthy()
         is_data_node = node in self.context.roster.data_nodes
         if is_data_node and not health_problems(self.watch.view(), (node,), ()):
             self.check_safe()
         if await tasks.primary_of(self.context) == node:
-            await before_switchover()
             await self.switch_away_from(node)
         await self.wait_for_majority_without(node)
 

@@ -40,6 +40,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord, current_suspects
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord
+from primacy.runtime.features import LEVEL_KEY, Level
 from primacy.verification.display import as_of_now
 from primacy.verification.records import SUMMARY_KEY, Summary
 
@@ -51,6 +52,8 @@ class ClusterStatus:
     cluster: str
     members: tuple[NodeId, ...]
     witnesses: frozenset[NodeId] = frozenset()
+    is_outdated: bool = False
+    """The cluster has run, but has not reached the feature level of release 0.8.0."""
     position_unit: PositionUnit = "transactions"
     read_at_s: float = 0.0
     """The time of the read, on the reader's wall clock."""
@@ -162,6 +165,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         diverged=_undismissed(items),
         router_problems=_router_problems(items, by_key.get(PRIMARY_KEY)),
         held=upgrade.held if upgrade is not None and upgrade.holds else None,
+        is_outdated=epoch is not None and (_read_if(int, by_key.get(LEVEL_KEY)) or 0) < Level.V9,
         pause=_read_if(Pause, by_key.get(PAUSE_KEY)),
         switchover=_read_if(SwitchoverRequest, by_key.get(SWITCHOVER_KEY)),
         proofs=_read_if(Proofs, by_key.get(PROOF_KEY)),

@@ -41,7 +41,7 @@ DISPUTE_AFTER_S = 5.0
 def plan_damage(view: View, policy: Policy) -> Plan | None:
     """Return the next step that concerns damage in any role, or None if there is none."""
     status = view.status
-    if not view.store.tracks_damage or view.incarnation is None:
+    if view.incarnation is None:
         return None
     if (keeping := _keep_old_data(view)) is not None:
         return keeping
@@ -130,7 +130,7 @@ def is_mismatch_open(view: View) -> bool:
         11 or earlier        all         False               True
     """
     store, end = view.store, view.damage.mismatch_by
-    if not store.tracks_damage or not view.engine.replication.mismatch or store.is_wrong(view.node):
+    if not view.engine.replication.mismatch or store.is_wrong(view.node):
         return False
     later = [each.first_sequence for each in store.branches.values() if each.epoch > end.epoch]
     last_surviving = min(later) - 1 if later else end.sequence

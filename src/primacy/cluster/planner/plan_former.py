@@ -21,9 +21,8 @@ The rules are numbered as in docs/contributors/protocols/failover.md. Rule 5(a) 
 primary*, the one named in the durability record, return if it has not truncated its log and no node
 that is up has more. Rule 5(d) promotes a node that has the former primary's whole sealed log.
 
-A seal `is_restarted` if the server has not replicated since it started. `tracks_damage` says that
-all nodes understand the records about older copies, and `vacant_for_s` is the time without a
-primary.
+A seal `is_restarted` if the server has not replicated since it started. `vacant_for_s` is the
+time without a primary.
 """
 
 from primacy.cluster.actions import Plan, wait
@@ -157,7 +156,7 @@ def _sound_former(view: View, record: DurabilityRecord) -> SealNote | None:
     The result is also None if a restart has left that node with less than it is known to have had.
     """
     seal = view.store.seals.get(record.primary.node)
-    if not view.store.tracks_damage or seal is None or seal.epoch != view.store.epoch + 1:
+    if seal is None or seal.epoch != view.store.epoch + 1:
         return None
     is_whole = may_return(record, seal.node, seal.incarnation, is_cut=seal.is_cut).is_allowed
     return seal if is_whole and not seal_shortfall(view.store, seal) else None
@@ -166,7 +165,7 @@ def _sound_former(view: View, record: DurabilityRecord) -> SealNote | None:
 def plan_deference(view: View, policy: Policy, own: SealNote) -> Plan | None:
     """Plan for a node that may be promoted, while the former primary may have more than it."""
     record = view.store.durability
-    if record is None or not view.store.tracks_damage or not is_doubtful(view, record):
+    if record is None or not is_doubtful(view, record):
         return None
     node = record.primary.node
     status = view.store.nodes.get(node)

@@ -67,7 +67,6 @@ from primacy.engines.api import ServerState
 from primacy.model import Epoch, Position
 from primacy.replication.records import Handover, PrimaryRecord
 from primacy.replication.upgrade import series_of
-from primacy.runtime.features import Level
 
 ERROR_CONFIRMED_AFTER_S = 1.0
 """How long an applier error must persist, since the first observation may be stale."""
@@ -335,7 +334,7 @@ def _has_wrong_ack_mode(view: View, *, wanted: bool) -> bool:
     if wanted:
         return replication.is_receiving and not replication.acknowledges
     is_healthy = replication.is_receiving and replication.error is None
-    goes_on = is_healthy and view.store.level >= Level.V6 and is_inherited_member(view)
+    goes_on = is_healthy and is_inherited_member(view)
     return replication.acknowledges and not goes_on
 
 

@@ -466,8 +466,3 @@ def _surplus(view: View) -> int:
 
 def _cut(node: NodeId, why: str) -> Plan:
     return act(Exclude(node=node, is_alarm=True, reason=f"{node} is cut: {why}"))
-
-
-# The names that the manual of release 0.2.0 uses.
-steer = plan_sync_set
-carry_on = plan_transition

@@ -140,7 +140,7 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
     is_after_upgrade = _has_left_for_upgrade(view, record)
     goes_first = is_after_upgrade or _has_stopped_with_unlogged_data(view, record)
     is_deferring = bool(candidates) and left_s > 0 and not goes_first
-    is_compared = view.store.tracks_damage and len(policy.data_nodes) > 1 and not is_after_upgrade
+    is_compared = len(policy.data_nodes) > 1 and not is_after_upgrade
     if is_compared and (not is_deferring or plan_former.is_doubtful(view, record)):
         own = plan_former.current_seal(view, view.node)
         if own is None:

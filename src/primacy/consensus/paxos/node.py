@@ -122,7 +122,7 @@ class MultiPaxos:
             self.wake_at_s = self._now_s
         if isinstance(self._role, Leader):
             self._role.advance()
-            if self._limits.bridges_cut_links and self._disk_lag.is_lasting(
+            if self._disk_lag.is_lasting(
                 self._now_s, last=acceptor.last, committed=acceptor.chosen, durable=acceptor.durable
             ):
                 self._leave_and_abstain(self._role)
@@ -253,9 +253,7 @@ class MultiPaxos:
                 reply = messages.HeartbeatReply(body.ballot, acceptor.durable, body.round, missing)
                 group.send(sender, reply)
                 # Offer to take over if a voter that reaches this member is looking for a leader.
-                if self._limits.bridges_cut_links and self._bridging.should_offer(
-                    sender, self._now_s
-                ):
+                if self._bridging.should_offer(sender, self._now_s):
                     group.send(sender, messages.ProbeReply(self.term))
             acceptor.learn(body.chosen)
 

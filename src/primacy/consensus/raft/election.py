@@ -246,14 +246,14 @@ class Election:
     def leave_if_disk_lags(self) -> None:
         """Give up the leadership if this member's disk keeps lagging, or hangs."""
         core = self._core
-        if core.state is not State.LEADER or not core.limits.bridges_cut_links:
+        if core.state is not State.LEADER:
             return
         last, synced = core.log.last_index, self._replication.synced_index
         if self._disk_lag.is_lasting(
             core.now_s, last=last, committed=synced, durable=core.stable_index
         ):
             self._leave_and_abstain()
-        elif core.limits.waits_out_stalls and self._hung_disk.should_leave():
+        elif self._hung_disk.should_leave():
             self.leave_to_another()
 
     def _leave_and_abstain(self) -> None:
@@ -266,8 +266,7 @@ class Election:
     def offer_to_lead(self, leader: NodeId) -> None:
         """Offer to take over if a voter that reaches this follower is looking for a leader."""
         core = self._core
-        is_due = core.limits.bridges_cut_links and self._bridging.should_offer(leader, core.now_s)
-        if is_due and self._can_take_over():
+        if self._bridging.should_offer(leader, core.now_s) and self._can_take_over():
             core.send(leader, TimeoutNow(core.term, core.incarnation))
 
     def on_timeout_now(self, sender: NodeId) -> None:

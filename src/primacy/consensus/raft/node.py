@@ -262,10 +262,7 @@ class Raft:
             return
         self._replication.recollection.on_time()
         if core.state is State.LEADER:
-            is_hung = core.disk_silent_s >= core.timing.disk_silence_max_s
-            if is_hung and not (core.is_sole_voter or core.limits.waits_out_stalls):
-                self._election.leave_to_another()
-            elif core.now_s >= self._replication.heartbeat_due_s:
+            if core.now_s >= self._replication.heartbeat_due_s:
                 self._replication.heartbeat()
             if core.state is State.LEADER:
                 self._reconfiguration.advance()

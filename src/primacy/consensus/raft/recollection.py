@@ -31,9 +31,8 @@ BINDING_TIMEOUTS = 6
 class Recollection:
     def __init__(self, core: Core) -> None:
         self._core = core
-        is_unsure = core.limits.doubts_own_disk and core.is_admitted
         voters = {*core.membership.voters, *core.membership.outgoing} - {core.node}
-        self._unanswered = voters if is_unsure else set()
+        self._unanswered = voters if core.is_admitted else set()
         self._waits_until_s = core.now_s + core.timing.election_timeout_max_s
         self._ends: list[tuple[float, tuple[int, int]]] = []
         """Until when each answer binds, and the term and index at which that log ends."""

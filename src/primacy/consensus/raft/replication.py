@@ -240,10 +240,8 @@ class Replication:
         index = LogIndex(core.membership.reached(durable_indexes))
         if index >= self.term_start_index:
             self.synced_index = max(self.synced_index, index)
-        # The flag is off only when the simulator replays earlier releases.
-        if core.limits.waits_out_stalls:
-            # The leader applies only what it has synced, and reads wait for all that is committed.
-            index = min(index, core.stable_index)
+        # The leader applies only what it has synced, and reads wait for all that is committed.
+        index = min(index, core.stable_index)
         if index <= core.commit_index or index < self.term_start_index:
             return
         newly_committed = core.log.slice(core.commit_index + 1, index)
@@ -323,7 +321,7 @@ class Replication:
         core = self._core
         term, index = self._matched
         matched_index = max(core.commit_index, index if term == core.term else 0)
-        if not core.limits.doubts_own_disk or commit_index <= matched_index:
+        if commit_index <= matched_index:
             return False
         if commit_index > core.log.last_index:
             self.recollection.on_forgotten(commit_index)

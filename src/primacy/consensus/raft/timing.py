@@ -60,12 +60,6 @@ class Limits:
     uncommitted_bytes_max: int = 16 * 1024 * 1024
     """A leader refuses proposals beyond this, unless nothing else is uncommitted."""
     reads_waiting_max: int = 10_000
-    doubts_own_disk: bool = False
-    """Whether the member allows for its disk being an older copy. See `recollection`."""
-    bridges_cut_links: bool = True
-    """See `bridging` and `disk_lag`. The simulator turns it off to replay earlier releases."""
-    waits_out_stalls: bool = True
-    """See `hung_disk`. The simulator turns it off to replay earlier releases."""
     trailing_entries: int = 5_000
     """Entries kept after compaction, so that a slow follower does not need a snapshot."""
     trailing_bytes: int = 64 * 1024 * 1024

@@ -36,7 +36,7 @@ from primacy.consensus.machine import (
 from primacy.consensus.paxos import messages as paxos
 from primacy.consensus.paxos.node import MultiPaxos
 from primacy.consensus.raft.messages import Message
-from primacy.consensus.raft.node import Limits, Raft, Restored, Timing
+from primacy.consensus.raft.node import Raft, Restored, Timing
 from primacy.coordination.embedded.commands import LEASE_TTL_MIN_S
 from primacy.coordination.embedded.kv import Kv
 from primacy.coordination.embedded.listener import StoreListener
@@ -263,7 +263,7 @@ class StoreServer:
         """Build the consensus member and the state machine from what was read from the disk."""
         settings = self._settings
         now_s = self._clock.now_s()
-        new_raft = partial(Raft, learners=settings.non_voters, limits=Limits(doubts_own_disk=True))
+        new_raft = partial(Raft, learners=settings.non_voters)
         raft = (MultiPaxos if settings.consensus == "paxos" else new_raft)(
             settings.node,
             tuple(name for name in settings.members if name not in settings.non_voters),

@@ -7,10 +7,15 @@ from primacy.cluster import features
 from primacy.coordination.api import Store
 from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
-from primacy.health.doctor.releases import router_level
 from primacy.node.components import Components
 from primacy.node.lifecycle import read_pid_file
-from primacy.runtime.features import NEWEST_LEVEL, FeatureGate, declared_level
+from primacy.runtime.features import (
+    NEWEST_LEVEL,
+    STOP_AND_START,
+    FeatureGate,
+    Level,
+    declared_level,
+)
 from primacy.telemetry import Event
 
 RETRY_AFTER_S = 0.1
@@ -19,23 +24,26 @@ CHECK_EVERY_S = 1.0
 SQLITE_SERVER = "primacy.engines.sqlite.server"
 
 
-async def sync_feature_level(parts: Components, store: Store, agent: str) -> None:
+async def sync_feature_level(
+    parts: Components, store: Store, agent: str, may_serve: asyncio.Event
+) -> None:
     """Run until the cluster has reached this release's level. `agent` names this process.
 
-    Raises `Rejected` if the cluster is at a level that this release does not support.
+    It sets `may_serve` once the level shows that no node is older than release 0.8.0. Raises
+    `Rejected` if the cluster is at a level that this release does not support.
     """
     state_dir = parts.config.state_dir(parts.node)
     gate = FeatureGate(state_dir)
-    is_blank = parts.node in parts.config.data_nodes and not Layout(state_dir).data.exists()
-    announced_support = None
+    if gate.allows(Level.V9):
+        may_serve.set()
+    is_new = not gate.is_recorded
+    announced_support, reported_level = None, 0
     while True:
         try:
-            # A node without data may belong to a new cluster, which begins at the newest level.
-            if is_blank:
+            if is_new:  # It may belong to a new cluster, which begins at the newest level.
                 await features.start_at_newest(store)
-                is_blank = False
-            own_level = min(supported_level(state_dir), router_level(parts.config, parts.node))
-            support = features.Support(own_level, agent)
+                is_new = False
+            support = features.Support(supported_level(state_dir), agent)
             if support != announced_support:
                 await features.announce(store, parts.node, support)
                 announced_support = support
@@ -45,10 +53,15 @@ async def sync_feature_level(parts: Components, store: Store, agent: str) -> Non
             await parts.clock.sleep(RETRY_AFTER_S)  # Other tasks report the store and the disk.
             continue
         gate.check_supported()
+        if level >= Level.V9:
+            may_serve.set()
+        elif level != reported_level:
+            reported_level = level
+            parts.events(Event("upgrade-incomplete", {"level": level, "remedy": STOP_AND_START}))
         if level == support.level == NEWEST_LEVEL:
             parts.events(Event("feature-level", {"level": level}))
             return
-        await parts.clock.sleep(CHECK_EVERY_S)
+        await parts.clock.sleep(CHECK_EVERY_S if may_serve.is_set() else RETRY_AFTER_S)
 
 
 def supported_level(state_dir: Path) -> int:

@@ -19,13 +19,10 @@ from primacy.node.components import (
 )
 from primacy.node.lifecycle import find_by_arguments, read_pid_file
 from primacy.routing.status_socket import read_router_status
-from primacy.runtime.features import Level, declared_level
 from primacy.runtime.processes import Watched, reap, watch
 from primacy.runtime.spawn import SOURCES, Launch, launch
 from primacy.telemetry import Event
 
-ADOPTED_WITHIN_S = 5.0
-"""How long a router has to take over a new node list by itself."""
 RESTART_DELAY_S = 0.5
 """A router that exits is started again after this long."""
 
@@ -72,13 +69,6 @@ class RouterSupervisor:
             path.unlink()
             self._parts.events(Event("process-hung", json.loads(text)))
 
-    async def check_adopted(self) -> None:
-        """After a change of nodes, restart a router of an earlier release, which cannot follow."""
-        nodes = self._parts.config.nodes
-        await self._parts.clock.sleep(ADOPTED_WITHIN_S)
-        if self._parts.config.nodes is nodes:
-            self.replace_if_outdated()
-
     def replace_if_outdated(self) -> None:
         """Terminate the router if its settings are outdated. `run` then starts another.
 
@@ -100,10 +90,7 @@ class RouterSupervisor:
         watched = None if router is None else watch(router.pid, started=router.started)
         if router is None or watched is None:
             return None
-        # A router from before feature level 5 would admit the clients that `router.allow` excludes.
-        is_old = declared_level(self._pid_file, router.pid) < Level.V5
-        ignores_allow = is_old and parts.config.router.allow is not None
-        if router.note != router_digest(parts.config) or ignores_allow:
+        if router.note != router_digest(parts.config):
             parts.events(Event("router-outdated", {"pid": router.pid}))
             watched.kill(signal.SIGTERM)
         return watched

@@ -60,14 +60,8 @@ BACKGROUND = HangLimits(blocked_checks=60, cpu_s=120.0)
 """No client waits for a service without a port, and killing it may discard long work."""
 
 
-async def supervise_services(
-    parts: Components, store: Store | None = None, kept: dict[str, int] | None = None
-) -> None:
-    """Supervise all services of this node until cancelled. Those with a `key` need `store`.
-
-    `kept` is given the process ID of each service whose release is too old to hand over its port.
-    """
-    kept = {} if kept is None else kept
+async def supervise_services(parts: Components, store: Store | None = None) -> None:
+    """Supervise all services of this node until cancelled. Those with a `key` need `store`."""
     prefix = _command(parts)[1:]
     async with asyncio.TaskGroup() as tasks:
         supervisors = {}
@@ -80,7 +74,7 @@ async def supervise_services(
             )
             for name in names:
                 running = [each for each in processes if arguments_of(each.pid)[-2:-1] == [name]]
-                supervisor = _Supervisor(parts, name, SERVICES[name], kept)
+                supervisor = _Supervisor(parts, name, SERVICES[name])
                 supervisors[name] = tasks.create_task(supervisor.run(running, store), name=name)
             # These change without a restart of the agent.
             while parts.config.backup is backup and parts.config.notify is notify:
@@ -98,7 +92,7 @@ async def wait_for_outdated_services(parts: Components) -> None:
     with the old key, or send a notification to a channel that has been removed.
     """
     prefix = _command(parts)[1:]
-    digests = {name: _Supervisor(parts, name, SERVICES[name], {}).digest for name in LIVE_SERVICES}
+    digests = {name: _Supervisor(parts, name, SERVICES[name]).digest for name in LIVE_SERVICES}
 
     def is_outdated(arguments: list[str]) -> bool:
         if arguments[1:-2] != prefix:
@@ -119,10 +113,7 @@ def _command(parts: Components) -> list[str]:
 
 
 class _Supervisor:
-    def __init__(
-        self, parts: Components, name: str, service: Service, kept: dict[str, int]
-    ) -> None:
-        self._kept = kept
+    def __init__(self, parts: Components, name: str, service: Service) -> None:
         self._parts = parts
         self._name = name
         config = parts.config
@@ -134,9 +125,9 @@ class _Supervisor:
         if self._is_enabled and service.port is not None:
             self._address = Address(node.listen or node.host, service.port(config, parts.node))
         settings = config.model_dump_json(include={"tls", *service.sections})
-        self._settings = digest(f"{config.cluster.id}{self._address}{settings}")
-        """Releases up to 0.3.0 had only this on the command line."""
-        self.digest = f"{self._settings}-{digest(f'{RELEASE} {config.lease_ttl_s}')}"
+        self.digest = digest(
+            f"{config.cluster.id}{self._address}{settings}{RELEASE}{config.lease_ttl_s}"
+        )
         self._run_dir = config.state_dir(parts.node) / "run"
         self._previous: list[ProcessName] = []
         """Outdated processes with a port, which may still be serving."""
@@ -145,9 +136,7 @@ class _Supervisor:
         """Take over the service's `running` processes, and keep a current one running.
 
         - A current process is watched until it exits.
-        - A process of a release up to 0.3.0 cannot hand over its port, so it stays if its settings
-          are unchanged.
-        - Other outdated processes are stopped at once if the service has no port or is disabled.
+        - Outdated processes are stopped at once if the service has no port or is disabled.
           Otherwise `_start` replaces them.
         """
         running = sorted(running, key=lambda process: process.started)
@@ -156,10 +145,6 @@ class _Supervisor:
         # A socket that was kept open across the agent's restart is not needed in these cases.
         if self._address is None or current is not None:
             kept_listeners.release(self._name)
-        if self._address is not None and newest_digest == [self._settings]:
-            self._kept[self._name] = running[-1].pid
-            await self._wait(running.pop())
-            del self._kept[self._name]
         self._previous = running
         if self._address is None:
             await self._stop_previous()

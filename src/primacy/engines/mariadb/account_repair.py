@@ -27,13 +27,13 @@ from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import (
     ADMIN,
     MAINTENANCE,
+    PASSWORD_VERSIONS,
     RESTORE_VALIDATION,
     Login,
     account_statements,
     agent_user,
     cleanup_statements,
     node_of_account,
-    password_versions,
     replication_account,
     write_secrets,
 )
@@ -188,7 +188,7 @@ class AccountRepair:
 
     def _wanted(self) -> tuple[frozenset[NodeId], int]:
         """Return the nodes that need an account, and the version of their passwords."""
-        return frozenset(self._settings.peers), password_versions(self._settings.state_dir)[0]
+        return frozenset(self._settings.peers), PASSWORD_VERSIONS[0]
 
     def _is_settled(self, reading: _Reading, status: Status) -> bool:
         """Return whether the damage has lasted, and what had been received by then is applied."""
@@ -327,5 +327,5 @@ def _restore(
             rows(connection, "ALTER USER %s@'%%' ACCOUNT LOCK", replication_account(node))
     with suppress(OSError):
         save_definitions(connection, settings)
-        version = password_versions(settings.state_dir)[0]
+        version = PASSWORD_VERSIONS[0]
         write_secrets(settings.layout.secrets, settings.cluster_secret, settings.node, version)

@@ -22,7 +22,6 @@ from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.node_state import replace_durably
 from primacy.errors import Rejected
 from primacy.model import NodeId
-from primacy.runtime.features import FeatureGate, Level
 
 ADMIN = "primacy_admin"
 MAINTENANCE = "primacy_maintenance"
@@ -47,12 +46,6 @@ def login(cluster_secret: bytes, account: str, version: int = 1) -> Login:
     purpose = "mariadb-account" if version == 1 else f"mariadb-account-{version}"
     digest = hmac.new(cluster_secret, f"{purpose}:{account}".encode(), hashlib.sha256)
     return Login(account, digest.hexdigest()[:32])
-
-
-def password_versions(state_dir: Path) -> tuple[int, ...]:
-    """Return the versions that a server may have, beginning with the one that this node sets."""
-    is_allowed = FeatureGate(state_dir).allows(Level.V5)
-    return PASSWORD_VERSIONS if is_allowed else PASSWORD_VERSIONS[::-1]
 
 
 def replication_account(node: NodeId) -> str:
@@ -136,7 +129,7 @@ def account_statements(settings: MariaDbSettings) -> list[str]:
         lines += _creation(settings, name, 1, "localhost", "NONE", " ACCOUNT UNLOCK")
         lines.append(f"GRANT ALL ON *.* TO '{name}'@'localhost' WITH GRANT OPTION")
     tls_rule = "X509" if settings.network.requires_tls else "NONE"
-    version = password_versions(settings.state_dir)[0]
+    version = PASSWORD_VERSIONS[0]
     for name in map(replication_account, sorted(settings.peers)):
         lines += [
             *_creation(settings, name, version, "%", tls_rule, ""),

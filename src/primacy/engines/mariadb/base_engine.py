@@ -75,7 +75,6 @@ from primacy.engines.mariadb.upkeep import Upkeep
 from primacy.engines.node_state import NodeState, NodeStateFile
 from primacy.engines.probe import probe_server
 from primacy.engines.process import ServerProcess
-from primacy.engines.released_names import ReleasedNames
 from primacy.engines.seals import Seals, of_a_silent_server
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Finding, NodeId, Position
@@ -103,7 +102,7 @@ class ResultChecks(Protocol):
         ...
 
 
-class BinlogEngine(ReleasedNames, ABC):
+class BinlogEngine(ABC):
     """Manages one local server that replicates through a binary log."""
 
     capabilities: Capabilities

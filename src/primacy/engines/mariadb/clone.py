@@ -42,7 +42,6 @@ from primacy.engines.programs import Program, running
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.activity import ProgressWatch
-from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
 
@@ -209,8 +208,8 @@ class CloneServer:
         position = advanced(reported, str(logged or ""))
         if logged is not None and position == reported:
             return wire.Trailer(is_ok=True)
-        # The position cannot be corrected if the log lacks it, or below feature level 8.
-        if logged is None or not FeatureGate(self._settings.state_dir).allows(Level.V8):
+        # The position cannot be corrected if the log lacks it.
+        if logged is None:
             raise Unavailable("the backup's position is not exact", hint="Try again.")
         return Trailer(is_ok=True, position=position)
 
@@ -220,7 +219,6 @@ class CloneServer:
         The backup is silent while it opens many tables, or waits for a long ALTER TABLE.
         """
         timing, clock = self._settings.timing, self._server.clock
-        may_keep_alive = FeatureGate(self._settings.state_dir).allows(Level.V4)
         progress = ProgressWatch(backup.pid, clock.now_s())
         while True:
             try:
@@ -229,8 +227,6 @@ class CloneServer:
             except TimeoutError:
                 if progress.idle_s(clock.now_s()) >= timing.start_s:
                     raise _stuck(self._settings) from None
-                if not may_keep_alive:
-                    continue
                 piece = keep_alive(nonce)
             if not piece:
                 return

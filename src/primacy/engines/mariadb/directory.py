@@ -26,10 +26,10 @@ from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.lending import change_owner
 from primacy.engines.mariadb import first_user, transaction_registry
 from primacy.engines.mariadb.accounts import (
+    PASSWORD_VERSIONS,
     agent_user,
     bootstrap_sql,
     configured_start_sql,
-    password_versions,
     start_sql,
     write_secrets,
 )
@@ -93,7 +93,7 @@ class Directory(DataDirectory[ServerMark]):
         """Write folders, secrets and the option file, from `settings` if this start has its own."""
         layout = self._files
         layout.root.mkdir(parents=True, exist_ok=True)
-        version = password_versions(self._settings.state_dir)[0]
+        version = PASSWORD_VERSIONS[0]
         write_secrets(layout.secrets, self._settings.cluster_secret, self._settings.node, version)
         layout.guard.mkdir(mode=0o700, exist_ok=True)
         layout.run.mkdir(exist_ok=True)

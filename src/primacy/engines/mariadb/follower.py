@@ -40,7 +40,6 @@ from primacy.engines.mariadb.accounts import (
     PASSWORD_VERSIONS,
     Login,
     login,
-    password_versions,
     replication_account,
 )
 from primacy.engines.mariadb.connection import Connection, Query, Session, Target, rows, value
@@ -325,7 +324,7 @@ class Follower:
 
     def _version_for(self, peer: NodeId) -> int:
         """Return the version of the replication password to try first with `peer`."""
-        return self._accepted_versions.get(peer) or password_versions(self._settings.state_dir)[0]
+        return self._accepted_versions.get(peer) or PASSWORD_VERSIONS[0]
 
     def _login(self, version: int) -> Login:
         account = replication_account(self._settings.node)

@@ -24,10 +24,8 @@ from primacy.engines.postgresql.settings import (
     PASSWORD_VERSIONS,
     PostgresSettings,
     node_role,
-    password_versions,
 )
 from primacy.engines.postgresql.settings import MARKER as MARKER
-from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire.scram import salted_password
 
 SCRAM_ITERATIONS = 4096
@@ -148,17 +146,15 @@ async def disconnect(sql: Pool, condition: str, *values: object) -> int:
     return int(await sql.value(f"SELECT count(pg_terminate_backend(pid)) {sessions}", *values))
 
 
-def verifiers(settings: PostgresSettings, version: int = 0, iterations: int = 0) -> dict[str, str]:
+def verifiers(
+    settings: PostgresSettings,
+    version: int = PASSWORD_VERSIONS[0],
+    iterations: int = FAST_ITERATIONS,
+) -> dict[str, str]:
     """Return the password verifier of each of primacy's roles.
 
-    `version` says how the passwords are derived from the secret. For it and for `iterations`, 0
-    stands for the value that a primary sets at the cluster's feature level.
+    `version` says how the passwords are derived from the secret.
     """
-    version = version or password_versions(settings.state_dir)[0]
-    if not iterations:
-        # Version 1 was replaced at level 5, so its verifiers never have the iterations of level 6.
-        is_fast = version > 1 and FeatureGate(settings.state_dir).allows(Level.V6)
-        iterations = FAST_ITERATIONS if is_fast else SCRAM_ITERATIONS
     names = (AGENT_ROLE, *map(node_role, settings.peers))
     return {name: _verifier(settings.password(name, version), name, iterations) for name in names}
 
@@ -171,7 +167,7 @@ def generations(settings: PostgresSettings) -> list[dict[str, str]]:
     recognise a role whose verifier is outdated.
     """
     slow = (verifiers(settings, version, SCRAM_ITERATIONS) for version in PASSWORD_VERSIONS)
-    return [verifiers(settings, PASSWORD_VERSIONS[0], FAST_ITERATIONS), *slow]
+    return [verifiers(settings), *slow]
 
 
 @lru_cache(maxsize=256)

@@ -39,7 +39,6 @@ from primacy.engines.postgresql.unreplicated import LOOK_EVERY_S, UnreplicatedCo
 from primacy.engines.postgresql.upgrade.converter import PostgresConverter
 from primacy.engines.postgresql.upgrade.upgrader import PostgresUpgrader
 from primacy.engines.postgresql.upgrade.workspace import end_conversion
-from primacy.engines.released_names import ReleasedNames
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
@@ -54,7 +53,7 @@ CHECKSUMS_EVERY_S = 2.0
 COLLATIONS_EVERY_S = 20.0
 
 
-class PostgresEngine(ReleasedNames):
+class PostgresEngine:
     """One PostgreSQL server on this host. Use it inside `serve`, from one event loop."""
 
     capabilities = POSTGRESQL

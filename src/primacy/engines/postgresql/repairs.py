@@ -8,8 +8,6 @@ to which the primary writes regularly. A *verifier* is the stored hash of a pass
 tells the operator of something that has been repaired.
 """
 
-from itertools import dropwhile
-
 from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.connection import peer_pool
 from primacy.engines.postgresql.notices import listed
@@ -100,19 +98,12 @@ class Repairs:
         return []
 
     async def _renew_passwords(self, present: dict[str, str | None]) -> dict[str, str]:
-        """Move the roles to the newest passwords when that is allowed, and return those wanted.
+        """Move the roles to the newest passwords, and return their verifiers.
 
         All roles change in one transaction, because a standby takes the password of its own role
         to be of the same version as the agent's. Open connections are not affected.
         """
-        settings = self._server.settings
-        allowed, generations = catalog.verifiers(settings), catalog.generations(settings)
-        # `generations` has the possible verifiers, newest first. Take the newest that is allowed or
-        # already in use, since this node may hear of the feature level later than the previous
-        # primary did.
-        wanted, *older = dropwhile(
-            lambda each: each != allowed and each.items().isdisjoint(present.items()), generations
-        )
+        wanted, *older = catalog.generations(self._server.settings)
         if outdated := [n for n in wanted if any(present.get(n) == each[n] for each in older)]:
             await self._sql.value(
                 "; ".join(f"ALTER ROLE {name} PASSWORD '{wanted[name]}'" for name in outdated)

@@ -15,7 +15,6 @@ from primacy.errors import Rejected
 from primacy.model import Address, NodeId
 from primacy.net.names import libpq_addresses
 from primacy.net.network import Network
-from primacy.runtime.features import FeatureGate, Level
 
 AGENT_ROLE = "primacy_agent"
 """The superuser with which agents copy, rewind and inspect each other's servers."""
@@ -60,12 +59,6 @@ def role_password(secret: bytes, role: str, version: int = 1) -> str:
     """Derive the password of one of primacy's roles from the cluster secret."""
     purpose = "postgresql" if version == 1 else f"postgresql-{version}"
     return hmac.new(secret, f"{purpose} {role}".encode(), "sha256").hexdigest()
-
-
-def password_versions(state_dir: Path) -> tuple[int, ...]:
-    """Return the versions that a server may have, beginning with the one that a primary sets."""
-    is_allowed = FeatureGate(state_dir).allows(Level.V5)
-    return PASSWORD_VERSIONS if is_allowed else PASSWORD_VERSIONS[::-1]
 
 
 def data_version(pgdata: Path) -> int:
@@ -263,7 +256,7 @@ class PostgresSettings:
 
     def password_version(self, node: NodeId) -> int:
         """Return the version of the passwords that a node's server is expected to have."""
-        return self.accepted_versions.get(node) or password_versions(self.state_dir)[0]
+        return self.accepted_versions.get(node) or PASSWORD_VERSIONS[0]
 
     def login(self, node: NodeId, role: str = AGENT_ROLE) -> dict[str, str]:
         """Return the libpq parameters for another node's server."""

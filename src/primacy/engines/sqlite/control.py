@@ -532,9 +532,3 @@ def _decoded[M](payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
         raise Corrupt(
             f"a message of the control protocol cannot be read: {error}", hint=_SAME_RELEASE
         ) from error
-
-
-# The names in the manuals of releases 0.1.0 and 0.2.0.
-Reign = BecomePrimary
-OpenDoors = EnableWrites
-CloseDoors = DisableWrites

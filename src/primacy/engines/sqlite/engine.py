@@ -54,7 +54,6 @@ from primacy.engines.liveness import LivenessTracker
 from primacy.engines.node_state import NodeStateFile
 from primacy.engines.probe import probe_server
 from primacy.engines.process import ServerProcess
-from primacy.engines.released_names import ReleasedNames
 from primacy.engines.seals import Seals, of_a_silent_server
 from primacy.engines.sqlite import control
 from primacy.engines.sqlite.client import ControlClient
@@ -89,7 +88,7 @@ ATTACHES_WITHIN_S = 0.5
 POLL_S = 0.01
 
 
-class SqliteEngine(ReleasedNames):
+class SqliteEngine:
     """One SQLite server on this host."""
 
     capabilities = SQLITE

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 
 from primacy.backup.state import LAG_MAX_S, MOVED, BackupState, newer_archive
 from primacy.cluster.control.display import when
-from primacy.cluster.earlier_codes import code_of
 from primacy.codes import FindingCode, ReasonCode
 from primacy.health.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, warning
 from primacy.model import Finding
@@ -183,7 +182,7 @@ def _lost_restore(evidence: Evidence) -> Iterator[Finding]:
     """Report a cluster without a primary whose running nodes all have only discarded data."""
     status = evidence.status
     running = [each for name, each in status.nodes.items() if name in status.stores]
-    is_waiting = all(code_of(each) == ReasonCode.DATA_DISCARDED for each in running)
+    is_waiting = all(each.doing_code == ReasonCode.DATA_DISCARDED for each in running)
     is_restoring = any(each.kind in ("restore", "upgrade") for each in evidence.jobs)
     if running and is_waiting and status.primary is None and not is_restoring:
         yield critical(

@@ -46,7 +46,6 @@ from primacy.replication.records import (
 )
 from primacy.routing.status_socket import read_router_status
 from primacy.runtime.cgroups import usable_cores
-from primacy.runtime.features import FeatureGate, Level
 from primacy.security.inspection import expiry_times, load_error, shares_key
 from primacy.telemetry import Event
 
@@ -74,8 +73,6 @@ class Monitor:
         """The store's last known term. It is 0 before the first election, which does not count."""
         self.meter: UsageMeter | None = None
         """Set on a data node once its engine exists."""
-        self.kept_services: dict[str, int] = {}
-        """Filled by the supervisor of the side processes."""
         self._failures = TaskFailures(parts.events)
         self.start_watch = StartWatch(parts)
         """Finds out whether the node could start again."""
@@ -102,14 +99,13 @@ class Monitor:
             case _:
                 pass
 
-    async def run(self, store: Store, gate: FeatureGate) -> None:
+    async def run(self, store: Store) -> None:
         pause_s = FIRST_PAUSE_S
         while True:
             try:
                 await self._pause(pause_s)
-                if gate.allows(Level.V3):
-                    await self._round(store, gate)
-                    pause_s = min(2 * pause_s, PAUSE_S)
+                await self._round(store)
+                pause_s = min(2 * pause_s, PAUSE_S)
             except PrimacyError, OSError:
                 # Outages of the store and the disk are reported elsewhere.
                 self._snapshots.vitals = None
@@ -152,17 +148,14 @@ class Monitor:
         """Return the node's processes that do not run the installed release."""
         newest = self._snapshots.newest
         has_server = newest is not None and newest.view.engine.state is ServerState.RUNNING
-        kept = dict(self.kept_services)
-        return await asyncio.to_thread(
-            list, outdated_processes(self._parts, kept, has_server=has_server)
-        )
+        return await asyncio.to_thread(list, outdated_processes(self._parts, has_server=has_server))
 
     async def _impaired(self) -> list[tuple[int, str]]:
         """Return the failed background tasks of the node's other processes, with process IDs."""
         run_dir = self._parts.config.state_dir(self._parts.node) / "run"
         return await asyncio.to_thread(noted_failures, run_dir)
 
-    async def _round(self, store: Store, gate: FeatureGate) -> None:
+    async def _round(self, store: Store) -> None:
         """Measure and publish the vitals.
 
         On the primary, also run the checks and store the results.
@@ -186,7 +179,7 @@ class Monitor:
             stall_s=max(self._stalls_s),
             clock_offset_s=min(self._offsets_s, default=None),  # Delays only increase a sample.
             store_elections=sum(at_s > sent_s - HOUR_S for at_s in self._elections_at_s),
-            usage=await self._usage() if gate.allows(Level.V4) else None,
+            usage=await self._usage(),
             certificates=await asyncio.to_thread(expiry_times, config.network(node).tls),
             tls_error=await asyncio.to_thread(load_error, config.network(node).tls),
             shares_key=await asyncio.to_thread(shares_key, config, node),

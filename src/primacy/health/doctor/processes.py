@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from primacy.cluster.diagnostics import Outdated, Vitals
-from primacy.cluster.earlier_codes import code_of
 from primacy.config.sections import ROUTER_PROCESSES_MAX
 from primacy.health.doctor.results import ok, warning
 from primacy.model import Finding
@@ -18,14 +17,11 @@ from primacy.operations.evidence import Evidence
 
 def check_processes(evidence: Evidence) -> Iterator[Finding]:
     for vitals in evidence.vitals:
-        # These are complete findings, except that an earlier release gives them no code.
         for finding in (*vitals.start_problems, *vitals.restarts):
-            yield replace(finding, code=code_of(finding), node=vitals.node)
+            yield replace(finding, node=vitals.node)
         for each in vitals.outdated:
             release = f"release {each.release}" if each.release else "an earlier release"
             message = f"{vitals.node}: its {each.process} still runs {release}"
-            if each.holds_level:
-                message += ", which holds back the cluster's feature level"
             yield warning(message, _replacement_remedy(evidence, vitals, each))
         # `failed_tasks` are the agent's own, and `impaired` those of the node's other processes.
         for task in vitals.failed_tasks:

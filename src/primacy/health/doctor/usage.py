@@ -7,11 +7,10 @@ from functools import cache
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.cluster.diagnostics import HostLoad, Usage
+from primacy.cluster.diagnostics import Usage
 from primacy.engines.activity import Activity, ReportsActivity
 from primacy.errors import PrimacyError
 from primacy.health.doctor.host_load import HostMeter
-from primacy.runtime.features import FeatureGate, Level
 
 ACTIVITY_WITHIN_S = 3.0
 PAUSE_PER_SCAN = 500
@@ -24,7 +23,6 @@ class UsageMeter:
         self._engine = engine
         self._data = data
         self._clock = clock
-        self._gate = FeatureGate(data.parent)
         self._host = HostMeter()
         self._data_bytes = 0
         self._next_scan_s = float("-inf")
@@ -40,11 +38,8 @@ class UsageMeter:
             version=await asyncio.to_thread(own_version),
             data_bytes=self._data_bytes,
             activity=await self._activity() if is_running else None,
-            host=await asyncio.to_thread(self._host_load),
+            host=await asyncio.to_thread(self._host.read),
         )
-
-    def _host_load(self) -> HostLoad | None:
-        return self._host.read() if self._gate.allows(Level.V5) else None
 
     async def _activity(self) -> Activity | None:
         if isinstance(self._engine, ReportsActivity):

@@ -29,7 +29,6 @@ from primacy.cluster.diagnostics import (
     DrillRequest,
     read_drills,
 )
-from primacy.cluster.features import require_level
 from primacy.cluster.left_behind import SERIOUS, named
 from primacy.config import Config
 from primacy.config.regions import acknowledgers, has_successor
@@ -49,7 +48,6 @@ from primacy.replication.records import (
     PrimaryRecord,
     encoded,
 )
-from primacy.runtime.features import Level
 
 DRILLS_KEPT = 50
 POLL_S = 0.05
@@ -80,7 +78,6 @@ async def check_ready(
         snapshot = await read_snapshot(context.roster, context.store, context.singles, clock=clock)
         problems = status.problems(snapshot) or _missing_members(config, snapshot)
         if not problems and snapshot.primary is not None:
-            await require_level(context.store, Level.V3, "a drill")
             policy = snapshot.policy or configured_durability(config)
             check_policy(config, policy, snapshot.primary.node, fault)
             if not force:

@@ -91,14 +91,6 @@ def _assign(ledger: Ledger, faults: Sequence[Fault]) -> dict[str, Fault]:
     for incident in ledger.incidents:
         if incident.subject.key in unassigned_faults:
             by_incident[incident.id] = unassigned_faults.pop(incident.subject.key)
-    for incident in (each for each in ledger.incidents if each.id not in by_incident):
-        keys = (
-            key
-            for key, fault in unassigned_faults.items()
-            if _has_gained_code(incident, fault.subject)
-        )
-        if key := next(keys, None):
-            by_incident[incident.id] = unassigned_faults.pop(key)
     for fault in unassigned_faults.values():
         subject = fault.subject
         predecessors = [
@@ -114,17 +106,6 @@ def _assign(ledger: Ledger, faults: Sequence[Fault]) -> dict[str, Fault]:
             ledger.incidents.append(incident)
             by_incident[incident.id] = fault
     return by_incident
-
-
-def _has_gained_code(incident: Incident, subject: Subject) -> bool:
-    """Whether an earlier release has recorded this subject, by its words and perhaps no node."""
-    known = incident.subject
-    is_same_node = known.node in (None, subject.node)
-    return (
-        not known.code
-        and is_same_node
-        and (known.check, known.topic) == (subject.check, subject.topic)
-    )
 
 
 def _note_presence(ledger: Ledger, incident: Incident, fault: Fault, elapsed_s: float) -> None:
@@ -152,12 +133,9 @@ def _news(incident: Incident) -> Kind | None:
         return "problem"
     if incident.subject.rank > incident.announced_rank:
         return "worsened"
-    subject, topics = incident.subject, incident.announced_topics
     identities = incident.announced_identities
-    # Announcements by releases up to 0.5.0 have a topic, but no identity.
-    earlier = topics[: len(topics) - len(identities)]
-    is_known = subject.identity in identities or subject.topic in (*earlier, *identities)
-    return None if is_known or len(topics) >= TOPICS_MAX else "changed"
+    is_known = incident.subject.identity in identities
+    return None if is_known or len(identities) >= TOPICS_MAX else "changed"
 
 
 def _announce(ledger: Ledger, incident: Incident, kind: Kind) -> None:
@@ -198,7 +176,7 @@ def _follow_occurrences(
     waiting, ledger.waiting = ledger.waiting, {}
     groups: dict[str, list[Occurrence]] = defaultdict(list)
     for each in sorted(occurrences, key=lambda each: each.wall_s):
-        if is_first or each.is_silent or each.id in ledger.known or each.former_id in ledger.known:
+        if is_first or each.is_silent or each.id in ledger.known:
             ledger.known[each.id] = now_s
         else:
             ledger.waiting[each.id] = waiting.get(each.id, now_s)

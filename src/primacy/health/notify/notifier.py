@@ -34,7 +34,6 @@ from primacy.operations.adoption.records import REPORTS_PREFIX
 from primacy.operations.evidence import read_evidence
 from primacy.operations.notify_records import LEDGER_KEY, READINESS_PREFIX, Ledger, Readiness
 from primacy.replication.records import DECISIONS_PREFIX, TASKS_PREFIX, Decision, decoded, encoded
-from primacy.runtime.features import FeatureGate, Level
 from primacy.telemetry import Event
 
 ROUND_S = 5.0
@@ -54,7 +53,6 @@ class Notifier:
         self._store = store
         self._clock = parts.clock
         self._channels = Channels(parts.config, parts.node)
-        self._gate = FeatureGate(parts.config.state_dir(parts.node))
         self._revision = Revision(0)
         self._changed_s = self._clock.now_s()
         """When this node first saw the ledger at that revision, or last advanced it."""
@@ -81,7 +79,6 @@ class Notifier:
         self._should_retry |= targets != self._targets
         self._targets = targets
         try:
-            self._gate.require(Level.V6, "a shared record of notifications")
             await self._publish(readiness)
             pause_s = await self._shared_round()
         except PrimacyError, TimeoutError:

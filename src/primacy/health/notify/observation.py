@@ -16,7 +16,6 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from primacy.cluster.earlier_codes import code_of, count_of
 from primacy.cluster.left_behind import named
 from primacy.codes import FindingCode, ReasonCode
 from primacy.health.doctor.checks import findings, results
@@ -87,8 +86,6 @@ class Occurrence:
     wall_s: float
     is_silent: bool = False
     """It is remembered but never sent, because it was a drill or is reported as a `Fault`."""
-    former_id: str = ""
-    """The id under which a sender of a release up to 0.5.0 knows it, if that differs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,17 +230,14 @@ def _restarts(evidence: Evidence) -> Iterator[Occurrence]:
     for vitals in evidence.vitals:
         for finding in vitals.restarts:
             subject = _subject(replace(finding, node=vitals.node), evidence)
-            # Releases up to 0.5.0 know the same subject without a code.
-            former_subject = replace(subject, code="")
-            subject = replace(subject, code=code_of(finding), item=finding.item or subject.topic)
-            for number in range(count_of(finding)):
+            subject = replace(subject, code=finding.code, item=finding.item or subject.topic)
+            for number in range(finding.count):
                 yield Occurrence(
                     f"{subject.key}/{number}",
                     "repair",
                     subject,
                     wall_s,
                     is_silent=finding.is_problem,
-                    former_id=f"{former_subject.key}/{number}",
                 )
 
 
@@ -251,7 +245,7 @@ def _repairs(evidence: Evidence, activity: Activity) -> Iterator[Occurrence]:
     """Yield the decisions to replace data, restart a replica or give up the primary role."""
     for decision in activity.decisions:
         kind: Kind = "repair"
-        cause_code = code_of(decision)
+        cause_code = decision.code
         if decision.action == "Clone" and cause_code not in _ORDINARY_COPIES:
             code, what = FindingCode.DATA_REPLACED, "it began to replace its data with a new copy"
         elif cause_code == ReasonCode.REPLICA_HUNG:

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.status_reader import read_statuses
-from primacy.cluster.features import require_level
 from primacy.config import Config
 from primacy.config.notify import Channel
 from primacy.coordination.api import Store
@@ -21,7 +20,6 @@ from primacy.node.components import Components
 from primacy.node.store.access import singles_of, store_of
 from primacy.operations.notify_records import TRIALS_PREFIX, Message, Subject, Trial
 from primacy.replication.records import decoded
-from primacy.runtime.features import Level
 
 RETRY_S = 2.0
 NOT_LOADED = "the node has not loaded this setting"
@@ -35,7 +33,6 @@ async def try_channels(config: Config) -> dict[NodeId, dict[Channel, str]]:
             hint="Add a section [notify]; see docs/manual/monitoring.md.",
         )
     async with store_of(config) as store, singles_of(config) as singles:
-        await require_level(store, Level.V6, "`primacy notify test`")
         trials = [Trial(id=secrets.token_hex(8), node=node) for node in config.members]
         answered = await orders.ask(store, SystemClock(), trials)
         running = await read_statuses(singles)

@@ -14,13 +14,12 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from primacy.backup.archive import FORMAT, LABEL, Archive, check_owner, create_label, read_label
+from primacy.backup.archive import LABEL, Archive, check_owner, create_label, read_label
 from primacy.backup.credentials import resolved_credentials
 from primacy.backup.location import parse_location
 from primacy.backup.parallel import spawn
 from primacy.backup.state import CREATED_KEY, OWNER_KEY
 from primacy.backup.storage import STAGING, Storage
-from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected
 from primacy.config.backup import Backup
 from primacy.config.secret import token_in, token_problems
@@ -29,7 +28,6 @@ from primacy.engines.archiving import encodable
 from primacy.engines.seed import Report
 from primacy.errors import PrimacyError, Unavailable
 from primacy.operations.backup.machines import check_machine
-from primacy.runtime.features import Level
 
 # How long a mere check of the storage retries a failed request.
 CHECK_RETRY_S = 8.0
@@ -111,29 +109,25 @@ async def own_archive(
     owner = (await store.range(OWNER_KEY)).items[0].value.decode()
     url = config.backup.url.encode()
     must_exist = [each.value for each in (await store.range(CREATED_KEY)).items] == [url]
-    # Nodes below feature level 4 read only the first format of an archive.
-    version = FORMAT if await cluster_level(store) >= Level.V4 else 1
-    archive = await in_thread(
-        _own_archive, config, owner, on_retry, None if must_exist else version
-    )
+    archive = await in_thread(partial(_own_archive, config, owner, on_retry, must_exist=must_exist))
     if not must_exist:
         await store.txn(Txn(then=(Put(CREATED_KEY, url),)))
     return archive
 
 
-def _own_archive(config: Config, owner: str, on_retry: Report, new_format: int | None) -> Archive:
-    """Open the archive, or create a missing one in `new_format`. With None, it must exist."""
+def _own_archive(config: Config, owner: str, on_retry: Report, *, must_exist: bool) -> Archive:
+    """Open the archive, or create a missing one."""
     storage = storage_of(config.backup, config.directory, on_retry)
     passphrase = passphrase_of(config.backup, config.directory)
-    if (is_missing := read_label(storage) is None) and new_format is None:
+    if (is_missing := read_label(storage) is None) and must_exist:
         raise Unavailable(
             f"the archive at {storage.url} has disappeared",
             hint="Mount it on every data node. If it is lost, or only its"
             f" {LABEL} is, run `primacy backup create --new-archive`.",
         )
-    if is_missing and new_format is not None:
+    if is_missing:
         cluster = config.cluster
-        create_label(storage, passphrase, cluster.name, cluster.engine, owner, new_format)
+        create_label(storage, passphrase, cluster.name, cluster.engine, owner)
     archive = Archive(storage, passphrase)
     check_owner(archive.label, owner, storage.url)
     if is_missing:

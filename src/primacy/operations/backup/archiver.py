@@ -50,7 +50,6 @@ from primacy.operations.backup.upkeep import Upkeep
 from primacy.replication.records import HISTORY_PREFIX, HistoryRecord, PrimaryRecord, decoded
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.replication.upgrade import ARCHIVE, UPGRADE_KEY, UpgradeRecord
-from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.tasks import in_own_task
 from primacy.security.records import USERS_KEY, Records
 from primacy.security.users import sql_users
@@ -77,7 +76,6 @@ class Archiver:
         self, parts: Components, store: DeclaredStore, election: KeyValue, watch: ClockWatch
     ) -> None:
         self._watch = watch
-        self._gate = FeatureGate(parts.config.state_dir(parts.node))
         self._parts = parts
         self._store = store
         self._settings = parts.config.backup
@@ -206,12 +204,11 @@ class Archiver:
             began_s = self._clock.now_s()
             wall_s = self._clock.wall_s()
             until = await self._acknowledged(source)
-            # From this level on, the head also records the clock's steps and the server's settings.
-            if self._gate.allows(Level.V5):
-                log.watch = self._watch
-                await self._note_settings(log, until)
+            # The head also records the clock's steps and the server's settings.
+            log.watch = self._watch
+            await self._note_settings(log, until)
             # Requests to a bucket cost money, so log with only heartbeats may be held back.
-            if self._gate.allows(Level.V6) and not archive.storage.is_directory:
+            if not archive.storage.is_directory:
                 await in_thread(log.note_idling, self._settings.log_every_s)
             while await self._archive_chunk(log, until, upkeep):
                 await self._note_progress(log)

@@ -31,7 +31,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import BASE_FORMAT, SHARING_FORMAT, Base
+from primacy.backup.catalog import Base
 from primacy.backup.parallel import spawn
 from primacy.backup.pins import publish
 from primacy.backup.sharing import choose_parent, is_second_copy_due
@@ -64,7 +64,6 @@ WATCH_S = 300.0
 CATCH_UP_MAX_S = 150.0
 RETRY_SHOWN_S = 10.0
 UPLOADS_KEPT = 20
-_FIRST_FORMAT = 1
 
 _CLOCK = SystemClock()
 
@@ -197,13 +196,6 @@ async def _attempt_backup(config: Config, store: Store, node: NodeId | None, run
     )
 
 
-def _newest_format(gate: FeatureGate) -> int:
-    """Return the newest format of a base backup that all nodes can read."""
-    if gate.allows(Level.V5):
-        return SHARING_FORMAT
-    return BASE_FORMAT if gate.allows(Level.V4) else _FIRST_FORMAT
-
-
 class _Attempt:
     def __init__(self, config: Config, store: Store, node: NodeId, run: JobRun) -> None:
         self._config = config
@@ -290,16 +282,13 @@ class _Attempt:
         config = self._config
         directory = self._config.state_dir(self._node)
         source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
-        version = _newest_format(FeatureGate(directory))
-        may_share = version == SHARING_FORMAT and not self._run.job.params.get("full")
-        parent = self._parent(archive) if may_share else None
+        parent = None if self._run.job.params.get("full") else self._parent(archive)
         with scratch_directory(directory / SCRATCH) as scratch:
             upload = Upload(
                 id=backup_id,
                 node=self._node,
                 scratch=scratch,
                 archived=archived_sequence,
-                format=version,
                 parent=parent,
                 progress=self._on_progress,
             )

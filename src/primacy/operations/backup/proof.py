@@ -25,7 +25,6 @@ from primacy.backup.state import (
     read_state,
 )
 from primacy.backup.storage import STAGING
-from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Put, Store, Txn
 from primacy.errors import NotFound, PrimacyError, Unavailable
 from primacy.node.components import Components
@@ -39,7 +38,6 @@ from primacy.operations.backup.access import (
 from primacy.operations.backup.machines import check_machine
 from primacy.operations.backup.newer_archive import newer_end
 from primacy.replication.records import encoded
-from primacy.runtime.features import Level
 
 EVERY_S = 20.0
 BUCKET_EVERY_S = 1800.0
@@ -96,11 +94,10 @@ class AccessProof:
     async def _newer_end(self) -> ArchiveEnd | None:
         """Return the archive's end if it is beyond the cluster's data, or else None."""
         config = self._parts.config
-        if await cluster_level(self._store) >= Level.V6:
-            with suppress(PrimacyError, OSError):
-                archive = await in_thread(open_archive, config.backup, config.directory)
-                archive.storage.retry_for_s = RETRY_FOR_S
-                return await newer_end(self._store, archive)
+        with suppress(PrimacyError, OSError):
+            archive = await in_thread(open_archive, config.backup, config.directory)
+            archive.storage.retry_for_s = RETRY_FOR_S
+            return await newer_end(self._store, archive)
         return None
 
     def _file_versions(self) -> list[tuple[int, int]]:

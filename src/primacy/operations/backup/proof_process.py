@@ -31,7 +31,6 @@ from primacy.operations.backup.prover import SCRATCH
 from primacy.operations.verify.copies import reader_for
 from primacy.replication.backup_proofs import Proof
 from primacy.runtime import loops
-from primacy.runtime.features import FeatureGate
 from primacy.runtime.files import free_bytes, make_open_folder
 from primacy.verification.model import Reader
 from primacy.verification.samples import take_sample
@@ -67,8 +66,7 @@ def prove(config: Config, node: NodeId, backup: str) -> Proof:
     taken = ArchivedSample(node=node, position=position, sample=sample if is_exact else None)
     engine = cast(ComparableRestorer, adapter.restorer(config))
     reader_class = cast(Callable[[Any], Reader], type(node_reader))
-    level = FeatureGate(config.state_dir(node)).level
-    prover = Prover(archive, engine, reader_class, source.look_up, level, lambda _: None)
+    prover = Prover(archive, engine, reader_class, source.look_up, lambda _: None)
     try:
         summary = prover.prove(base, taken, config.state_dir(node) / SCRATCH)
     except (PrimacyError, OSError) as error:

@@ -33,7 +33,6 @@ from primacy.backup.state import (
     read_proofs,
     read_state,
 )
-from primacy.cluster.features import cluster_level
 from primacy.cluster.suspects import read_suspects
 from primacy.coordination.api import LeaseId, Put, Store, Txn, absent
 from primacy.errors import PrimacyError
@@ -45,11 +44,10 @@ from primacy.operations.backup.machines import check_machine
 from primacy.replication.backup_proofs import PROOF_KEY, Proof, Proofs
 from primacy.replication.records import NodeStatus, encoded
 from primacy.replication.restore import RESTORE_KEY
-from primacy.runtime.features import Level
 from primacy.runtime.files import free_bytes
 from primacy.telemetry import Event
 
-PROGRAM = "primacy.daemon.backup.proof_process"
+PROGRAM = "primacy.operations.backup.proof_process"
 """The released name of `proof_process.py`; see `moved.py`."""
 SCRATCH = "backup-proof"
 FIRST_AFTER_S = 600.0
@@ -128,7 +126,7 @@ class BackupProver:
             return
         self._due_s = min(self._due_s, self._clock.now_s())
         replicas = ranked(await self._replicas(), state, proofs)
-        if self._parts.node not in replicas or await cluster_level(self._store) < Level.V5:
+        if self._parts.node not in replicas:
             return
         if self._clock.now_s() - self._due_s >= replicas.index(self._parts.node) * TURN_S:
             await check_machine(self._store, state.url, self._parts.node)  # A proof leaves marks.

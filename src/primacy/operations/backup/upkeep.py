@@ -30,7 +30,6 @@ from primacy.backup.storage import Stored
 from primacy.backup.unreplayable import new_unreplayable
 from primacy.backup.uploading import remove_unfinished
 from primacy.backup.writing import LogArchiver
-from primacy.cluster.features import cluster_level
 from primacy.coordination.api import Delete, KeyValue, Put, Txn, unchanged
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
@@ -50,7 +49,6 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.replication.suspicion import SUSPECTS_PREFIX, SuspectRecord
-from primacy.runtime.features import Level
 from primacy.verification.statements.reports import BACKUP_KEY
 
 POLL_S = 1.0
@@ -156,9 +154,7 @@ class Upkeep:
                 await change_within(self._store, CHANGED_KEY, changes.revision, POLL_S)
 
     async def _request_backup(self, needed: Sequence[KeyValue]) -> None:
-        # From level 5, the job may name nodes that take the backup only if no other can.
-        can_avoid_nodes = await cluster_level(self._store) >= Level.V5
-        await base_job.request_backup(self._jobs, self._suspect_nodes if can_avoid_nodes else ())
+        await base_job.request_backup(self._jobs, self._suspect_nodes)
         self._needed_since_s = None
         for each in needed:
             self._needed_taken_s.append(self._clock.now_s())
@@ -220,14 +216,12 @@ class Upkeep:
 
     async def _publish_faults(self, catalog: Catalog) -> None:
         stored = catalog.objects.get(faults.FAULTS)
-        if stored is None or await cluster_level(self._store) < Level.V6:
+        if stored is None:
             self._publisher.update(faults=())
         else:
             self._publisher.update(faults=await in_thread(faults.recorded_findings, self._archive))
 
     async def _publish_backup_list(self, catalog: Catalog) -> None:
-        if await cluster_level(self._store) < Level.V4:
-            return
         backups = [
             ListedBackup(
                 id=each.id,

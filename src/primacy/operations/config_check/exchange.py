@@ -37,7 +37,7 @@ from primacy.operations.config_check.records import (
 from primacy.replication.records import decoded, encoded
 from primacy.runtime.spawn import SOURCES
 
-PROGRAM = "primacy.daemon.config_check.host"
+PROGRAM = "primacy.daemon.config_checker"
 """The released name of `daemon/config_checker.py`; see `moved.py`."""
 BEGIN_WITHIN_S = 6.0
 """A node that has not begun its check by then counts as unreachable."""

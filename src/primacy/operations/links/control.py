@@ -19,7 +19,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from primacy.clock import SystemClock
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current
 from primacy.config import Config
 from primacy.coordination.api import Delete, Op, Put, Store, Txn, unchanged
 from primacy.coordination.records import read
@@ -50,7 +50,6 @@ from primacy.replication.records import (
     PrimaryRecord,
     encoded,
 )
-from primacy.runtime.features import Level
 from primacy.security.records import Records
 
 LINKS_MAX = 31
@@ -171,7 +170,7 @@ class SiteControl:
         """Make the cluster a site, unless the block fails."""
         name = self.own_name(name)
         check_site(self.config, (await read(self.store, POLICY_KEY, DurabilityPolicy))[0])
-        await require_level(self.store, Level.V3, "linking sites")
+        await require_current(self.store)
         # The lineage changes whenever the cluster may have lost writes that its peers have.
         lineage = await current_lineage(self.store, self.config.cluster.id)
         peer_url = peer.url() if peer else ""
@@ -238,8 +237,6 @@ class SiteControl:
             return replace(site, links=links, removed=site.removed | {name})
 
         await self._change(change, [Delete(CREDENTIALS_PREFIX + name)])
-        with suppress(PrimacyError):  # A link can be removed while the database is down.
-            await asyncio.to_thread(self.engine.forget_peer, name)
 
     async def leave(self) -> None:
         """Remove all links, and make the database an ordinary one again."""

@@ -132,9 +132,6 @@ class MariaDbSite:
                 catalog.create_account(sql, reader, "REPLICATION SLAVE")
             catalog.announce(sql)
 
-    def forget_peer(self, _name: str) -> None:
-        """The database keeps nothing about a link that does not run."""
-
     def begin_epoch(self, _name: str, _lineage: str) -> None:
         """Remove all channels, so that the links start afresh."""
         with self._local() as sql, channels.exclusive(sql):

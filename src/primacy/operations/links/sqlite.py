@@ -64,12 +64,6 @@ class SqliteSite:
             if (state := Site(peer).state()) is not None:
                 check_peer_state(state_of(own), state, name)
 
-    def forget_peer(self, name: str) -> None:
-        with _site(self.url) as site:
-            # The database lists the peers of an older release. This one no longer counts.
-            if name in state_of(site).older_sites:
-                site.note_peer(name, is_older=False)
-
     def configure(self, node: NodeId, site: SiteRecord | None) -> None:
         """Write the names of the sites to which this node must send nothing."""
         directory = self._config().state_dir(node)

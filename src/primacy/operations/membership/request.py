@@ -17,7 +17,7 @@ from primacy.cluster.control.last_copies import last_copy_warnings, refuse_last_
 from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S, ControlContext, switchover
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.cluster.control.switchover_check import check_switchover
-from primacy.cluster.features import require_level
+from primacy.cluster.features import cluster_level, raise_level, require_current
 from primacy.config import Config, load
 from primacy.config.changes import digest
 from primacy.config.live import adopt_nodes
@@ -173,7 +173,10 @@ async def _move_or_check_primary(
 async def _check(store: Store, config: Config, change: NodeChange, *, force: bool) -> None:
     """Raise unless the files agree, and the cluster keeps its majority and its durability."""
     after = checks.check_request(config, change)
-    await require_level(store, Level.V2, "changing nodes")
+    if change.action in ("remove", "replace") and await cluster_level(store) < Level.V9:
+        # The other nodes serve nothing until the level has risen, which a lost node prevents.
+        await raise_level(store, set(config.members) - set(change.nodes))
+    await require_current(store)
     if change.action in ("remove", "replace") and not force:
         # The data of a replaced node, and so its slots, is gone already.
         slots = (FAILOVER_SLOT, LOGICAL_SLOT) if change.action == "remove" else ()

@@ -29,7 +29,6 @@ from primacy.backup.state import read_state
 from primacy.backup.targets import format_time
 from primacy.clock import SystemClock
 from primacy.cluster import restore as protocol
-from primacy.cluster.features import cluster_level
 from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.cluster.view import StoreView
 from primacy.config import Config
@@ -45,7 +44,6 @@ from primacy.operations.restore.orders import Order, Staged, read_order
 from primacy.operations.restore.stranded import nodes_to_restore_on
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.replication.restore import ORDERS_PREFIX, RestoreRecord
-from primacy.runtime.features import Level
 
 KIND = "restore"
 SILENT_S = 30.0
@@ -222,8 +220,8 @@ class _Steps:
             return await self._after_failure(run, view, record, order)
         others = await self._alive_after(record.node)
         is_staged = order.staged is not None
-        # From feature level 5, the node keeps confirming that it has the data until the switch.
-        confirms = not record.first_epoch and await cluster_level(self._store) >= Level.V5
+        # The node keeps confirming that it has the data until the switch.
+        confirms = not record.first_epoch
         silent_s = self._silent_s(order.key, mod) if confirms or not is_staged else 0.0
         silent_s = max(silent_s, self._status_age_s(record.node))
         if silent_s > SILENT_S and others:

@@ -14,7 +14,7 @@ import msgspec
 
 from primacy.backup.histories import Goal
 from primacy.backup.state import newer_archive, read_access, read_state, request_log
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current
 from primacy.cluster.restore import read_view
 from primacy.cluster.view import StoreView
 from primacy.config import Config
@@ -32,7 +32,6 @@ from primacy.operations.restore.job import KIND, POLL_S, goal_of, job_steps, tit
 from primacy.operations.restore.orders import Order, Preview, shard_refusal
 from primacy.operations.restore.stranded import nodes_to_restore_on
 from primacy.replication.records import PAUSE_KEY
-from primacy.runtime.features import Level
 from primacy.sharding import MAP_KEY
 
 CATCH_UP_S = 5.0
@@ -82,7 +81,7 @@ async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
 
 async def check_cluster(config: Config, store: Store) -> None:
     """Raise `Rejected` if this cluster cannot be restored in place at the moment."""
-    await require_level(store, Level.V4, "a restore in place")
+    await require_current(store)
     if (await store.range(MAP_KEY)).items:
         raise shard_refusal()
     if await is_site(store, config):

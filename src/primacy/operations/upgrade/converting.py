@@ -177,7 +177,7 @@ class Converting(Steps):
             self._start_failures[attempt.node] = attempt.failure
         elif self.silent_s(attempt.node) <= SILENT_S:
             return self.doing(attempt.node)
-        order = await self._starting_nodes(record)
+        order = self._starting_nodes(record)
         candidates = [
             n for n in order if n in self.config.candidates and n not in self._start_failures
         ]
@@ -200,7 +200,7 @@ class Converting(Steps):
             return Waiting(f"{node} starts instead ({why})")
         return Waiting(f"waiting for {', '.join(candidates)}")
 
-    async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
+    def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
         """The nodes from whose data the cluster can start again, best first."""
         return list(dict.fromkeys(filter(None, (record.held, record.node, *record.replicas))))
 

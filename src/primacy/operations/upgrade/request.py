@@ -13,7 +13,7 @@ import msgspec
 from primacy.backup.state import read_state
 from primacy.cluster.control.health import expected_members, health_problems
 from primacy.cluster.control.switchover_check import WouldLeaveBehind, check_switchover
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current
 from primacy.cluster.policy import DEGRADE_ADVICE, Policy
 from primacy.cluster.upgrade import replica_to_hold
 from primacy.cluster.view import StoreView
@@ -32,7 +32,6 @@ from primacy.operations.membership.change import JOB_GROUP
 from primacy.operations.upgrade.orders import ask
 from primacy.replication.records import PREFIX
 from primacy.replication.upgrade import UpgradeRecord, numbers_of, series_of
-from primacy.runtime.features import Level
 from primacy.sharding import MAP_KEY
 
 KIND = "upgrade"
@@ -69,17 +68,17 @@ async def read_cluster(jobs: Jobs) -> StoreView:
     return records.view(jobs.clock.now_s(), jobs.clock.wall_s())
 
 
-async def check_supported(config: Config, jobs: Jobs) -> None:
+def check_supported(config: Config) -> None:
     if config.engine.is_builtin or not config.data_nodes:
         raise Rejected(
             "this cluster has no database server of its own to upgrade",
             hint="SQLite is upgraded together with primacy; see docs/manual/upgrading.md.",
         )
-    await require_level(jobs.store, Level.V4, "`primacy upgrade`")
 
 
 async def unfinished_job(jobs: Jobs, action: str, bin_dir: str = "") -> Job | None:
     """Return the job that this request continues. Raises `Conflict` if another is in the way."""
+    await require_current(jobs.store)
     for job in await jobs.unfinished():
         if job.group != JOB_GROUP:
             continue

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from primacy.backup.state import read_state
 from primacy.cluster import restore
-from primacy.cluster.features import cluster_level
 from primacy.cluster.upgrade import carry_on_txn, go_back_txn
 from primacy.cluster.view import StoreView
 from primacy.config import Config
@@ -36,7 +35,6 @@ from primacy.operations.restore.job import ARCHIVER_ROUNDS
 from primacy.operations.upgrade.converting import Converting, failure_of, stored_record
 from primacy.operations.upgrade.orders import ask
 from primacy.replication.upgrade import UpgradeRecord, series_of
-from primacy.runtime.features import Level
 
 ALIVE_S = 8.0
 """A running node publishes its status well within this time."""
@@ -143,7 +141,7 @@ class RollingBack(Converting):
             obstacle = f"the old version needs {', '.join(missing_nodes)}, which does not respond"
         elif self.nodes[self._held_replica].state != "stopped":
             obstacle = f"{self._held_replica} no longer has the old version's data"
-        elif await cluster_level(self.store) >= Level.V5:
+        else:
             answers = await ask(
                 self.jobs,
                 [self._held_replica],
@@ -160,10 +158,9 @@ class RollingBack(Converting):
             await self.give_up(run, f"cannot roll back: {obstacle}", hint)
         return None
 
-    async def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
+    def _starting_nodes(self, record: UpgradeRecord) -> list[NodeId]:
         """Try the held replica, and then the last primary with the new version's data."""
-        can_carry_on = await cluster_level(self.store) >= Level.V5
-        return [self._held_replica, record.node] if can_carry_on else [self._held_replica]
+        return [self._held_replica, record.node]
 
     def _start_txn(self, view: StoreView, record: UpgradeRecord, node: NodeId, why: str) -> Txn:
         """Start the old version on the held replica, or else carry on with the new one."""

@@ -17,7 +17,6 @@ from primacy.errors import PrimacyError
 from primacy.node.components import Components
 from primacy.operations.evidence import read_evidence
 from primacy.operations.upgrade.update_plan import UPDATE_GROUP, UpdateStep, next_step, unhealthy
-from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.tasks import task_failed
 from primacy.telemetry import Event
 
@@ -28,14 +27,13 @@ async def schedule_updates(
     parts: Components, store: DeclaredStore, snapshots: SnapshotSlot
 ) -> None:
     """Run until cancelled. A step must be due twice in a row, which lets other work go first."""
-    gate = FeatureGate(parts.config.state_dir(parts.node))
     jobs = Jobs(store, parts.clock)
     previous_step = None
     while parts.config.updates_servers:
         await parts.clock.sleep(CHECK_EVERY_S)
         step = None
         try:
-            step = await _due_step(parts, jobs, snapshots) if gate.allows(Level.V6) else None
+            step = await _due_step(parts, jobs, snapshots)
             if step is not None and step == previous_step:
                 parts.events(Event("update-started", {"of": step.node, "version": step.version}))
                 # Import it in a thread, so that the renewal of the lease is not delayed.

@@ -28,11 +28,6 @@ SILENCE_MAX_S = 30.0
 SNAPSHOT_IDLE_S = 120.0
 """A replica closes its snapshot after this long without an order, in case the primary has gone."""
 
-OLD_LEADER = (
-    "the primary compares with an earlier release, which could replace the only right copy; see"
-    ' "Upgrading from 0.5.0" in docs/upgrade-notes.md'
-)
-
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """An order for some nodes. It replaces the one before."""
@@ -40,11 +35,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     nodes: tuple[NodeId, ...]
     order: Order
-    protects_authors: bool = False
-    """Whether the sender keeps replicas that may share a mistake from outvoting the primary.
-
-    Releases up to 0.5.0 do not, and do not send this field.
-    """
+    protects_authors: bool = True
+    """A MariaDB node of release 0.8.0 refuses an order without it."""
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,9 +58,7 @@ class StoreReplicas:
 
         Raises `LeaseLost` if this node no longer leads the comparison.
         """
-        request = Request(
-            id=secrets.token_hex(8), nodes=tuple(nodes), order=order, protects_authors=True
-        )
+        request = Request(id=secrets.token_hex(8), nodes=tuple(nodes), order=order)
         result = await self._store.txn(Txn(self._fences, (Put(ORDER_KEY, encoded(request)),)))
         if not result.is_success:
             raise LeaseLost("this node no longer leads the comparison", hint="See `primacy jobs`.")
@@ -87,14 +77,8 @@ class StoreReplicas:
         return {node: answers.get(node, Answer(error="it does not answer")) for node in nodes}
 
 
-async def answer_orders(
-    store: Store, node: NodeId, copy: Copy, *, may_lack_rows: bool = False
-) -> None:
-    """Carry out this node's orders until cancelled.
-
-    `may_lack_rows` says that this engine's replicas may all have skipped the same rows. The node
-    then refuses the orders of a primary that would let such replicas outvote it.
-    """
+async def answer_orders(store: Store, node: NodeId, copy: Copy) -> None:
+    """Carry out this node's orders until cancelled."""
 
     async def reply(request: Request, revision: Revision, answer: Answer | None) -> None:
         put = Put(ANSWERS_PREFIX + node, encoded(Reply(id=request.id, answer=answer)))
@@ -105,9 +89,6 @@ async def answer_orders(
     release_timer: asyncio.TimerHandle | None = None
     async for request, revision in _requests(store):
         if node not in request.nodes:
-            continue
-        if may_lack_rows and not request.protects_authors:
-            await reply(request, revision, Answer(error=OLD_LEADER))
             continue
         if release_timer is not None:
             release_timer.cancel()

@@ -6,7 +6,7 @@ from contextlib import suppress
 import msgspec
 
 from primacy.clock import SystemClock
-from primacy.cluster.features import cluster_level
+from primacy.cluster.features import require_current
 from primacy.config import Config
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Job, Jobs
@@ -14,7 +14,6 @@ from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.node.store.access import store_of
 from primacy.operations.verify.store_digests import with_members
 from primacy.replication.records import encoded
-from primacy.runtime.features import Level, level_too_low
 from primacy.verification.differences import Difference
 from primacy.verification.progress import Progress
 from primacy.verification.records import JOB_KIND, SUMMARY_KEY, Summary
@@ -39,8 +38,7 @@ async def compare_now(
 ) -> tuple[Summary, list[Difference]]:
     """Compare all copies from the start, in place of a comparison in the background."""
     async with store_of(config) as store:
-        if (level := await cluster_level(store)) < Level.V5:
-            raise level_too_low("comparing copies", Level.V5, level)
+        await require_current(store)
         jobs = Jobs(store, SystemClock())
         if not config.data_nodes:  # There is no primary to lead a job.
             summary = await with_members(config, store, jobs.clock, None)

@@ -10,8 +10,7 @@ same *incarnation*, which changes when a node's data is replaced. Otherwise the 
 
 `progress.cursor` is the range at which the scan continues, or None at the start and the end. A
 node's *reason* says why it cannot be compared, and is empty if it can. The definitions'
-pseudo-table is `DEFINITIONS`, or `OBJECTS` or `EXACT_OBJECTS` for the more complete hashes of later
-releases.
+pseudo-table is `DEFINITIONS`, or on MySQL and MariaDB `EXACT_OBJECTS`.
 """
 
 import os
@@ -23,7 +22,6 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from primacy.cluster.features import cluster_level
 from primacy.cluster.suspects import mark_suspect
 from primacy.coordination.api import Compare, Store
 from primacy.coordination.jobs import JobRun
@@ -36,10 +34,9 @@ from primacy.operations.verify.roster import compared_nodes, has_new_copy, obsta
 from primacy.operations.verify.scanner import Batch, next_batch
 from primacy.operations.verify.verdicts import judge_differences
 from primacy.replication.records import PrimaryRecord
-from primacy.runtime.features import Level
 from primacy.runtime.worker import Worker
 from primacy.verification.comparison import Comparison, Findings, NodeFailed
-from primacy.verification.model import DEFINITIONS, EXACT_OBJECTS, OBJECTS, Range, Table, TableName
+from primacy.verification.model import DEFINITIONS, EXACT_OBJECTS, Range, Table, TableName
 from primacy.verification.orders import Answer, Copy, Order
 from primacy.verification.progress import Progress
 from primacy.verification.records import Unchecked
@@ -58,7 +55,6 @@ BUSY_LOAD = 0.7
 unless a new copy is waiting for its vote."""
 BUSY_SHARE = 0.03
 PAUSE_MAX_S = 60.0
-EARLIER_RELEASE = "a node runs an earlier release, which hashes views differently"
 
 COMPARING = Worker("compare")
 """One thread for all attempts, so that a read which cannot be cancelled is not run twice."""
@@ -88,14 +84,13 @@ class Runner:
         self._replicas = StoreReplicas(store, (run.fence, fence))
         self._own_copy = Copy(reader_for(parts.config, parts.node))
         self._thread = COMPARING
-        self._has_objects = parts.config.engine.capabilities.replicas_share_mistakes
-        self._objects_table = OBJECTS
-        """With `_has_objects`, as on MySQL and MariaDB, the newer hash of the definitions."""
+        has_objects = parts.config.engine.capabilities.replicas_share_mistakes
+        self._definitions = EXACT_OBJECTS if has_objects else DEFINITIONS
         self._progress = saved_progress(run, parts.clock.wall_s())
         # How often each node has differed in each table.
         self._difference_counts: Counter[tuple[NodeId, TableName]] = Counter()
         self._versions: dict[NodeId, str] = {}
-        # Each replica's answer to the order "version", which also says what hashes it knows.
+        # Each replica's answer to the order "version".
         self._answers: dict[NodeId, Answer] = {}
         self._failures: Counter[NodeId] = Counter()
         self._left_out: dict[NodeId, tuple[float, str]] = {}
@@ -106,8 +101,6 @@ class Runner:
         try:
             await self._run.progress("listing the tables", None)
             tables = await self._tables()
-            if await cluster_level(self._store) >= Level.V9:
-                self._objects_table = EXACT_OBJECTS
             own_version = await self._thread.run(
                 partial(self._own_copy.carry_out, Order(kind="version"))
             )
@@ -143,11 +136,10 @@ class Runner:
             progress.is_scanned = True
             return 0
         # The first of the tables is the pseudo-table of the definitions.
-        tables = [self._definitions_for(nodes, own_tables[0]), *own_tables[1:]]
+        tables = [replace(own_tables[0], name=self._definitions), *own_tables[1:]]
         began_s = self._clock.now_s()
         cursor = progress.cursor or Range(DEFINITIONS)
-        if tables[0].name != own_tables[0].name:
-            cursor = _renamed(cursor, DEFINITIONS, self._objects_table)
+        cursor = _renamed(cursor, DEFINITIONS, self._definitions)
         scan = partial(
             next_batch, self._own_copy.reader, tables, cursor, progress.units, self._clock
         )
@@ -175,16 +167,6 @@ class Runner:
             return 0
         return await self._pause_s(batch, self._clock.now_s() - began_s)
 
-    def _definitions_for(self, nodes: Sequence[NodeId], first: Table) -> Table:
-        """On MySQL and MariaDB, choose a hash of the definitions that all the nodes know."""
-        answers = [self._answers[node] for node in nodes]
-        # `opens_views` marks an earlier release. A table with an `obstacle` is left unchecked.
-        if self._config.cluster.engine == "mariadb" and any(each.opens_views for each in answers):
-            return Table(DEFINITIONS, obstacle=EARLIER_RELEASE)
-        if self._has_objects and all(each.knows_objects for each in answers):
-            return replace(first, name=self._objects_table)
-        return first
-
     def _add_to_progress(self, batch: Batch, findings: Findings) -> None:
         """Add a completed batch and its findings to the progress."""
         progress = self._progress
@@ -192,9 +174,9 @@ class Runner:
             progress.first_epoch = self._primary.epoch
         progress.cursor = batch.cursor
 
-        if batch.cursor is not None and self._has_objects:
-            # Save the old name, which a node of an earlier release can resume from too.
-            progress.cursor = _renamed(batch.cursor, self._objects_table, DEFINITIONS)
+        if batch.cursor is not None:
+            # A saved cursor has the same name on every engine.
+            progress.cursor = _renamed(batch.cursor, self._definitions, DEFINITIONS)
         progress.units = batch.units
         progress.is_scanned = batch.cursor is None
         progress.table_count += batch.table_count

@@ -25,7 +25,6 @@ from primacy.replication.suspicion import (
     SuspectRecord,
     has_vote,
 )
-from primacy.runtime.features import FeatureGate, Level
 from primacy.verification.records import ACTIVE_KEY, SUMMARY_KEY, Summary
 
 CHECK_EVERY_S = 5.0
@@ -81,12 +80,11 @@ class Schedule:
         self._steady_since_s = 0.0
 
     async def run(self) -> None:
-        gate = FeatureGate(self._parts.config.state_dir(self._parts.node))
         settings = self._parts.config.verify
         while True:
             await self._parts.clock.sleep(CHECK_EVERY_S)
             with suppress(PrimacyError):  # Outages of the store are reported elsewhere.
-                situation = await self._situation() if gate.allows(Level.V5) else None
+                situation = await self._situation()
                 if situation is not None and is_due(situation):
                     jobs = Jobs(self._store, self._parts.clock)
                     await request_comparison(jobs, mb_s=settings.mb_s, is_background=True)

@@ -36,9 +36,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
     copy = Copy(reader_for(parts.config, parts.node))
     async with store_client(parts.config, parts.clock, near=parts.node) as store:
         service = _Service(parts, store)
-        # Up to release 0.5.0, both replicas of MariaDB could skip the same rows.
-        may_lack_rows = parts.config.cluster.engine == "mariadb"
-        answering = partial(answer_orders, store, parts.node, copy, may_lack_rows=may_lack_rows)
+        answering = partial(answer_orders, store, parts.node, copy)
         async with asyncio.TaskGroup() as tasks:
             duties = [
                 tasks.create_task(service.repeat(answering)),

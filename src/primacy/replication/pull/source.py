@@ -92,9 +92,6 @@ class SourceEpoch:
         return max(0.0, now_s - self.as_of_s)
 
 
-Reign = SourceEpoch  # Its name in release 0.1.0.
-
-
 # Events
 
 

@@ -63,7 +63,7 @@ class Barrier:
         self, database: Address, secret: bytes, network: Network, state_dir: Path, clock: Clock
     ) -> None:
         self._address = network.local(database)
-        self._agent = Agent.of_node(secret, network, state_dir)
+        self._agent = Agent.of_node(secret, network)
         self._layout = PostgresLayout(state_dir)
         self._clock = clock
         self._turn = SharedSemaphore(1)

@@ -27,14 +27,12 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock import Claim
 from primacy.errors import PrimacyError
-from primacy.runtime.features import Level
 from primacy.sharding.admin.admission import differing_passwords
 from primacy.sharding.admin.catalogs import compare_catalogs
 from primacy.sharding.admin.schema import protect
 from primacy.sharding.control import Control, operate
-from primacy.sharding.guards import are_supported
 from primacy.sharding.map.model import Shard
-from primacy.sharding.map.storage import PREFIX, level_of_store, read_map, reopen
+from primacy.sharding.map.storage import PREFIX, read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.query.ddl.journal import is_locked, read_pending
@@ -99,14 +97,6 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
     return observations
 
 
-def observe_for_store(control: Control) -> Observations:
-    """Observe the shards, leaving out what nodes below feature level 6 must not find stored."""
-    observations = observe(control)
-    if observations.other_passwords and control.call(level_of_store(control.store)) < Level.V6:
-        observations.other_passwords = []
-    return observations
-
-
 def forget_aborts(control: Control) -> None:
     """Delete the abort rows of shards that have many. A busy shard is left for the next time.
 
@@ -151,7 +141,7 @@ async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -
             current = await read_map(store)
             pending = await read_pending(store)
             state = current.schema_version, list(current.shards), pending
-            is_due = state != protected_state and not current.job and await are_supported(store)
+            is_due = state != protected_state and not current.job
             if is_due and not await is_locked(store):
                 await operate(store, url, protect)
                 protected_state = state
@@ -167,7 +157,7 @@ async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: C
         if clock.now_s() - forgot_s > FORGET_EVERY_S:
             await operate(store, url, forget_aborts)
             forgot_s = clock.now_s()
-        if (seen := await operate(store, url, observe_for_store)) != published:
+        if (seen := await operate(store, url, observe)) != published:
             put = Put(OBSERVATIONS_KEY, msgspec.json.encode(seen), claim.keeper.lease)
             await store.txn(Txn(then=(put,)))
             published = seen

@@ -10,11 +10,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from primacy.coordination.api import Store
-from primacy.runtime.features import Level
 from primacy.sharding.control import Control, operate
 from primacy.sharding.guards import schema_locked, update_guards
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.map.storage import level_of_store
 from primacy.sharding.map.tables import with_schema, with_tables
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.query.ddl.journal import Pending, read_pending
@@ -78,7 +76,7 @@ def _block(control: Control, pending: Pending) -> None:
         for name, table in current.tables.items()
         if name.rpartition(".")[2].lower() in names and not table.is_blocked
     ]
-    if tables and control.call(level_of_store(control.store)) >= Level.V8:
+    if tables:
         control.publish_schema_change(
             lambda old: replace(with_tables(old, tables), schema_version=old.schema_version + 1)
         )

@@ -15,13 +15,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from primacy.cluster.features import require_level
+from primacy.cluster.features import require_current
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
 from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Revision
-from primacy.replication.records import EPOCH_KEY
-from primacy.runtime.features import Level
 from primacy.sharding.admin.admission import check_login, check_privileges
 from primacy.sharding.admin.schema import protect, publish_schema
 from primacy.sharding.control import Control, operate, require_idle
@@ -53,8 +51,7 @@ async def add_shard(
     try:
         current = await read_map(store)
     except NotFound:
-        if (await store.range(EPOCH_KEY)).items:  # A store without a cluster has no level.
-            await require_level(store, Level.V3, "sharding")
+        await require_current(store)
         current = ShardMap(id=secrets.token_hex(8), engine=url.engine)
     jobs = MoveJobs(store, url)
     title = f"Add shard {shard.name}"

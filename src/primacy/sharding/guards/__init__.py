@@ -10,14 +10,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pkgutil import resolve_name
 
-from primacy.coordination.api import Store
 from primacy.errors import Rejected
-from primacy.runtime.features import Level
 from primacy.sharding.control import LOCK_WAIT_S, Control
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.guards.base import Guards, guard_name
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.map.storage import level_of_store
 from primacy.sharding.query.catalog import Catalog
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.ddl.journal import Journal
@@ -35,14 +32,6 @@ def schema_locked(control: Control) -> Iterator[Journal]:
         control.call(journal.release(control.store))
 
 
-async def are_supported(store: Store) -> bool:
-    """Whether guards may be created.
-
-    Agents of release 0.2.0 would not remove the guard of a table that they distribute.
-    """
-    return await level_of_store(store) >= Level.V4
-
-
 def update_guards(control: Control, catalog: Catalog, shard_map: ShardMap) -> bool:
     """Create and drop guards to match `shard_map`. The caller holds the schema lock.
 
@@ -54,7 +43,7 @@ def update_guards(control: Control, catalog: Catalog, shard_map: ShardMap) -> bo
         if (table := shard_map.table(relation.parent or relation.name))
         if table.scheme == "unsharded" and not relation.is_of_extension
     ]
-    may_create = not shard_map.job and control.call(are_supported(control.store))
+    may_create = not shard_map.job
     # The first shard holds the rows, and so has no guards.
     for shard in list(shard_map.shards)[1:]:
         control.retry(partial(_update, control, shard, catalog, unsharded, may_create=may_create))

@@ -8,9 +8,8 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 from primacy.coordination.api import Put, Store, Txn
-from primacy.runtime.features import Level
 from primacy.sharding.map.model import Shard
-from primacy.sharding.map.storage import PREFIX, level_of_store
+from primacy.sharding.map.storage import PREFIX
 
 AUTHORITIES_PREFIX = f"{PREFIX}authorities/"
 AUTHORITY_BYTES_MAX = 100_000
@@ -34,7 +33,7 @@ def _certificates_of(shard: Shard) -> bytes:
 
 
 async def store_authority(store: Store, shard: Shard) -> None:
-    if (certificates := _certificates_of(shard)) and await level_of_store(store) >= Level.V6:
+    if certificates := _certificates_of(shard):
         await store.txn(Txn(then=(Put(AUTHORITIES_PREFIX + shard.name, certificates),)))
 
 

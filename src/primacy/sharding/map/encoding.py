@@ -29,10 +29,6 @@ class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
     compressed: bytes = b""
 
 
-def needs_compression(shard_map: ShardMap) -> bool:
-    return len(msgspec.json.encode(shard_map)) > MAP_BYTES_MAX
-
-
 def check_room(before: ShardMap, after: ShardMap) -> None:
     """Raise `Rejected` if a schema change enlarges the map beyond the schema's share."""
     if len(msgspec.json.encode(after)) > len(msgspec.json.encode(before)):

@@ -8,9 +8,9 @@ from primacy.coordination.api import Compare, Put, Store, Txn, unchanged
 from primacy.coordination.records import read
 from primacy.errors import Compacted, Corrupt, LeaseLost, NotFound
 from primacy.model import Revision
-from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL, Level, level_too_low
+from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL
 from primacy.sharding import MAP_KEY as MAP_KEY
-from primacy.sharding.map.encoding import decode_map, encode_map, needs_compression
+from primacy.sharding.map.encoding import decode_map, encode_map
 from primacy.sharding.map.model import ShardMap
 
 PREFIX = "sharding/"
@@ -36,8 +36,6 @@ async def swap_map(
     """Store `changed` with the next version. Return None if the map is no longer at `revision`."""
     changed = replace(changed, version=changed.version + 1)
     value = encode_map(changed)
-    if needs_compression(changed) and (level := await level_of_store(store)) < Level.V5:
-        raise level_too_low("a shard map of this size", Level.V5, level)
     txn = Txn((unchanged(MAP_KEY, revision), *conditions), (Put(MAP_KEY, value),))
     return changed if (await store.txn(txn)).is_success else None
 

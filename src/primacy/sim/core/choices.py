@@ -25,6 +25,7 @@ import msgspec
 from primacy.consensus.interface import Algorithm
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.runtime.features import NEWEST_LEVEL
 
 
 class Cluster(Protocol):
@@ -69,8 +70,8 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     seed: int
     engine: Literal["mariadb", "sqlite"] = "mariadb"
     consensus: Algorithm = "raft"
-    level: int = 4
-    """The cluster's feature level. Files from release 0.3.0 do not name it."""
+    level: int = NEWEST_LEVEL
+    """The cluster's feature level."""
     duration_s: float
     heal_at_s: float
     """When all faults are healed. They never are if this is at least `duration_s`."""

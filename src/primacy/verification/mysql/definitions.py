@@ -9,11 +9,11 @@ To a comparison, the definitions look like one table with a row for each object,
 `Name`. `hashes` lists the objects of a range, reads each one's rows from the `_SOURCES` of its
 kind, and hashes them.
 
-That table has three names, each for one way of hashing. `DEFINITIONS` takes the rows as they are,
-`OBJECTS` ignores harmless spellings, and `EXACT_OBJECTS` adds to that the literals which
+That table has two names, each for one way of hashing. `DEFINITIONS` takes the rows as they are.
+`EXACT_OBJECTS` ignores harmless spellings, and adds the literals which
 `information_schema` cannot show. In a `Name`, *outer* is the schema or host.
 
-A `Range` covers the keys above `after` and up to `until`, and its `table` is one of those three
+A `Range` covers the keys above `after` and up to `until`, and its `table` is one of those two
 names. To *hold* or *freeze* a table is to keep schema changes away from it while it is read.
 """
 
@@ -218,7 +218,7 @@ def _all_described(session: Session, objects: Sequence[Name], table: TableName) 
         step = DESCRIBED_AT_ONCE if kind == "table" else 1
         for start in range(0, len(names), step):
             some = names[start : start + step]
-            described = _described(session, kind, outer, some, is_legacy=table == DEFINITIONS)
+            described = _described(session, kind, outer, some, is_verbatim=table == DEFINITIONS)
             for name, parts in zip(some, described, strict=True):
                 if kind == "table" and table == EXACT_OBJECTS:
                     _complete(session, TableName("", outer, name), parts)
@@ -226,12 +226,12 @@ def _all_described(session: Session, objects: Sequence[Name], table: TableName) 
 
 
 def _described(
-    session: Session, kind: str, outer: str, names: Sequence[str], *, is_legacy: bool
+    session: Session, kind: str, outer: str, names: Sequence[str], *, is_verbatim: bool
 ) -> list[Parts]:
     """Read the rows that describe each of the objects `names` of the schema or host `outer`.
 
-    With `is_legacy`, the rows keep their spelling. Releases up to 0.6.0 hash the text of that
-    result, so it must not change, not even in that the rows of CHECK constraints are tuples.
+    With `is_verbatim`, the rows keep their spelling. The samples of stored backups hash that
+    text, so it must not change, not even in that the rows of CHECK constraints are tuples.
     """
     if kind == "account":
         return [_account(session, outer, name) for name in names]
@@ -244,11 +244,11 @@ def _described(
         is_opening = source[0] == "COLUMNS" and session.is_mariadb
         read = _columns_of_tables if is_opening else _read
         for name, rows in read(session, source, outer, names).items():
-            if not is_legacy:
+            if not is_verbatim:
                 parts[name].append([_respelled(session, source, row) for row in rows])
             else:
                 parts[name].append([tuple(row) if source is checks else row for row in rows])
-    if kind == "table" and not is_legacy:
+    if kind == "table" and not is_verbatim:
         for name in names:
             if any(row[_TABLE_TYPE] == "SEQUENCE" for row in parts[name][0]):
                 parts[name].append(_sequence(session, TableName("", outer, name)))

@@ -27,7 +27,6 @@ from primacy.verification.model import (
     DEFINITIONS,
     EXACT_OBJECTS,
     LISTED_ROWS_MAX,
-    OBJECTS,
     Certainty,
     Digest,
     Key,
@@ -44,7 +43,7 @@ from primacy.verification.mysql.layout import INTEGERS, Layout, held_layout
 from primacy.verification.mysql.session import TABLES_AT_ONCE, Connect, Session, qualified
 from primacy.verification.waiting import attempts
 
-DEFINITION_BYTES = {DEFINITIONS: 32 << 10, OBJECTS: 4 << 10, EXACT_OBJECTS: 4 << 10}
+DEFINITION_BYTES = {DEFINITIONS: 32 << 10, EXACT_OBJECTS: 4 << 10}
 """What one definition counts as. It is a part of the digest, so all releases must agree on it."""
 IDLE_WITHIN_S = 5.0
 """How long to wait for a moment in which MySQL is not committing."""
@@ -90,7 +89,7 @@ class MySqlReader:
     def tables(self) -> list[Table]:
         """List the replicated tables by name, with one pseudo-table for the definitions."""
         count = len(definitions.names_in(self._session, Range(DEFINITIONS)))
-        tables = [Table(DEFINITIONS, count * DEFINITION_BYTES[OBJECTS])]
+        tables = [Table(DEFINITIONS, count * DEFINITION_BYTES[EXACT_OBJECTS])]
         sizes = {}
         if is_mariadb := self._session.is_mariadb:
             with suppress(Corrupt, Unavailable):

@@ -10,7 +10,6 @@ from tests.integration.manual.preparations.steps import (
     printed,
     query,
     rows,
-    status,
     use_single_nodes,
 )
 
@@ -28,11 +27,7 @@ def sharding(reader):
     assert [250 < shard["rows"]["accounts"] < 420 for shard in shards.values()] == [True] * 3
     reader.sh("mkdir real; cd real")
     deploy(reader, "--engine postgresql")
-    primary = status(reader)["primary"]
-    reader.sh(f"""
-        psql -h /var/lib/primacy/shop/{primary}/run/postgresql -p 3306 -U postgres <app.sql
-        cp -p app.password s1.password
-    """)
+    reader.sh("cp -p app.password s1.password")
     assert "primacy+shards://" in reader.run_through("shard add")
     assert rows(reader, "SELECT current_user") == [("app",)]
 
@@ -142,7 +137,7 @@ def use_one_host_for_each_cluster(reader):
     psql = "psql -h /var/lib/primacy/shop2/a/run/postgresql -p 3306 -U postgres"
     reset = f"{psql} -c \"ALTER ROLE app PASSWORD '$(cat app.password)'\""
     reader.replace("primacy deploy --reset-password", reset)
-    reader.replace("primacy deploy", f"start_nodes a; eventually primacy status; {psql} <app.sql")
+    reader.replace("primacy deploy", "start_nodes a; eventually primacy status")
 
 
 @prepares("topics/django-shards.md")
@@ -152,7 +147,6 @@ def django_shards(reader):
     reader.sh("mkdir ~/shop ~/site; cd ~/shop")
     deploy(reader, "--engine postgresql --profile wan", hosts="--node a=10.0.0.1")
     reader.sh("""
-        psql -h /var/lib/primacy/shop/a/run/postgresql -p 3306 -U postgres <app.sql
         cd ~/site; cp /tmp/app.py .; django-admin startproject config .
         python app.py create $(cat ~/shop/app.password) 10.0.0.1
         python manage.py makemigrations work; python manage.py migrate; python app.py fill

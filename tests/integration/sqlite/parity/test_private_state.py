@@ -1,15 +1,11 @@
 """What belongs to one connection leaves the copies equal, and is safe across servers."""
 
 import json
-import subprocess
-import sys
 from contextlib import closing
 from urllib.request import Request, urlopen
 
 import pytest
-from tests import releases
 from tests.integration.sqlite.parity.private_state import compare, outcome
-from tests.integration.sqlite.serving import Served
 
 import primacy
 from primacy.cli.main import exit_code_of
@@ -66,26 +62,3 @@ def test_switchover_keeps_settings_and_functions_and_reports_lost_tables(cluster
         db.execute("INSERT INTO main.t VALUES (twice(2) + ('a' LIKE 'A'))")
         assert "was lost" in outcome(db, "DELETE FROM t")
         assert db.execute("SELECT v FROM main.t").fetchall() == [(4,)]
-
-
-@pytest.mark.soak
-def test_older_server_is_not_left_to_ignore_the_state(tmp_path, monkeypatch):
-    source = releases.unpack("0.4.0", tmp_path / "release") / "src"
-    with Served(tmp_path) as server:
-        temporary, sensitive, calling = (server.connect(autocommit=True) for _ in range(3))
-        temporary.executescript("CREATE TABLE t (v); CREATE TEMP TABLE t (v)")
-        sensitive.execute("PRAGMA case_sensitive_like = ON")
-        for name in ("own", "lower", "regexp"):
-            calling.create_function(name, -1, lambda *_: 1)
-        monkeypatch.setenv("PYTHONPATH", str(source))
-        old_client = f"import primacy; primacy.connect({server.url!r}).execute('DELETE FROM t')"
-        subprocess.run([sys.executable, "-c", old_client], check=True, timeout=120)
-        server.stop()
-        server.start()
-        for db in (temporary, sensitive):
-            with closing(db):
-                assert "older release" in outcome(db, "SELECT * FROM t")
-        with closing(calling):
-            for call in ("own(1)", "lower('A')", "'a' REGEXP 'b'"):
-                assert "release" in outcome(calling, f"SELECT {call}")
-            calling.execute("INSERT INTO t VALUES (1)")

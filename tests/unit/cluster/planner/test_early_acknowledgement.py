@@ -29,14 +29,13 @@ from primacy.coordination.api import Change, KeyValue
 from primacy.engines.api import Replication, Sending
 from primacy.model import Position
 from primacy.replication.records import EPOCH_KEY, BranchRecord, encoded
-from primacy.runtime.features import LEVEL_KEY
 
 ROW = Position(E2, 11)
 
 
 def claimed(for_s, **more):
     """C has claimed epoch 2, and the record of epoch 1 is still in effect."""
-    return store(epoch=E2, primary=record(C, E2), level=6, claimed_for_s=for_s, **more)
+    return store(epoch=E2, primary=record(C, E2), claimed_for_s=for_s, **more)
 
 
 def attached(**replication):
@@ -90,13 +89,12 @@ def test_a_holder_that_the_new_record_will_not_name_is_excluded():
     assert (type(action), action.node) == (do.Exclude, B)
 
 
-@pytest.mark.parametrize(("level", "for_s"), [(5, math.inf), (6, 1.0)])
-def test_a_claim_counts_only_if_it_was_watched_at_level_6(level, for_s):
+def test_a_claim_counts_only_if_it_was_watched():
     def item(key, value):
         return KeyValue(key=key, value=encoded(value), create=1, mod=1, version=1)
 
     records = Records(B, 0.0)
-    records.load([item(LEVEL_KEY, level), item(EPOCH_KEY, 1)], 1, 0.0)
+    records.load([item(EPOCH_KEY, 1)], 1, 0.0)
     assert records.view(0.0, 0.0).claimed_for_s == math.inf
     records.apply([Change(EPOCH_KEY, item(EPOCH_KEY, 2))], 2, 5.0)
-    assert records.view(6.0, 0.0).claimed_for_s == for_s
+    assert records.view(6.0, 0.0).claimed_for_s == 1.0

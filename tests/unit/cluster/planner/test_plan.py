@@ -84,7 +84,7 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
         None,
     ),
     "the recorded primary returns when too few members live": (
-        vacant(A, silent_for_s={B: 0.1, C: 60.0}),
+        vacant(A, seals={A: seal(A), B: seal(B)}, silent_for_s={B: 0.1, C: 60.0}),
         do.Claim,
     ),
     "the recorded primary whose log was cut seals like anybody": (

@@ -39,7 +39,7 @@ C_IS_DOWN = {"silent_for_s": {C: 60.0}}
 
 
 def upgraded(nodes=None, **more):
-    return store(**{"level": 5, "primary": record(), "nodes": NODES | (nodes or {}), **more})
+    return store(**{"primary": record(), "nodes": NODES | (nodes or {}), **more})
 
 
 def marks(cause="outvoted", *nodes):
@@ -140,10 +140,6 @@ SITUATIONS = {
     "an operator decides a dispute": (
         stopped(suspects=marks("disputed", A, B), tasks=REINIT, task_mods={B: 9}),
         do.ReportDamage,
-    ),
-    "before all nodes are upgraded, the replica is cloned": (
-        stopped(level=4, durability=WITHOUT_B),
-        do.Clone,
     ),
     "a wrong replica that works stays while it is in the sync set": (
         replica(store=upgraded(suspects=marks("damaged", B))),

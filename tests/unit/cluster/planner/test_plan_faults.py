@@ -17,6 +17,7 @@ from tests.unit.cluster.situations import (
     primary,
     record,
     replica,
+    seal,
     seen,
     status,
     store,
@@ -61,7 +62,10 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
     "a stopped server stays down": (full(replica(A), state=ServerState.STOPPED), None),
     "without a primary it still seals": (full(vacant(B)), do.Seal),
     "and claims nothing, however advanced": (full(vacant(B, **BOTH_SEALED)), None),
-    "nor returns as the recorded primary": (full(vacant(A, silent_for_s={B: 60.0})), None),
+    "nor returns as the recorded primary": (
+        full(vacant(A, seals={A: seal(A)}, silent_for_s={B: 60.0})),
+        None,
+    ),
     "an equally advanced one claims in its place": (
         replace(vacant(C, **BOTH_SEALED), store=store(vacant_for_s=2.0, **BOTH_SEALED)),
         do.Claim,
@@ -231,7 +235,13 @@ def test_without_acknowledgements_others_go_first_where_the_recorded_primary_can
     )
     asynchronous = replace(POLICY, acks=0)
     # Epoch 2 was won but never accepted writes. That alone does not justify losing data.
-    view = vacant(A, epoch=E2, durability=lossy, silent_for_s={B: 0.1, C: 0.1})
+    view = vacant(
+        A,
+        epoch=E2,
+        seals={each: seal(each, epoch=3) for each in (A, B, C)},
+        durability=lossy,
+        silent_for_s={B: 0.1, C: 0.1},
+    )
     assert isinstance(plan(view, asynchronous).action, do.Claim)
     failing = replace(view, failures={"Start": STARTS_PER_CLAIM})
     assert plan(failing, asynchronous).action is None

@@ -47,7 +47,9 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
         None,
     ),
     "the recorded primary does not wait for a member that has certainly gone": (
-        vacant(A, silent_for_s={B: 0.1, C: 2.0}, suspicion={C: GONE}),
+        vacant(
+            A, seals={A: seal(A), B: seal(B)}, silent_for_s={B: 0.1, C: 2.0}, suspicion={C: GONE}
+        ),
         do.Claim,
     ),
     "equally advanced, and the first one has certainly gone: no waiting": (

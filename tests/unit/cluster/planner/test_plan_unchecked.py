@@ -43,7 +43,7 @@ NONE = type(None)
 
 def known(unchecked=(), **more):
     nodes = {node: status(node, unchecked=WHY * (node in unchecked)) for node in (A, B, C)}
-    return store(**{"level": 10, "nodes": nodes, "silent_for_s": dict.fromkeys(nodes, 0.0)} | more)
+    return store(**{"nodes": nodes, "silent_for_s": dict.fromkeys(nodes, 0.0)} | more)
 
 
 def marked(node, cause):

@@ -23,7 +23,6 @@ from primacy.replication.records import (
     Decision,
 )
 from primacy.replication.suspicion import SuspectRecord
-from primacy.runtime.features import Level
 from primacy.telemetry import Event
 
 EXPIRING = evidence(vitals={"certificates": {"node": NOW_S + 20 * DAY_S}})
@@ -49,7 +48,7 @@ def ready_store():
 
 def damaged_primary():
     mark = SuspectRecord(node=A, incarnation=INC[A], cause="damaged", detail="a bad page")
-    marked = store(primary=record(), level=Level.V6, suspects={A: mark}, switchover_for_s=60)
+    marked = store(primary=record(), suspects={A: mark}, switchover_for_s=60)
     return primary(store=marked)
 
 

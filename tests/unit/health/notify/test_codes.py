@@ -1,4 +1,4 @@
-"""Plans and notifications follow from codes, and release 0.5.0 can share their records."""
+"""Plans and notifications follow from codes."""
 
 import msgspec
 import pytest
@@ -32,20 +32,16 @@ from tests.unit.health.notify.timelines import (
 )
 from tests.unit.operations.evidences import MOVE, evidence, failover, reports
 
-from primacy.cluster.earlier_codes import code_of, count_of
-from primacy.cluster.fault_findings import agent_stopped, fault_findings
+from primacy.cluster.fault_findings import fault_findings
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import DiskView, HostView
-from primacy.codes import FindingCode, ReasonCode
-from primacy.engines.postgresql.risks import of_unlogged
+from primacy.codes import ReasonCode
 from primacy.health.doctor.checks import GIB, results
 from primacy.health.doctor.restarts import Restarts
 from primacy.health.notify import observation
 from primacy.health.notify.rendering import json_body
 from primacy.interventions import SECTIONS
-from primacy.model import Finding
 from primacy.replication.records import (
-    OPEN_TRANSACTION,
     Decision,
     Pause,
     decoded,
@@ -66,8 +62,7 @@ def test_decisions_of_the_planner_are_sent_by_their_codes(view, code, expected):
     assert decision.code == code
     (row,) = (row for section in SECTIONS for row in section.rows if row.name is code)
     assert row.is_sent == bool(expected)
-    # Without its code, the decision is that of release 0.5.0.
-    for each in (decision, changed(decision, reason=NONSENSE), changed(decision, code="")):
+    for each in (decision, changed(decision, reason=NONSENSE)):
         timeline = Timeline()
         timeline.run(HEALTHY, 60, decisions=[decoded(Decision, encoded(each))])
         assert summary(timeline) == expected
@@ -138,17 +133,3 @@ def test_plan_follows_the_codes_of_other_nodes():
     failed = fault_findings(replica(C, host=BROKEN_DISK))
     assert code_with([]) == ReasonCode.DISK_FAILED
     assert code_with(failed) is code_with(garbled(failed)) is None
-    assert code_with(changed(each, code="") for each in failed) is None
-
-
-def test_findings_keep_the_phrases_by_which_release_0_5_0_knows_them():
-    current = [
-        agent_stopped("Input/output error"),
-        *fault_findings(replica(host=BROKEN_DISK)),
-        OPEN_TRANSACTION,
-        *of_unlogged(["cache"]),
-        *hangs("router", "router"),
-    ]
-    for each in current:
-        earlier = Finding(each.name, each.status, each.message)
-        assert (code_of(earlier), count_of(earlier)) == (FindingCode(each.code), each.count)

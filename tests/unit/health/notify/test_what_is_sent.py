@@ -167,7 +167,7 @@ def clone(number, reason="its server could not start 3 times"):
 
 def test_repairs_are_sent_and_frequent_ones_are_counted():
     timeline = Timeline()
-    assert timeline.run(HEALTHY, 60, decisions=[clone(99, "a new copy was requested")]) == []
+    assert timeline.run(HEALTHY, 60, decisions=[changed(clone(99), code="copy-requested")]) == []
     clones = [clone(number) for number in range(10)]
     for count in range(11):
         timeline.run(HEALTHY, 60, decisions=clones[:count])

@@ -21,7 +21,6 @@ from primacy.engines.sqlite.server.state import ServerState
 from primacy.engines.sqlite.storage.lost_tables import image_of_lost
 from primacy.engines.sqlite.storage.temporary import EMPTY
 from primacy.sqlwire.protocol import (
-    PRIVATE_STATE_VERSION,
     ConnectionState,
     Done,
     Run,
@@ -33,9 +32,8 @@ class ClientState:
     """A client's pragmas, counters, temporary database and function calls."""
 
     def __init__(
-        self, server: ServerState, clock: Clock, send_call: Callable[[bytes], None], *, version: int
+        self, server: ServerState, clock: Clock, send_call: Callable[[bytes], None]
     ) -> None:
-        """`version` is that of the client's protocol."""
         self.state = self._reported = ConnectionState()
         self.temporary = EMPTY
         """An image of the client's temporary database."""
@@ -44,7 +42,6 @@ class ClientState:
         self._server = server
         self._clock = clock
         self._send_call = send_call
-        self._version = version
         self._serials = count(1)
         self._data_version = 0
         self._commits_seen = -1
@@ -73,11 +70,9 @@ class ClientState:
         # A job is *private* if it needs the client's functions or temporary tables.
         if self.calls is not None or self.temporary is not EMPTY:
             job.calls, job.temporary, job.is_private = self.calls, self.temporary, True
-        # In these two cases the driver might not learn a temporary table's name. After a
+        # In this case the driver might not learn a temporary table's name. After a
         # reconnection, its statements could then reach a permanent table of the same name.
-        if self._version < PRIVATE_STATE_VERSION:
-            job.temporary_refusal = "temporary tables and views need a newer release of the driver"
-        elif job.request.key:
+        if job.request.key:
             job.temporary_refusal = (
                 "a request with an idempotency key cannot define temporary tables"
             )

@@ -15,7 +15,6 @@ import apsw
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_own_reader
 from primacy.errors import Rejected
-from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire import gate, shards
 from primacy.sqlwire.protocol import Access, Branch, Failure, Row, Run
 
@@ -31,7 +30,6 @@ class FenceReader:
     def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._path = path
         self._settings = settings
-        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
         self._connection: apsw.Connection | None = None
         self._read_at: object = None
         """The applied position at which `_fence` was read."""
@@ -75,14 +73,6 @@ class FenceReader:
                 return True
             case _:
                 return False
-
-    def require_support(self) -> None:
-        """Raise unless all nodes support sharding.
-
-        An older primary would not hold back writes for a prepared transaction.
-        """
-        if self._gate is not None:
-            self._gate.require(Level.V3, "sharding")
 
     def close(self) -> None:
         if self._connection is not None:

@@ -19,7 +19,6 @@ import msgspec
 from primacy.clock import Clock
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.errors import Conflict, OutcomeUnknown, Rejected
-from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.timeofday import Gaps, TimeOfDay, is_in_gap, used_until, with_gap
 from primacy.sqlwire.protocol import Row, Run
 from primacy.sqlwire.tokens import created_ms_of, first_key_at, next_key
@@ -48,7 +47,7 @@ _KEEP = "INSERT INTO _primacy_requests VALUES (?, ?, ?)"
 _GAPS = "~gaps"
 """The key of the row of gaps.
 
-It sorts after all other keys, and so never expires. It needs feature level 5.
+It sorts after all other keys, and so never expires.
 """
 _SET = (
     "INSERT INTO _primacy_requests VALUES (?, x'', ?) "
@@ -78,10 +77,8 @@ _decode = msgspec.msgpack.Decoder(StoredAnswer).decode
 class IdempotencyTable:
     """Reads and writes the table through the writer, inside an open group."""
 
-    def __init__(self, *, keep_s: float, clock: Clock, gate: FeatureGate | None = None) -> None:
-        """`gate` is None for a server outside a cluster."""
+    def __init__(self, *, keep_s: float, clock: Clock) -> None:
         self._keep_s = keep_s
-        self._gate = gate
         self._time = TimeOfDay(clock.wall_s, clock.now_s)
         self._clock = clock
         self._has_table = False
@@ -164,8 +161,7 @@ class IdempotencyTable:
         # This is "" if there is no horizon yet.
         horizon = "".join(_text(each) for _, each in writer.execute_own(_FIND, ("",)).rows)
         gaps = _read_gaps(writer)
-        may_note_gaps = self._gate is None or self._gate.allows(Level.V5)
-        if may_note_gaps and (new_gaps := _gaps_without(gaps, horizon, keys)) != gaps:
+        if (new_gaps := _gaps_without(gaps, horizon, keys)) != gaps:
             writer.execute_own(_SET, (_GAPS, _encode(new_gaps)))
         writer.execute_own(_SET, ("", max(horizon, next_key(keys[-1])).encode()))
         writer.execute_own(_FORGET, (next_key(keys[-1]),))

@@ -65,7 +65,7 @@ from primacy.sqlwire.scram import Verifier, signature_for, unknown_user
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder
 
-VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
+VERSIONS = Versions("SQL", PROTOCOL_VERSION, PROTOCOL_VERSION)
 
 USERS_CHECK_S = 0.5
 
@@ -417,10 +417,9 @@ class Connection(asyncio.Protocol):
         """Begin the session. `signature` is the server's own proof, or empty without a password."""
         if self._login_timer is not None:
             self._login_timer.cancel()
-        version = self._login.version if self._login else VERSIONS.oldest
         nonce = self._greeting.nonce if self._greeting else b""
         context = self._listener.context
-        self._session = Session(self, context, nonce, user=self._user, version=version)
+        self._session = Session(self, context, nonce, user=self._user)
         if self._is_routed:
             self._ticket = self._listener.new_ticket(self)
         # With a ticket, the client also gets the address for its direct connection.

@@ -77,9 +77,7 @@ class Pipeline:
         """A transaction across shards is prepared here, so no other client may write."""
         self._group = Group(committer, self.inbox)
         self._kept = IdempotencyTable(
-            keep_s=committer.limits.requests_keep_s,
-            clock=committer.clock,
-            gate=self._writer.feature_gate,
+            keep_s=committer.limits.requests_keep_s, clock=committer.clock
         )
         self._grace: asyncio.TimerHandle | None = None
         """The timer that rolls back the running transaction after `pause`."""

@@ -139,8 +139,6 @@ class Roles:
             return await self.primary_role.opened()
         return await self._exclusively("promote", self._become_primary(epoch))
 
-    reign = become_primary  # Its name in release 0.1.0.
-
     async def _become_primary(self, epoch: Epoch) -> int:
         self._require_role(RoleNow.RESTING)
         self._check_epoch(epoch)

@@ -61,7 +61,6 @@ from primacy.sqlwire import shards
 from primacy.sqlwire.gate import DIRECTIVES, LOCK, SNAPSHOT, UNLOCK
 from primacy.sqlwire.protocol import (
     LOCK_RELEASED,
-    PROTOCOL_VERSION,
     Access,
     Branch,
     Cancel,
@@ -123,14 +122,13 @@ class Session:
         nonce: bytes,
         *,
         user: User | None = None,
-        version: int = PROTOCOL_VERSION,
     ) -> None:
         self._is_read_only = user is not None and user.is_read_only
         self._feed_right: FeedRight = user.feed if user else "all"
         self.client = client
         self._context = context
         self._queue = RequestQueue()
-        self._own = ClientState(context.state, context.clock, self._send_interim, version=version)
+        self._own = ClientState(context.state, context.clock, self._send_interim)
         self._is_in = _NONE
         self._pipeline: Pipeline | None = None
         """The pipeline of the open write transaction."""
@@ -283,7 +281,6 @@ class Session:
             self._map_version, self._lock_timeout_ms = directives.fence_arguments(run)
             self._run(replace(run, statements=run.statements[1:]))
             return
-        self._context.readers.fence.require_support()
         if directive in DIRECTIVES:
             self._run_barrier_step(run, directive)
         elif directive != shards.ACKS:

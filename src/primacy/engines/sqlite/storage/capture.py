@@ -15,6 +15,7 @@ rowids of its changes are noted.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from pathlib import Path
+from typing import cast
 
 import apsw
 import msgspec
@@ -59,8 +60,6 @@ class Capture:
         """
         self.size_bytes = 0
         """The encoded size of `events`."""
-        self.is_provisional = False
-        """The current statement is expected to replace its rows in the log."""
         self.on_cut: Callable[[int], None] | None = None
         self._directory = Path(connection.filename).parent
         self._has_spool_failed = False
@@ -124,7 +123,6 @@ class Capture:
         elif self.spool is not None and not self._has_spool_failed:
             self.events[:] = self.spool.cut(mark)
             self.size_bytes = _size_of(self.events)
-        self.is_provisional = False
         self.problem = None
         self.opaque_count = 0
         self.blobs.clear()
@@ -152,7 +150,7 @@ class Capture:
             self.size_bytes = 0
             self._has_spool_failed = False
         if self.limit is not None:
-            self.limit.check(spool.size_bytes, spool.event_count, is_logged=not self.is_provisional)
+            self.limit.check(spool.size_bytes)
             if spool.size_bytes > PAYLOAD_BYTES_MAX:
                 self.limit.check_space(spool.size_bytes, self._directory)
         return spool
@@ -197,7 +195,7 @@ class Capture:
                 self.add((DELETE, table.number, row.rowid, old))
             return
         # For an UPDATE, apsw gives a value for every column, which is `no_change` for most.
-        no_change = apsw.no_change
+        no_change: object = apsw.no_change
         new_values = row.update or ()
         columns = [column for column, value in enumerate(new_values) if value is not no_change]
         rowid, rowid_new = row.rowid, row.rowid_new
@@ -209,7 +207,7 @@ class Capture:
         """Take the values of pending blob writes from the old image when their row changes."""
         for blob in [each for each in self.blobs if each[:2] == (table, row.rowid)]:
             _, _, column, values = blob
-            values[0] = (row.old or ())[column]
+            values[0] = cast("Value", (row.old or ())[column])
             self.blobs.remove(blob)
 
     def _add_opaque(self, row: apsw.PreUpdate) -> None:

@@ -9,8 +9,6 @@ from collections.abc import Callable
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import Value
-
 UNIX_EPOCH_JULIAN_MS = 210_866_760_000_000
 """SQLite counts milliseconds since noon in Greenwich on November 24, 4714 B.C."""
 
@@ -47,10 +45,10 @@ class SeededRandom:
         connection.create_scalar_function("random", self._integer, 0)
         connection.create_scalar_function("randomblob", self._blob, 1)
 
-    def _integer(self, *_nothing: Value) -> int:
+    def _integer(self, *_nothing: object) -> int:
         return self._seeded_generator().getrandbits(64) - (1 << 63)
 
-    def _blob(self, *sizes: Value) -> bytes:
+    def _blob(self, *sizes: object) -> bytes:
         """Like SQLite's `randomblob()`, this returns at least one byte."""
         (size,) = sizes
         count = int(size) if isinstance(size, int | float | str) and _is_number(size) else 1

@@ -37,7 +37,7 @@ class LikeOperator:
             self._connection.authorizer = self._connection.authorizer  # Expires cached statements.
             return
 
-        def like(*arguments: Value) -> Value:
+        def like(*arguments: apsw.SQLiteValue) -> Value:
             matches: Value = evaluator.execute(_QUERIES[len(arguments)], arguments).get
             return matches
 

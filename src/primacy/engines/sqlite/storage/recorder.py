@@ -22,7 +22,7 @@ A *group* is the SQLite transaction in which several clients' transactions commi
 has its new rowid there, and SQLite's operation code after it.
 """
 
-from typing import Protocol
+from typing import Protocol, cast
 
 import apsw
 import msgspec
@@ -240,7 +240,8 @@ class ChangeRecorder:
             return row  # It has no rowid by which to look it up.
         name = images.quoted(table.name)
         rowid = images.quoted(table.rowid_name)
-        found = self._connection.execute(f"SELECT * FROM main.{name} WHERE {rowid} = ?", (row[3],))
+        query = f"SELECT * FROM main.{name} WHERE {rowid} = ?"
+        found = self._connection.execute(query, (cast("int", row[3]),))
         return (*row, found.fetchall())
 
     def sees_others(self) -> bool:

@@ -44,7 +44,7 @@ class ShardStorage:
 
     def read(self, table: str, sql: str) -> list[tuple[images.Value, ...]]:
         """Run a query on a table. A missing table has no rows."""
-        return self._connection.execute(sql).fetchall() if self.has_table(table) else []
+        return list(self._connection.execute(sql)) if self.has_table(table) else []
 
     def replay(self, payloads: Iterable[bytes]) -> None:
         """Apply the saved changes. Call it inside a transaction, with the default pragmas."""

@@ -60,7 +60,6 @@ from primacy.engines.sqlite.storage.schema import OWN
 from primacy.engines.sqlite.storage.statements import Facts, Form, Plan, plan_of, zone_in
 from primacy.engines.sqlite.storage.temporary import too_large
 from primacy.errors import Rejected
-from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire.commands import pragma_of
 from primacy.sqlwire.keywords import first_word
 
@@ -104,7 +103,6 @@ class Runner:
         )
         self.client.on_flags_changed = self.forget_plans
         self.rebuilds = RebuildGuard(connection)
-        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
         self._quick: dict[str, bool] = {}
         self._plans: dict[str, Plan] = {}
         self.simple: dict[str, bool] = {}
@@ -350,7 +348,6 @@ class Runner:
         last = connection.last_insert_rowid()
         capture = self._recording.capture
         may_replay = plan.is_opaque or self._may_replay(plan, params)
-        capture.is_provisional = may_replay
         if plan.columns:
             rows = all_rows(self._connection, sql, params, rows_max)
         else:
@@ -366,7 +363,6 @@ class Runner:
             if self._recording.merges_unseen(mark):
                 self._forget_merging()
         self.check_captured(plan)
-        capture.is_provisional = False
         if may_replay and capture.count > mark and self._is_logged_as_statement(plan, mark):
             now_ms = self._determinism.now_ms if plan.reads_time else 0
             seed = self._determinism.seed if plan.draws else 0
@@ -418,8 +414,6 @@ class Runner:
             reason = "PRAGMA skip_triggers is on"
         if reason:
             self._refuse_opaque(reason)
-        if flags := self._replayed_flags():
-            self._require_level(f"writing a table with a VIRTUAL column after PRAGMA {min(flags)}")
 
     def _has_unreplayable_violations(self) -> bool:
         return "defer_foreign_keys" not in self.client.overrides and self.has_violations()
@@ -428,10 +422,6 @@ class Runner:
         """The client's pragmas that a replica needs to repeat a statement."""
         overrides = self.client.overrides
         return {name: overrides[name] for name in _REPLAYED_FLAGS if name in overrides}
-
-    def _require_level(self, what: str) -> None:
-        if self._gate is not None:
-            self._gate.require(Level.V2, what)
 
     def _refuse_opaque(self, reason: str) -> NoReturn:
         raise Rejected(
@@ -474,7 +464,6 @@ class Runner:
         flags = self._settings.flags | self.client.overrides
         if "legacy_alter_table" not in flags or first_word(sql) != "ALTER":
             return Ddl(sql)
-        self._require_level("ALTER TABLE after PRAGMA legacy_alter_table")
         return DdlWithPragmas(sql, {"legacy_alter_table": 1, "foreign_keys": flags["foreign_keys"]})
 
     def _define(self, plan: Plan, sql: str, params: Params) -> Result:

@@ -12,8 +12,7 @@ that the database is a site.
 
 Two things are called rules. `self._rules`, from `Runner`, is the connection's authorizer, which
 knows whether a statement is a client's or primacy's own. `metadata.rules` has the columns' rules
-for merging. `self._gate`, also from `Runner`, knows the cluster's feature level, and is None if
-there is no state directory to read it from.
+for merging.
 """
 
 from collections.abc import Callable
@@ -26,7 +25,6 @@ from primacy.engines.sqlite.storage.runner import Runner
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.statements import Facts, Form, Plan
 from primacy.errors import Rejected
-from primacy.runtime.features import Level
 from primacy.sqlwire.feed import LINEAGE_FILE
 from primacy.sqlwire.keywords import first_word
 
@@ -125,7 +123,6 @@ class SiteRunner(Runner):
             self._rules,
             define=self._define_unpublished,
             wall_s=self._wall_s,
-            gate=self._gate,
         )
         if (directory := self._settings.state_dir) and (directory / LINEAGE_FILE).exists():
             linked.lineage = (directory / LINEAGE_FILE).read_text()
@@ -136,8 +133,6 @@ class SiteRunner(Runner):
         """Carry out a `SITE_CALL`, and return its reply as one row."""
         from primacy.engines.sqlite.storage.merge.requests import handle
 
-        if self._gate is not None and SITE not in self._recording.schema.tables:
-            self._gate.require(Level.V3, "linking sites")
         linked = self._linked or self._attach()
         # Cached plans depend on the merge rules and the schema, which the request may replace.
         merge_rules, schema = linked.metadata.rules, self._recording.schema

@@ -17,13 +17,9 @@ from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.failures import TooLarge
 from primacy.engines.sqlite.storage.images import Event
 from primacy.replication.log.record import HEADER_BYTES, PART_PREFIX, RECORD_BYTES_MAX, Kind
-from primacy.runtime.features import FeatureGate, Level, level_too_low
 from primacy.runtime.files import free_bytes
 
 PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES - PART_PREFIX.size
-
-LEVEL_1_ROWS_MAX = 1_000_000
-"""Release 0.1.0 cannot repeat a statement that changes more rows."""
 
 
 class SizeLimit:
@@ -31,20 +27,11 @@ class SizeLimit:
 
     def __init__(self, settings: StorageSettings) -> None:
         self._settings = settings
-        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
+        self.bytes_max = settings.transaction_bytes_max
 
-    @property
-    def bytes_max(self) -> int:
-        configured = self._settings.transaction_bytes_max
-        return configured if self._allows_parts() else min(configured, PAYLOAD_BYTES_MAX)
-
-    def check(self, size_bytes: int, row_count: int, *, is_logged: bool = True) -> None:
-        """Raise `TooLarge` if a transaction of this size is not allowed.
-
-        `is_logged` is False for rows that a statement will replace in the log.
-        """
-        bytes_max = self.bytes_max if is_logged else self._settings.transaction_bytes_max
-        if size_bytes > bytes_max or (row_count > LEVEL_1_ROWS_MAX and not self._allows_parts()):
+    def check(self, size_bytes: int) -> None:
+        """Raise `TooLarge` if a transaction of this size is not allowed."""
+        if size_bytes > self.bytes_max:
             raise self.error()
 
     def check_space(self, size_bytes: int, directory: Path) -> None:
@@ -53,17 +40,10 @@ class SizeLimit:
             raise no_space(directory)
 
     def error(self) -> TooLarge:
-        if self._allows_parts():
-            return TooLarge(
-                f"the transaction exceeds the limit of {self.bytes_max >> 20} MiB of changes",
-                hint="Split it into several transactions, or raise sqlite.transaction_max_mb.",
-            )
-        what = f"a transaction of more than {RECORD_BYTES_MAX >> 20} MiB or {LEVEL_1_ROWS_MAX} rows"
-        error = level_too_low(what, Level.V2, Level.V1)
-        return TooLarge(error.what, hint=error.hint)
-
-    def _allows_parts(self) -> bool:
-        return self._gate is None or self._gate.allows(Level.V2)
+        return TooLarge(
+            f"the transaction exceeds the limit of {self.bytes_max >> 20} MiB of changes",
+            hint="Split it into several transactions, or raise sqlite.transaction_max_mb.",
+        )
 
 
 def no_space(directory: Path) -> TooLarge:

@@ -52,7 +52,6 @@ from primacy.engines.sqlite.storage.temporary import EMPTY, Image
 from primacy.engines.sqlite.storage.wal_sync import Checkpointer
 from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.replication.log.record import Point
-from primacy.runtime.features import FeatureGate
 from primacy.sqlwire.protocol import ConnectionState, Description
 
 _OPEN = "SAVEPOINT _primacy_t"
@@ -154,11 +153,6 @@ class Writer:
     @property
     def is_in_group(self) -> bool:
         return bool(self._connection.in_transaction)
-
-    @property
-    def feature_gate(self) -> FeatureGate | None:
-        """None outside a cluster."""
-        return None if self._settings.state_dir is None else FeatureGate(self._settings.state_dir)
 
     @property
     def schema_hash(self) -> int:

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, get_args
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -35,14 +35,14 @@ from primacy.net.tls import Tls, TlsSession
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Phase
 from primacy.routing.moving.mode import AUXILIARY_S, LOGIN_S, SessionMode
-from primacy.routing.moving.mysql import encryption, packets, questions, stored_code
+from primacy.routing.moving.mysql import encryption, packets, questions
 from primacy.routing.moving.mysql.channel import Channel, ServerError
 from primacy.routing.moving.mysql.encryption import UnverifiedSession
 from primacy.routing.moving.mysql.facts import Origin
 from primacy.routing.moving.mysql.login import Login
 from primacy.routing.moving.mysql.packets import Capability, Command, Greeting, Response
 from primacy.routing.moving.mysql.questions import FindConnection, Whereabouts
-from primacy.routing.moving.mysql.stored_code import Inventory, StoredCode
+from primacy.routing.moving.mysql.stored_code import Inventory
 from primacy.routing.moving.mysql.tracker import Tracker
 from primacy.routing.moving.reasons import Ended, Unmovable
 from primacy.routing.moving.session import MovableSession
@@ -53,7 +53,6 @@ from primacy.routing.proxyprotocol import Purpose
 from primacy.routing.remote import protocol
 from primacy.routing.route import Destination, ToPeer
 from primacy.routing.session import Arrival, SessionContext
-from primacy.runtime.features import Level
 
 if TYPE_CHECKING:
     from primacy.routing.moving.mysql.inspector import Inspector
@@ -209,12 +208,9 @@ class Connection(MovableSession):
         self, node: NodeId, question: questions.Question, kind: type[A]
     ) -> A:
         """Ask a node's router, and return its answer of type `kind`. Raises `ConnectionError`."""
-        needs_level_5 = isinstance(question, get_args(questions.Level5Question))
         try:
             if node == self._context.here:
                 answer = await self._mode.answer(question, self._context)
-            elif needs_level_5 and self._context.view().feature_level < Level.V5:
-                raise ConnectionRefusedError("the cluster's upgrade is not complete")
             else:
                 async with self._auxiliary(ToPeer(node, None), Purpose.QUESTION) as link:
                     protocol.send(link, question)
@@ -253,21 +249,8 @@ class Connection(MovableSession):
 
         Raises `ConnectionError`.
         """
-        read = partial(self._read_inventory, found.node)
+        read = partial(self._ask, found.node, questions.ReadInventory(), Inventory)
         return await self._mode.inventories.get(found, read, self._context.clock, age_s=age_s)
-
-    async def _read_inventory(self, node: NodeId) -> Inventory:
-        """Ask a node's router for the stored code, or failing that for a summary of it.
-
-        A router of an earlier release has only the summary, and runs until it is restarted,
-        whatever the feature level.
-        """
-        inventory = await self._try_asking(node, questions.ReadInventory(), Inventory)
-        if inventory is None:
-            return stored_code.from_summary(
-                await self._ask(node, questions.ReadStoredCode(), StoredCode)
-            )
-        return inventory
 
     # ---- KILL
 

@@ -111,10 +111,9 @@ class Inspector:
                 known = await self._variables.get(None, partial(self._run, _read_variables), clock)
                 names = known.get(connection_id)
                 return questions.Variables(None if names is None else tuple(names))
-            case questions.ReadStoredCode() | questions.ReadInventory():
+            case questions.ReadInventory():
                 read = partial(self._run, self._read_inventory)
-                inventory = await self._inventory.get(None, read, clock)
-                return inventory if question == questions.ReadInventory() else inventory.summary()
+                return await self._inventory.get(None, read, clock)
             case questions.CountTemporaryTables(connection_id):
                 counts = await self._counts.get("tables", partial(self._run, _count_tables), clock)
                 return questions.Count(counts[connection_id] if counts else 0, counts is not None)

@@ -4,7 +4,6 @@ A router must know a session's state to move it, but the client's account may no
 state. The router on the server's own node can. Each question has one kind of answer:
 
 - `FindConnection`: `Whereabouts`
-- `ReadStoredCode`: `StoredCode`
 - `ReadInventory`: `Inventory`
 - `CountTemporaryTables`, `CountLocks` and `CountCertifiedAccounts`: `Count`
 - `ReadIsolation`: `Text`, which is empty if the level is unknown
@@ -17,7 +16,7 @@ The names of the classes are sent as tags, so they cannot change.
 import msgspec
 
 from primacy.model import NodeId
-from primacy.routing.moving.mysql.stored_code import Inventory, StoredCode
+from primacy.routing.moving.mysql.stored_code import Inventory
 
 
 class FindConnection(msgspec.Struct, frozen=True, tag=True):
@@ -33,10 +32,6 @@ class Whereabouts(msgspec.Struct, frozen=True, tag=True):
     """Where the session that was given the ID at its login is now."""
     is_outdated: bool = False
     """It was the CONNECTION_ID() of a session that has moved since."""
-
-
-class ReadStoredCode(msgspec.Struct, frozen=True, tag=True):
-    """Asks for a summary of the inventory, from a router that does not answer `ReadInventory`."""
 
 
 class ReadInventory(msgspec.Struct, frozen=True, tag=True):
@@ -92,20 +87,23 @@ class Running(msgspec.Struct, frozen=True, tag=True):
 
 
 class RecordUnlogged(msgspec.Struct, frozen=True, tag=True):
-    """Asks the router to record a write to its node under `sql_log_bin = 0`. It needs level 6."""
+    """Asks the router to record a write to its node under `sql_log_bin = 0`."""
 
     detail: str
 
 
-Level5Question = (
-    ReadInventory | CountTemporaryTables | CountLocks | ReadIsolation | CountCertifiedAccounts
+ServerQuestion = (
+    ListVariables
+    | CheckServer
+    | ReadInventory
+    | CountTemporaryTables
+    | CountLocks
+    | ReadIsolation
+    | CountCertifiedAccounts
 )
-"""Another router is asked these only from feature level 5."""
-NewQuestion = Level5Question  # The released name.
-ServerQuestion = ReadStoredCode | ListVariables | CheckServer | Level5Question
 """The router answers these from its node's server, in `inspector.py`."""
 Question = FindConnection | RecordUnlogged | ServerQuestion
-Answer = Whereabouts | StoredCode | Variables | Running | Inventory | Count | Text
+Answer = Whereabouts | Variables | Running | Inventory | Count | Text
 
 QUESTIONS: msgspec.msgpack.Decoder[Question] = msgspec.msgpack.Decoder(Question)
 ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)

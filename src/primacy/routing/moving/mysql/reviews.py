@@ -178,7 +178,7 @@ class ReviewingConnection(Connection):
     async def _record_unlogged(self, review: unreplicated.Review) -> bool:
         """Record a write beforehand, so that no crash hides it. Return whether it may be made."""
         facts, found, now_s = self._commands.facts, self._destination, self._now_s()
-        if found is None or found.epoch is None or self._context.view().feature_level < Level.V6:
+        if found is None or found.epoch is None:
             return True
         syntax = facts.reader(self._commands.status).syntax
         detail = unreplicated.describe_write(review, syntax, facts.database)

@@ -2,8 +2,7 @@
 
 The router keeps the names that a session has used, and follows them through routines, views and the
 triggers of tables that were written. The `Inventory` is a server's stored code, and the `Reach` is
-the part to which those names lead. Computed SQL can reach any stored code. Below feature level 5,
-routers exchange only a summary of the inventory, and therefore end more sessions.
+the part to which those names lead. Computed SQL can reach any stored code.
 
 `Effects` is what one piece of SQL may do, and `Possible` is the sum for a session. In their
 `names`, the suffix `CALLED` marks a function call, and `WRITTEN` a name in a write or a CALL.
@@ -60,20 +59,6 @@ class Code(msgspec.Struct, frozen=True):
     key: bytes
     """The entry of `Effects.names` that reaches it. If it is empty, any session may have."""
     effects: Effects
-
-
-class StoredCode(msgspec.Struct, frozen=True, tag=True):
-    """The summary that routers below feature level 5 exchange. Each field is a label or empty.
-
-    `stateful` names code other than a procedure that may leave state, and `assigning` such code
-    that may set user variables. `transactional` may set the next transaction's mode, and `package`
-    has package variables.
-    """
-
-    stateful: str = ""
-    assigning: str = ""
-    transactional: str = ""
-    package: str = ""
 
 
 class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
@@ -149,41 +134,6 @@ class Inventory(msgspec.Struct, frozen=True, tag=True, dict=True):
                 seen.add(id(each))
                 names |= each.effects.names
                 yield each
-
-    def summary(self) -> StoredCode:
-        """Reduce the inventory to what routers below feature level 5 exchange."""
-
-        def first(codes: Iterable[Code]) -> str:
-            return next((each.label for each in codes), "")
-
-        # Unlike a procedure, this code can run without a CALL in the session.
-        implicit = [each for each in self.code if not each.label.startswith("the procedure")]
-        calling = [e for e in implicit if e.effects.leaves_state or b"call" in e.effects.names]
-        return StoredCode(
-            stateful=first(calling),
-            assigning=first(
-                e for e in calling if e.effects.variables or b"call" in e.effects.names
-            ),
-            transactional=first(e for e in self.code if Trait.SETS_TRANSACTION in e.effects.traits),
-            package=first(e for e in self.code if Trait.HAS_PACKAGE_VARIABLES in e.effects.traits),
-        )
-
-
-def from_summary(summary: StoredCode) -> Inventory:
-    """Build a cautious inventory from an older router's summary.
-
-    The summary does not say who can reach an object, nor what procedures do. So every session
-    reaches the objects, and any CALL counts as computed SQL.
-    """
-    traits = (
-        ("a procedure", b"call", Trait.DYNAMIC),
-        (summary.stateful, b"", Trait.DYNAMIC if summary.assigning else Trait.LOCKS),
-        (summary.package, b"", Trait.HAS_PACKAGE_VARIABLES),
-    )
-    code = (
-        Code(label, b"", key, Effects(traits=frozenset([t]))) for label, key, t in traits if label
-    )
-    return Inventory(tuple(code))
 
 
 class Reach:

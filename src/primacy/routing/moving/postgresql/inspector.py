@@ -2,13 +2,12 @@
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from pathlib import Path
 from typing import Self
 
 from primacy.engines.postgresql.settings import (
     AGENT_ROLE,
     APPLICATION,
-    password_versions,
+    PASSWORD_VERSIONS,
     role_password,
 )
 from primacy.net.network import Network
@@ -61,9 +60,8 @@ class Agent:
         self._network = network
 
     @classmethod
-    def of_node(cls, secret: bytes, network: Network, state_dir: Path) -> Self:
-        versions = password_versions(state_dir)
-        return cls([role_password(secret, AGENT_ROLE, each) for each in versions], network)
+    def of_node(cls, secret: bytes, network: Network) -> Self:
+        return cls([role_password(secret, AGENT_ROLE, each) for each in PASSWORD_VERSIONS], network)
 
     @asynccontextmanager
     async def session(

@@ -91,10 +91,10 @@ class PostgresMode(SharedKnowledge):
         secret: bytes,
         network: Network,
         custom_settings: Collection[str] | None,
-        state_dir: Path,
+        _state_dir: Path,
     ) -> Self:
         """For a router on a node, which inspects the database as the node's agent."""
-        agent = inspector.Agent.of_node(secret, network, state_dir)
+        agent = inspector.Agent.of_node(secret, network)
         return cls(AgentVerifiers(agent), custom_settings, agent)
 
     @classmethod

@@ -7,11 +7,8 @@ import pytest
 from tests.unit.engines.sqlite.merge.sites import exchange
 
 from primacy.engines.sqlite.export import make_plain
-from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.importing import import_file
-from primacy.errors import Rejected
-from primacy.multiprimary.site import MergeStopped, NotRestorable
-from primacy.runtime.features import FeatureGate
+from primacy.multiprimary.site import NotRestorable
 
 USERS = (
     "CREATE TABLE users(id INTEGER PRIMARY KEY, name TEXT UNIQUE, mail UNIQUE CHECK(mail != ''))"
@@ -236,39 +233,6 @@ def test_copy_of_a_site_has_its_withheld_rows(collided, make_sites, tmp_path):
     assert c.site.restore(conflict_id(c, "users", 2), {"name": "ann2"}) == 3
     exchange(a, b, c)
     assert len(b.execute(NAMES)) == 3
-
-
-def test_constraint_waits_for_the_feature_level_of_this_site(make_sites, tmp_path):
-    gate = FeatureGate(tmp_path)
-    gate.record(3)
-    (a,) = make_sites(PLAIN, names="a", settings=StorageSettings(state_dir=tmp_path))
-    (b,) = make_sites(PLAIN, names="b")
-    assert not a.site.state().can_withhold
-    with pytest.raises(Rejected, match="needs feature level 4"):
-        a.run(USERS)
-    a.run("CREATE UNIQUE INDEX with_key ON t(v, id)")
-    a.run("INSERT INTO t VALUES(1, 1, 1), (2, 1, 1)")
-    b.run("CREATE UNIQUE INDEX i ON t(v)")
-    with pytest.raises(Rejected, match="needs feature level 4"):
-        a.pull(b)
-    gate.record(4)
-    exchange(a, b)
-    assert list(a.withheld()) == [("t", 2)]
-
-
-def test_nothing_is_withheld_while_a_linked_site_is_older(make_sites):
-    a, b = make_sites(PLAIN, "CREATE TABLE u(id INTEGER PRIMARY KEY)")
-    a.site.note_peer("b", is_older=True)
-    with pytest.raises(Rejected, match="do not have it: b"):
-        a.run(USERS)
-    a.run("CREATE INDEX i ON t(json(v))")
-    b.run("INSERT INTO t VALUES(1, '', 0)")
-    with pytest.raises(MergeStopped, match="malformed JSON"):
-        a.pull(b)
-    a.site.note_peer("b", is_older=False)
-    a.run(USERS)
-    exchange(a, b)
-    assert list(a.withheld()) == [("t", 1)]
 
 
 @pytest.mark.parametrize(

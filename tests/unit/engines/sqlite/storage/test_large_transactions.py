@@ -14,9 +14,8 @@ from primacy.engines.sqlite.storage.failures import GroupLost, NotInvertible, To
 from primacy.engines.sqlite.storage.sql_text import sql_of_record
 from primacy.engines.sqlite.tail_summary import TailSummary
 from primacy.replication.log.log import Log, LogLimits
-from primacy.replication.log.record import Entry, Kind, epoch_entry
+from primacy.replication.log.record import Entry, epoch_entry
 from primacy.replication.log.transactions import records, transactions
-from primacy.runtime.features import FeatureGate
 from primacy.telemetry import ignore
 
 ROWS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) SELECT randomblob(50) FROM n"
@@ -166,17 +165,6 @@ def test_transaction_stops_before_the_disk_is_full(tmp_path):
         with pytest.raises((TooLarge, GroupLost), match="free space"):
             pair.run(FILL.format(-1))
         assert pair.catch_up() == 0
-
-
-def test_parts_wait_for_feature_level_2(tmp_path):
-    with logged(tmp_path, state_dir=tmp_path) as pair:
-        pair.run(FILL.format(50))
-        assert [header.kind for header, _ in records(pair.log, 2, 3)] == [Kind.ROWS]
-        with pytest.raises((TooLarge, GroupLost), match="feature level 2"):
-            pair.run(FILL.format(100))
-        FeatureGate(tmp_path).record(2)
-        pair.run(FILL.format(100))
-        assert pair.catch_up() == 150
 
 
 def test_large_wal_is_checkpointed_in_steps(tmp_path, monkeypatch):

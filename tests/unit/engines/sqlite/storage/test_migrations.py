@@ -8,7 +8,6 @@ from tests.unit.engines.sqlite.storage.pair import Pair
 from primacy.engines.sqlite.storage import capture
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.errors import Rejected
-from primacy.runtime.features import FeatureGate
 
 CREATE, COPY = (
     "CREATE TABLE n (id INTEGER PRIMARY KEY, v NOT NULL)",
@@ -83,16 +82,6 @@ def test_legacy_alter_table(family, keys, parent):
     family.run(f"PRAGMA foreign_keys = {keys}")
     family.together("PRAGMA legacy_alter_table = ON", "ALTER TABLE p RENAME TO o")
     assert family.run("PRAGMA foreign_key_list(c)").rows[0][2] == parent
-
-
-def test_steps_with_pragmas_wait_for_the_feature_level(tmp_path):
-    with closing(Pair(tmp_path, StorageSettings(state_dir=tmp_path))) as pair:
-        pair.together("CREATE TABLE p (a)", "PRAGMA legacy_alter_table = ON")
-        with pytest.raises(Rejected, match="feature level 2"):
-            pair.run("ALTER TABLE p RENAME TO o")
-        FeatureGate(tmp_path).record(2)
-        pair.run("ALTER TABLE p RENAME TO o")
-        pair.assert_equal()
 
 
 def test_a_dump_declares_only_virtual_tables(family):

@@ -200,18 +200,6 @@ def check_objects(connection: apsw.Connection, schema: Schema, objects: set[Sche
         )
 
 
-def has_secondary_key(connection: apsw.Connection, objects: set[SchemaObject]) -> bool:
-    """Whether these objects have a unique index in which rows with different keys can collide."""
-    names = {each.name for each in objects}
-    for table in {each.table for each in objects if each.kind in ("table", "index")}:
-        key = {(column, "BINARY") for (column,) in connection.execute(KEY_COLUMNS, (table,))}
-        for index, _ in list(connection.execute(_UNIQUE, (table,))):
-            # An index that includes the whole primary key cannot make different keys collide.
-            if {table, index} & names and not key.issubset(connection.execute(_INDEXED, (index,))):
-                return True
-    return False
-
-
 def _trigger_problems(sql: str) -> Iterator[str]:
     """Yield a problem if a trigger calls last_insert_rowid() or changes() after an insert.
 

@@ -29,17 +29,13 @@ from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import Published, encode
 from primacy.engines.sqlite.storage.merge.carry_over import CarryOver
 from primacy.engines.sqlite.storage.merge.catalog import (
-    SchemaObject,
     check_objects,
-    has_secondary_key,
     objects_of,
 )
 from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.keys import KeyGenerator, with_generated_key
 from primacy.engines.sqlite.storage.merge.local_rows import LocalRows, RowChange, changes_of
 from primacy.engines.sqlite.storage.merge.messages import (
-    CreateTable,
-    Define,
     InsertRow,
     Join,
     Operation,
@@ -59,7 +55,6 @@ from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.statements import Facts, Plan
 from primacy.errors import Rejected
-from primacy.runtime.features import FeatureGate
 from primacy.runtime.timeofday import TimeOfDay
 
 MESSAGE_BYTES = 128 << 10
@@ -80,9 +75,8 @@ class LinkedWriter:
         *,
         define: Callable[[str], None],
         wall_s: Callable[[], float],
-        gate: FeatureGate | None,
     ) -> None:
-        self.metadata = Metadata(connection, recording, wall_s, gate)
+        self.metadata = Metadata(connection, recording, wall_s)
         self._time = TimeOfDay(wall_s, SystemClock().now_s)
         """Later stamps cannot go back, so they do not follow a sudden step forward."""
         self.keys = KeyGenerator(self.metadata, rules, self.refresh)
@@ -190,25 +184,12 @@ class LinkedWriter:
             operation, definition = table_change or (object_operation(before, after), "")
             if operation is None:
                 return
-            if isinstance(operation, CreateTable | Define):
-                self._check_upgraded(after - before)
             self.schema.record(operation, self.publish(operation), definition)
             for rule in self.schema.inherited_rules(operation):
                 self.schema.record(rule, self.publish(rule))
             if isinstance(operation, Rename) and operation.column is None and operation.new:
                 self._take_over_rows(operation.table, fold(operation.new))
             self.settle()
-
-    def _check_upgraded(self, objects: set[SchemaObject]) -> None:
-        """Refuse a constraint that would stop the links of a site with an earlier release."""
-        if has_secondary_key(self.metadata.connection, objects):
-            self.metadata.require_level()
-            if older := self.metadata.older_sites():
-                raise Rejected(
-                    "a UNIQUE constraint needs feature level 4 at all linked sites, and these do "
-                    f"not have it: {', '.join(older)}",
-                    hint="Upgrade every node there, or remove the link.",
-                )
 
     def _take_over_rows(self, old_name: str, name: str) -> None:
         """Carry the withheld rows of a dropped table over to the one that has got its name."""
@@ -361,5 +342,3 @@ class LinkedWriter:
             self.define(sql)
         added = objects_of(connection.execute) - before
         check_objects(connection, self._recording.schema, added)
-        if not self.metadata.has_level and has_secondary_key(connection, added):
-            self.metadata.require_level()

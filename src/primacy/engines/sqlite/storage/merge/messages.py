@@ -199,22 +199,13 @@ class Discard(Packed, tag=25):
     conflict: int
 
 
-class NotePeer(Packed, tag=26):
-    """Records whether a linked site runs a release that cannot withhold rows."""
-
-    site: str
-    is_older: bool
-
-
 class AcceptDrops(Packed, tag=27):
     """Lets the tables that were dropped up to these positions discard concurrent writes."""
 
     positions: dict[int, int]
 
 
-Request = (
-    Enable | Disable | Apply | SetRule | ClearConflicts | Restore | Discard | AcceptDrops | NotePeer
-)
+Request = Enable | Disable | Apply | SetRule | ClearConflicts | Restore | Discard | AcceptDrops
 
 
 class Question(Packed):

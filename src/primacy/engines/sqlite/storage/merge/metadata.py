@@ -29,7 +29,6 @@ from primacy.engines.sqlite.storage.merge.rows import Instance
 from primacy.engines.sqlite.storage.merge.stamps import Positions, origin_of
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN, SITE
-from primacy.runtime.features import FeatureGate, Level
 
 ORIGINS = f"{SITE}_origins"
 VERSIONS = f"{SITE}_versions"
@@ -37,10 +36,7 @@ SETTINGS = f"{SITE}_settings"
 RENAMES = f"{SITE}_renames"
 CONFLICTS = f"{SITE}_conflicts"
 WITHHELD = f"{SITE}_withheld"
-"""Created at feature level 4. Its presence also tells other sites that this one has that level."""
 
-OLDER_SITE = "older site"
-"""The kind of setting that names a linked site which cannot withhold rows."""
 
 TABLES = {
     ORIGINS: "(origin INTEGER PRIMARY KEY, site, stamp, last_key)",
@@ -89,9 +85,7 @@ class Metadata:
         connection: apsw.Connection,
         recording: ChangeRecorder,
         wall_s: Callable[[], float],
-        gate: FeatureGate | None,
     ) -> None:
-        self._gate = gate
         self.connection = connection
         self.recording = recording
         self.wall_s = wall_s
@@ -129,27 +123,6 @@ class Metadata:
     @property
     def has_withheld_table(self) -> bool:
         return WITHHELD in self.recording.schema.tables
-
-    @property
-    def has_level(self) -> bool:
-        """Whether this site has feature level 4, from which all its nodes can withhold rows."""
-        return self._gate is None or self.has_withheld_table or self._gate.allows(Level.V4)
-
-    def require_level(self) -> None:
-        """Raise `Rejected` below feature level 4, which a UNIQUE constraint needs.
-
-        Rows from two sites can collide under such a constraint, and one must then be withheld.
-        """
-        if self._gate is not None and not self.has_level:
-            self._gate.require(Level.V4, "a UNIQUE constraint at a linked site")
-
-    def older_sites(self) -> list[str]:
-        rows = self.execute(f"SELECT name FROM {SETTINGS} WHERE kind = ?", (OLDER_SITE,))
-        return [name for (name,) in rows]
-
-    def may_withhold(self) -> bool:
-        """Whether all sites are known to withhold a row that their schema cannot store."""
-        return self.has_level and not self.older_sites()
 
     @property
     def references(self) -> References:

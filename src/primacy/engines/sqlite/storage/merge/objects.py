@@ -30,7 +30,7 @@ from primacy.engines.sqlite.storage.merge.messages import Define, Key, Message
 from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, Metadata
 from primacy.engines.sqlite.storage.merge.stamps import has_seen
 from primacy.engines.sqlite.storage.merge.translation import Renaming, translated
-from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, Visibility, is_collision
+from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, Visibility
 
 _RIVALS = {"index": "view", "view": "index"}
 """These kinds share their names with each other, and with tables."""
@@ -96,7 +96,7 @@ class Objects:
         try:
             self._define(sql)
         except ROW_ERRORS as error:
-            if table is None or not (is_collision(error) or self._metadata.may_withhold()):
+            if table is None:
                 if not isinstance(error, apsw.SQLError):
                     raise
                 return str(error)

@@ -173,7 +173,7 @@ class RemoteRows:
             return
         is_callbacks = self._has_answer and isinstance(error, apsw.ConstraintError)
         is_local = str(error).startswith(("no such ", "unknown function"))
-        if is_callbacks or is_local or not self._metadata.may_withhold():
+        if is_callbacks or is_local:
             raise MergeStopped(
                 "callback" if is_callbacks else "schema",
                 f"a row from another site cannot be stored: {error}",

@@ -25,7 +25,6 @@ from primacy.engines.sqlite.storage.merge import review, rules
 from primacy.engines.sqlite.storage.merge.batch import Batch
 from primacy.engines.sqlite.storage.merge.catalog import (
     check_objects,
-    has_secondary_key,
     objects_of,
 )
 from primacy.engines.sqlite.storage.merge.checksums import table_checksums
@@ -39,7 +38,6 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Discard,
     Enable,
     MergeStopped,
-    NotePeer,
     NotRestorable,
     Reply,
     Request,
@@ -48,8 +46,6 @@ from primacy.engines.sqlite.storage.merge.messages import (
     not_linked,
 )
 from primacy.engines.sqlite.storage.merge.metadata import (
-    OLDER_SITE,
-    SETTINGS,
     TABLES,
     WITHHELD,
     Metadata,
@@ -109,8 +105,6 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
         case Discard():
             review.discard(writer, request.conflict)
             return Reply(1)
-        case NotePeer():
-            _note_peer(writer, request)
         case _:
             assert_never(request)
     return Reply()
@@ -154,17 +148,6 @@ def _clear_conflicts(metadata: Metadata, through_id: int) -> int:
     return metadata.delete_conflicts(where, through_id)
 
 
-def _note_peer(writer: LinkedWriter, request: NotePeer) -> None:
-    """Record whether another site runs a release that cannot withhold rows."""
-    metadata = writer.metadata
-    writer.visibility.withheld.create_table()
-    if request.is_older:
-        metadata.put_setting(OLDER_SITE, request.site, "", "", 0)
-    else:
-        forget = f"DELETE FROM {SETTINGS} WHERE kind = ? AND name = ?"
-        metadata.execute(forget, (OLDER_SITE, request.site))
-
-
 def _disable(writer: LinkedWriter) -> None:
     """Drop the triggers and tables of linking. Raises `Rejected` while rows are withheld."""
     metadata = writer.metadata
@@ -195,8 +178,7 @@ def _enable(writer: LinkedWriter, request: Enable) -> None:
         for name, definition in TABLES.items():
             writer.define(f"CREATE TABLE {name}{definition}")
         metadata.execute(f"INSERT INTO {SITE} VALUES('', 0, '', ?, 0, 0)", (baseline,))
-        if metadata.has_level:
-            writer.visibility.withheld.create_table()
+        writer.visibility.withheld.create_table()
         metadata.load()
     elif metadata.execute(f"SELECT name, lineage FROM {SITE} WHERE origin").get == identity:
         return
@@ -217,8 +199,6 @@ def _check_contents(metadata: Metadata) -> str:
     connection, schema = metadata.connection, metadata.recording.schema
     objects = objects_of(connection.execute)
     check_objects(connection, schema, objects)
-    if has_secondary_key(connection, objects):
-        metadata.require_level()
     for table in filter(None, map(metadata.table, schema.tables)):
         # A key that is an alias of the rowid is always an integer. Any other has to be checked.
         if table.table.map.alias is None:

@@ -363,7 +363,7 @@ class SchemaChanges:
         elif first.new != fold(new) or any(each.is_contested for each in path):
             # `is_contested` says that two sites have already chosen different names.
             is_plain = len(path) == len(first.stamps) == 1 and not first.is_contested
-            if table is None or not (is_plain and metadata.may_withhold()):
+            if table is None or not is_plain:
                 what = f"one site renamed {first.old} to {first.new} and another to {new}"
                 raise MergeStopped("schema", what, hint=COPY_AGAIN)
             self._take_later_name(first, table, new, message)

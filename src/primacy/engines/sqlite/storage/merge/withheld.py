@@ -63,7 +63,6 @@ class WithheldRows:
     def create_table(self) -> None:
         """Create the table if it is missing, as at sites that were linked by release 0.2.0."""
         if not self._metadata.has_withheld_table:
-            self._metadata.require_level()
             if self._metadata.recording.schema.has_counters:
                 self._metadata.recording.note_counters()
             self._define(_DEFINITION)
