@@ -1,4 +1,4 @@
-"""Compares a routed point query with the engine's own driver, and two-phase with ordinary commits.
+"""Compares routed statements with the engine's own driver, and two-phase with ordinary commits.
 
 python benchmarks/shard_transactions.py [--engine sqlite|postgresql|mariadb]
 """
@@ -48,7 +48,7 @@ def compare(title, operations):
         print(f"  {name}: {took:.0f} us, {used:.0f} us of client CPU", flush=True)
 
 
-def measure(db, direct):
+def measure(db, autocommitting, direct):
     table = db.shard_map.table("accounts")
     first, second = (
         itertools.cycle([n for n in range(1000) if db.shard_map.shard_for(table, n) == shard])
@@ -62,12 +62,17 @@ def measure(db, direct):
         cursor.execute(select, (next(first),))
         assert cursor.fetchone() == (0,)
 
+    def update(connection):
+        sql = f"UPDATE accounts SET balance = balance + 1 {where}"
+        connection.cursor().execute(sql, (next(first),))
+
     def transfer(*shards):
         with db:
             for keys in shards:
                 db.execute(f"UPDATE accounts SET balance = balance + 1 {where}", (next(keys),))
 
     compare("point query", {"direct": lambda: query(direct), "routed": lambda: query(db)})
+    compare("update", {"direct": lambda: update(direct), "routed": lambda: update(autocommitting)})
     compare(
         "transaction of two updates",
         {
@@ -88,12 +93,13 @@ def main():
         app(declare, standalone_mode=False)
         with (
             closing(primacy.connect(group.url)) as db,
+            closing(primacy.connect(group.url, autocommit=True)) as autocommitting,
             closing(connect_directly(engine, group.members["s1"].url)) as direct,
         ):
             db.execute("CREATE TABLE accounts (id integer PRIMARY KEY, balance integer)")
             db.executemany("INSERT INTO accounts VALUES (?, 0)", [(n,) for n in range(1000)])
             db.commit()
-            measure(db, direct)
+            measure(db, autocommitting, direct)
 
 
 if __name__ == "__main__":

@@ -13,8 +13,7 @@ from primacy.sharding.map.url import ShardedUrl, map_key
 
 def sharded_url(config: Config) -> ShardedUrl:
     secret = map_key(config.base_secret())
-    options = {"reads": "consistent"}
-    return ShardedUrl(config.cluster.engine, store_url(config), secret=secret, options=options)
+    return ShardedUrl(config.cluster.engine, store_url(config), secret=secret)
 
 
 def job_steps(config: Config, store: DeclaredStore, job: Job) -> list[Step]:

@@ -2,13 +2,12 @@
 
 They are sent like those of `shards.py`. See docs/contributors/protocols/two-phase-commit.md.
 
-A transaction on several shards is decided when its *commit row* is committed on one of them. A
-shard's *gate* is a lock that holds such commits back, and the *barrier* locks all gates to get
+A shard's *gate* is a lock that holds its commits back, and the *barrier* locks all gates to get
 snapshots that agree. The *fence* is the lowest version of the shard map that a shard serves.
 """
 
 LOCK = "PRIMACY LOCK GATE"
-"""Waits for the commits that include a commit row, and holds back further ones."""
+"""Holds back all commits but those of prepared transactions."""
 UNLOCK = "PRIMACY UNLOCK GATE"
 """Returns what `PEEK` does, or no row if the server has already released the gate."""
 PEEK = "PRIMACY PEEK GATE"

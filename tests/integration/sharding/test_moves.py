@@ -1,6 +1,5 @@
 """Declaring tables and moving rows on real clusters. The tests of one engine share two shards."""
 
-import asyncio
 import contextlib
 import random
 import threading
@@ -14,7 +13,6 @@ from tests.integration.sharding.moving import Database
 from tests.polling import until
 
 import primacy
-from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
 from primacy.coordination.jobs import Jobs, Step
 from primacy.coordination.lock import Lock
@@ -32,7 +30,6 @@ from primacy.sharding.moves.job import GROUP, KIND, MoveJobs
 from primacy.sharding.moves.move import Addition
 from primacy.sharding.moves.workspace import Workspace
 from primacy.sharding.sessions import StaleMap, open_session
-from primacy.sharding.transactions.barrier import Barrier
 from primacy.web.dashboard import panels
 
 pytestmark = pytest.mark.integration
@@ -90,19 +87,6 @@ def test_a_new_shard_has_the_schema_and_the_reference_rows(db):
 def test_status_shows_the_shards_through_the_http_api(db):
     api = db.group.first.dashboard_url.removesuffix("/dashboard/")
     assert db.run(f"status --api {api}")["sharding"]["tables"]["colors"]["scheme"] == "reference"
-
-
-@pytest.mark.only_on("sqlite", reason="the other engines' barrier does not depend on their release")
-def test_the_shell_needs_no_barrier_before_the_upgrade_is_complete(db, monkeypatch, capsys):
-    monkeypatch.setattr("primacy.operations.sharding.cluster_level", lambda _: asyncio.sleep(0, 3))
-    monkeypatch.setattr(Barrier, "lock", lambda _: pytest.fail("the barrier was used"))
-    db.create("early")
-    db.run("shard split --table early --at 10")
-    arguments = ["--config", str(db.group.first.config_path), "-c", "SELECT count(*) FROM early"]
-    assert exit_code_of(["sql", *arguments]) == 0
-    output = capsys.readouterr()
-    assert "20" in output.out
-    assert "its own snapshot" in output.err
 
 
 @pytest.mark.soak_on("mariadb")

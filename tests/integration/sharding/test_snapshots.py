@@ -14,8 +14,10 @@ from tests.polling import until
 import primacy
 from primacy.sharding.admin.tables import TableRequest, declare_table
 from primacy.sharding.client import consistent
+from primacy.sharding.client.found_rows import FoundRows
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.sessions import open_session
+from primacy.sharding.sessions.group import SessionGroup
 from primacy.sharding.transactions import snapshots
 from primacy.sharding.transactions.barrier import Barrier, BarrierLost, BarrierPool
 from primacy.sharding.transactions.commit import Committer
@@ -64,8 +66,8 @@ def value(db, sql, *parameters):
 
 
 @contextmanager
-def half_committed(writer, monkeypatch):
-    """Stop a transfer between the commits of its shards, until the returned event is set."""
+def half_committed(writer, monkeypatch, transaction=move):
+    """Stop a transaction between the commits of its shards, until the returned event is set."""
     decided, resume = threading.Event(), threading.Event()
     finish = Committer._finish  # noqa: SLF001 - to inject a delay.
 
@@ -76,7 +78,7 @@ def half_committed(writer, monkeypatch):
 
     with monkeypatch.context() as patch, ThreadPoolExecutor(1) as pool:
         patch.setattr(Committer, "_finish", late)
-        moving = pool.submit(move, writer)
+        moving = pool.submit(transaction, writer)
         try:
             assert decided.wait(60)
             yield resume
@@ -156,6 +158,44 @@ def test_a_reader_waits_for_a_half_committed_transfer(db, writer, reader, monkey
         assert READERS[reader](db) == TOTAL
 
 
+def deposit_then_withdraw(db):
+    """Two commits of one shard each, between which the total is higher, but never lower."""
+    for amount, shard in ((1, "s1"), (-1, "s2")):
+        db.execute(ADD, (amount, accounts_on(db, shard)[0]))
+        db.commit()
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("reader", ["statement", "snapshot", "after a write", "repeatable"])
+def test_a_snapshot_never_holds_only_the_later_of_two_commits(
+    group, db, reader, autocommit, monkeypatch
+):
+    for _ in range(3):  # By then, a statement expects the database to stay quiet.
+        assert READERS[reader](db) == TOTAL
+    in_parallel = SessionGroup.in_parallel
+    own_sessions = db._executor.sessions  # noqa: SLF001 - to delay only the reader.
+    changes = []
+
+    def in_turn(sessions, work, items):
+        """Commit between the reader's requests to s1 and s2, unless that has to wait."""
+        if sessions is not own_sessions or len(items) < 2 or len(changes) == 3:
+            return in_parallel(sessions, work, items)
+        first = work(items[0])
+        changes.append(pool.submit(deposit_then_withdraw, other))
+        wait(changes, timeout=0.15)
+        return [first, work(items[1])]
+
+    with (
+        closing(primacy.connect(group.url, autocommit=autocommit)) as other,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        deposit_then_withdraw(other)
+        monkeypatch.setattr(SessionGroup, "in_parallel", in_turn)
+        total = READERS[reader](db)
+    assert [each.result() for each in changes] or db.engine == "sqlite"
+    assert total in (TOTAL, TOTAL + 1)
+
+
 @pytest.mark.only_on("mariadb", "mysql", reason="the engine has no FOUND_ROWS()")
 def test_found_rows_are_counted_on_one_snapshot(db, writer, monkeypatch):
     with half_committed(writer, monkeypatch) as resume:
@@ -164,18 +204,32 @@ def test_found_rows_are_counted_on_one_snapshot(db, writer, monkeypatch):
     assert value(db, "SELECT FOUND_ROWS()") == ACCOUNTS
 
 
-def test_a_released_url_and_a_single_shard_do_not_wait(group, db, writer, monkeypatch):
-    assert group.url.endswith("&reads=consistent")
+@pytest.mark.usefixtures("no_entries_left")
+@pytest.mark.only_on("mariadb", "mysql", reason="the engine has no FOUND_ROWS()")
+def test_found_rows_agree_with_the_rows_that_are_returned(db, writer, monkeypatch):
+    count_rows = FoundRows._count_rows  # noqa: SLF001 - to commit after the count.
+    monkeypatch.setattr(
+        FoundRows, "_count_rows", lambda *given: (count_rows(*given), add_together(writer))[0]
+    )
+    sql = "SELECT SQL_CALC_FOUND_ROWS account FROM entries"
+    assert len(db.execute(sql).fetchall()) == value(db, "SELECT FOUND_ROWS()")
+    db.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+    with pytest.raises(primacy.NotSupportedError, match="needs REPEATABLE READ"):
+        db.execute(sql)
+
+
+def test_reads_per_shard_and_a_single_shard_do_not_wait(group, db, writer, monkeypatch):
+    assert "reads=" not in group.url
     monkeypatch.setattr(Barrier, "lock", lambda _: pytest.fail("the barrier was used"))
-    with closing(primacy.connect(group.url.removesuffix("&reads=consistent"))) as released:
+    with closing(primacy.connect(group.url, reads="per_shard")) as per_shard:
 
         def read_half():
             """The resolver may finish the transfer first."""
             with half_committed(writer, monkeypatch):
                 assert value(db, BALANCE_OF, accounts_on(db, "s2")[1]) == BALANCE
-                return value(released, SUM) == TOTAL - 1
+                return value(per_shard, SUM) == TOTAL - 1
 
-        assert value(released, SUM) == TOTAL
+        assert value(per_shard, SUM) == TOTAL
         until(read_half)
 
 
@@ -315,13 +369,13 @@ def begin_with_entries(db, level=""):
 
 
 @contextmanager
-def between_shards(db, change, monkeypatch, *, times=1, may_block=False):
-    """Run `change` whenever s1 has run a statement on `entries` and s2 is about to."""
+def between_shards(db, change, monkeypatch, *, times=1, may_block=False, before="s2"):
+    """Run `change` whenever a statement on `entries` is about to reach the shard `before`."""
     on_shard = consistent.ConsistentExecutor.on_shard
     changes = []
 
     def delayed(executor, shard, sql, parameters, *, write, **options):
-        if write and shard == "s2" and "entries" in sql and len(changes) < times:
+        if write and shard == before and "entries" in sql and len(changes) < times:
             changes.append(pool.submit(change, db))
             wait(changes, timeout=0.3 if may_block else 60)
         return on_shard(executor, shard, sql, parameters, write=write, **options)
@@ -371,6 +425,22 @@ def test_all_shards_read_one_version_for_a_write_or_lock(db, writer, name, level
 
 
 @pytest.mark.usefixtures("rates")
+@pytest.mark.only_on("postgresql", reason="the engine has no row security")
+def test_the_tables_of_a_policy_are_read_in_one_version(db, writer, monkeypatch):
+    db.execute("ALTER TABLE entries ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+    db.execute(f"CREATE POLICY cheap ON entries USING ({RATE} <= {value(db, f'SELECT {RATE}')})")
+    try:
+        begin_with_entries(db)
+        with between_shards(writer, raise_rate, monkeypatch):
+            count = db.execute("UPDATE entries SET amount = 1").rowcount
+    finally:
+        db.rollback()
+        db.execute("DROP POLICY cheap ON entries")
+        db.execute("ALTER TABLE entries DISABLE ROW LEVEL SECURITY")
+    assert count == 0
+
+
+@pytest.mark.usefixtures("rates")
 @pytest.mark.only_on("postgresql", reason="a write locks the rows that it reads")
 def test_a_write_fails_only_if_the_table_that_it_reads_keeps_changing(db, writer, monkeypatch):
     begin_with_entries(db)
@@ -384,6 +454,107 @@ def test_a_write_fails_only_if_the_table_that_it_reads_keeps_changing(db, writer
         db.execute(SIDE_READS["reference"])
     db.rollback()
     assert value(db, "SELECT count(*) FROM entries") == 0
+
+
+@pytest.fixture
+def no_entries_left(db, writer):
+    add_together(writer)  # A later change then has nothing to prepare, and is on time.
+    with writer:
+        writer.execute("DELETE FROM entries")
+    yield
+    db.rollback()
+    with writer:
+        writer.execute("DELETE FROM entries")
+
+
+def add_entry(db, shard):
+    db.execute("INSERT INTO entries VALUES (?, 'new', 0)", (accounts_on(db, shard)[0],))
+
+
+def add_together(db):
+    with db:
+        add_entry(db, "s1")
+        add_entry(db, "s2")
+
+
+def add_in_turn(db):
+    for shard in ("s1", "s2"):
+        with db:
+            add_entry(db, shard)
+
+
+@pytest.mark.usefixtures("no_entries_left")
+@pytest.mark.parametrize("change", [add_together, add_in_turn])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE entries SET amount = 1",
+        "DELETE FROM entries WHERE amount = 0",
+        "DELETE FROM entries WHERE account IN (SELECT id FROM accounts)",
+        pytest.param("SELECT 1 FROM entries FOR UPDATE", marks=pytest.mark.not_on("sqlite")),
+    ],
+)
+def test_a_write_finds_all_or_none_of_the_rows_that_arrive(db, writer, sql, change, monkeypatch):
+    with between_shards(writer, change, monkeypatch, may_block=db.engine != "postgresql"), db:
+        cursor = db.execute(sql)
+        count = len(cursor.fetchall()) if sql.startswith("SELECT") else cursor.rowcount
+    assert count in (0, 2)
+
+
+@pytest.mark.usefixtures("no_entries_left")
+def test_a_write_finds_the_rows_of_a_half_committed_transaction(db, writer, monkeypatch):
+    with half_committed(writer, monkeypatch, add_together) as resume:
+        threading.Timer(0.2, resume.set).start()
+        assert db.execute("UPDATE entries SET amount = 1").rowcount == 2
+        db.commit()
+
+
+@pytest.mark.usefixtures("no_entries_left")
+def test_the_gathered_rows_of_a_write_agree_with_those_that_it_changes(db, writer, monkeypatch):
+    def add_with_account(connection):
+        with connection:
+            connection.execute("INSERT INTO accounts VALUES (-7, 0)")
+            connection.execute("INSERT INTO entries VALUES (1, 'new', -7)")
+
+    orphans = "DELETE FROM entries WHERE amount NOT IN (SELECT id FROM accounts)"
+    try:
+        with between_shards(writer, add_with_account, monkeypatch, may_block=True, before="s1"), db:
+            assert db.execute(orphans).rowcount == 0
+    finally:
+        with writer:
+            writer.execute("DELETE FROM accounts WHERE id = -7")
+
+
+@pytest.mark.only_on("postgresql", reason="a write locks the gaps between rows, or whole shards")
+def test_a_write_is_not_repeated_for_commits_that_add_no_matching_row(db, writer, monkeypatch):
+    begin_with_entries(db)
+    monkeypatch.setattr(Barrier, "lock", lambda _: pytest.fail("the barrier was used"))
+    with between_shards(writer, move, monkeypatch, times=2) as changes:
+        assert db.execute("UPDATE entries SET amount = 1 WHERE transfer = ''").rowcount == ACCOUNTS
+    assert len(changes) == 1
+    db.rollback()
+
+
+@pytest.mark.usefixtures("no_entries_left")
+@pytest.mark.only_on("postgresql", reason="a waiting statement finds the inserted row")
+def test_an_update_finds_a_row_that_a_key_change_has_rewritten(db, writer):
+    (staying, leaving), (elsewhere, *_) = accounts_on(db, "s1")[:2], accounts_on(db, "s2")
+    with db:
+        db.executemany("INSERT INTO entries VALUES (?, '', 0)", [(staying,), (leaving,)])
+    db.execute(
+        f"UPDATE entries SET account = CASE account WHEN {leaving} THEN {elsewhere} ELSE account"
+        " END WHERE account IN (SELECT id FROM accounts)"
+    )
+    waits = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    with ThreadPoolExecutor(1) as pool:
+        updating = pool.submit(
+            writer.execute, "UPDATE entries SET amount = 1 WHERE account = ?", (staying,)
+        )
+        try:
+            until(lambda: value(db, waits))
+        finally:
+            db.commit()
+    assert updating.result().rowcount == 1
 
 
 @pytest.mark.only_on("sqlite", "postgresql", reason="the gate has no stamp")

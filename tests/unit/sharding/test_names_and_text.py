@@ -10,6 +10,7 @@ from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.catalog.model import ForeignKey, Relation, UniqueKey
 from primacy.sharding.query.constraints import check_relation
+from primacy.sharding.query.sql.lexer import with_shared_locks
 from primacy.sharding.query.sql.parameters import template_of
 from primacy.sharding.sessions.postgresql_fence import Fences, with_fence
 
@@ -109,3 +110,20 @@ def test_an_undeclared_child_can_be_written_while_its_parent_is_on_the_first_sha
 def test_valid_syntax_that_cannot_be_routed_has_its_own_hint(sql, hint):
     with pytest.raises(NotSupportedError, match=hint):
         context_of().plan(sql)
+
+
+@pytest.mark.parametrize(
+    "marked",
+    [
+        "SELECT 1",
+        "SELECT extract(year FROM d), ')' FROM t WHERE a IN (1, 2) ORDER BY 1 LIMIT %s!; -- x",
+        "WITH q AS (SELECT a FROM t!) SELECT (SELECT max(b) FROM u!) FROM q!",
+        "{SELECT a FROM t!} UNION ALL SELECT 2 UNION {SELECT b FROM u!} EXCEPT SELECT c FROM v!",
+        "(SELECT a FROM t LIMIT 1!) UNION (SELECT b FROM u!) ORDER BY 1",
+    ],
+)
+def test_every_select_of_a_write_gets_a_shared_lock(marked):
+    """`!` marks the places of the clause, and braces those of added parentheses."""
+    sql = marked.translate(str.maketrans("", "", "!{}"))
+    added = str.maketrans({"!": " LOCK IN SHARE MODE", "{": "(", "}": ")"})
+    assert with_shared_locks(sql, "mariadb") == marked.translate(added)

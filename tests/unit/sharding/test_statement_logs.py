@@ -11,7 +11,9 @@ import pytest
 from primacy.errors import Rejected
 from primacy.sharding.check.shapes import shape_of, shortened, without_values
 from primacy.sharding.check.sources import read_statements
+from primacy.sharding.sessions.postgresql_fence import Fences, with_fence
 
+FENCES = Fences(1, 1, has_gate_entry=True)
 RECORDS = [
     ("LOG", "checkpoint starting: time", ""),
     ("LOG", "statement: BEGIN; SELECT 'a;\nLOG:  statement: b'", ""),
@@ -28,6 +30,7 @@ RECORDS = [
         " primacy_shard.fence_7), q AS (TABLE t) TABLE q",
         "",
     ),
+    ("LOG", f"statement: {with_fence('DELETE FROM t', FENCES, 1, write=True)}", ""),
 ]
 EXPECTED = [
     "BEGIN",
@@ -36,6 +39,7 @@ EXPECTED = [
     "SELECT '1'",
     "TABLE t",
     "WITH q AS (TABLE t) TABLE q",
+    "DELETE FROM t",
 ]
 TIME = "2026-01-02 03:04:05.678 UTC"
 

@@ -277,7 +277,8 @@ class WireSession(PostgresSession):
                 self._stream = None
             return reply
 
-        run = partial(self._fenced, request.sql, 0 if self._is_snapshot else version, send)
+        version = 0 if self._is_snapshot else version
+        run = partial(self._fenced, request.sql, version, send, write=write)
         return self._call(run, commits=write and not self.in_transaction)
 
     def ask_early(self, request: Request, version: int) -> bytes:

@@ -42,8 +42,11 @@ _PROCESS = re.compile(r"\[([0-9]+)")
 _CSV_START = re.compile(r"[0-9]{4}-[0-9-]{5} [0-9:.]+ [\w+:-]+,")
 """The timestamp with which a CSV log begins."""
 _CSV_PROCESS, _CSV_MESSAGE, _CSV_DETAIL = 3, 13, 14
-_FENCE = re.compile(r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)(,?) ")
-"""The WITH query by which primacy checks that a statement was routed with a current map."""
+_FENCE = re.compile(
+    r"\b_primacy_map_[0-9]+ AS \(SELECT [\w.()]* ?FROM [\w.]+\)"
+    r"(?:, _primacy_gate AS \([^()]*\))?(,?) "
+)
+"""The WITH queries by which primacy checks a statement's map, and makes a write pass the gate."""
 _PSQL_COMMAND = re.compile(rf"{syntax('postgresql').not_code}|(?P<command>\\[^\n]*)", re.DOTALL)
 """A backslash command of psql. Strings and comments are matched only to skip them."""
 _OWN = re.compile(r"\bprimacy_shard\b|\b_primacy_|'primacy:|\bprimacy\.heartbeat\b")

@@ -1,4 +1,4 @@
-"""Runs queries over several shards on one snapshot, for `reads=consistent` and `db.snapshot()`.
+"""Runs queries over several shards on one snapshot, unless the connection has `reads=per_shard`.
 
 `transactions/snapshots.py` has the protocols and their terms. This module chooses one:
 
@@ -12,7 +12,7 @@
 - At READ COMMITTED, the query holds the commit barrier. If the transaction has done nothing yet,
   the query gets snapshots of its own instead, which holds up no commits while it runs.
 
-The *barrier* holds back all commits that span shards, so snapshots that are taken under it agree.
+The *barrier* holds back all commits, so snapshots that are taken under it agree.
 Each shard's part of it is a *gate*, and `snapshots.gate` also describes the engine's behaviour.
 `snapshots.interrupted` is set to cancel a wait, and is cleared before each new one.
 
@@ -24,7 +24,7 @@ participant.
 import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -32,18 +32,20 @@ from typing import cast
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Error, StatementRefused, TransactionStateError, Unavailable
-from primacy.sharding.client.executor import Executor, from_query_layer
+from primacy.sharding.client.executor import Executor, from_query_layer, in_shard_order
+from primacy.sharding.client.found_rows import asks_for_count, locks_rows
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
-from primacy.sharding.client.versions import OneVersion
+from primacy.sharding.client.versions import OneVersion, VersionsDiffer
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.query import api
 from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.reads.copies_read import copies_read
 from primacy.sharding.query.reads.plan import ReadPlan
+from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.router import Statement
 from primacy.sharding.query.routines.keyed import KeyedCalls
-from primacy.sharding.query.sql.lexer import without_comments
+from primacy.sharding.query.sql.lexer import with_shared_locks, without_comments
 from primacy.sharding.sessions import LockTimeout, Result, ShardSession, StaleMap
 from primacy.sharding.sessions.errors import Deadlock
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Row
@@ -91,6 +93,8 @@ class ConsistentExecutor(Executor):
         """
         self._is_on_one_version = False
         """Whether `on_one_version` is running, so that a nested call adds nothing."""
+        self._locks_reads = False
+        """Whether the reads of a write are running, and take InnoDB's shared locks."""
         self._is_consistent = options.reads == "consistent"
         # A transaction that locks each shard that it reads cannot see half of another one.
         self._locks_shards = DIALECTS[options.url.engine].locks_whole_shard
@@ -104,6 +108,24 @@ class ConsistentExecutor(Executor):
             transaction.check_not_aborted()
             raise TransactionStateError("the snapshot has ended", hint="Leave its `with` block.")
         return super().run(work)
+
+    def execute(self, sql: str, parameters: Parameters, *, stream: bool) -> Result:
+        """Run a statement. SQL_CALC_FOUND_ROWS makes two queries, which get one snapshot."""
+        if not (self._tracks_early_snapshots and asks_for_count(sql)):
+            return super().execute(sql, parameters, stream=stream)
+        transaction = self.transaction
+        shard = next(iter(transaction.participants), self.sessions.map.first_shard)
+        if not (transaction.is_snapshot or self.snapshots.is_repeatable(transaction, shard)):
+            raise refused(
+                "SQL_CALC_FOUND_ROWS needs REPEATABLE READ", "Count with a query of its own."
+            )
+        transaction.is_open |= self.begins_at_write and locks_rows(sql)
+        if transaction.is_open:
+            return super().execute(sql, parameters, stream=stream)
+        with self.atomic():
+            result = super().execute(sql, parameters, stream=False)
+            result.rows = iter(list(result.rows))
+        return result
 
     def change_password(self, password: str) -> None:
         super().change_password(password)
@@ -208,16 +230,39 @@ class ConsistentExecutor(Executor):
 
     def on_one_snapshot(self, query: Callable[[], api.Result]) -> api.Result:
         """Run the reads of a writing statement as a consistent query. They may be repeated."""
-        if not self._is_consistent or self.transaction.is_aligned or self.transaction.holds_barrier:
+        transaction = self.transaction
+        is_ensured = transaction.is_aligned or transaction.holds_barrier or self._locks_reads
+        if is_ensured or not self._is_consistent:
             return query()
         self.snapshots.interrupted.clear()
         result = self._run_consistently(lambda: from_query_layer(query()))
         return api.Result(result.description, result.rows)
 
+    @contextmanager
+    def locking_reads(self) -> Iterator[None]:
+        """At REPEATABLE READ and above, InnoDB locks the rows that a write reads.
+
+        The write changes the latest rows, with which those of a snapshot might not agree.
+        """
+        transaction, was_locking = self.transaction, self._locks_reads
+        if self._tracks_early_snapshots and transaction.is_open:
+            shard = next(iter(transaction.participants), self.sessions.map.first_shard)
+            self._locks_reads = self.snapshots.is_repeatable(transaction, shard)
+        try:
+            yield
+        finally:
+            self._locks_reads = was_locking
+
+    def check_complete(self, is_complete: Callable[[], bool], /) -> None:
+        if self._is_on_one_version and not self.transaction.holds_barrier:
+            self.snapshots.wait_for_decided()
+            if not is_complete():
+                raise VersionsDiffer
+
     def on_one_version(
         self, reads: api.SideReads, statement: Callable[[], api.Result], /
     ) -> api.Result:
-        """Run a statement that writes or locks rows, with one version of the tables that it reads.
+        """Run a statement that writes or locks rows, on one version of its tables.
 
         It runs on its shards in turn, and each may read reference tables and co-located tables for
         it, in a join, a subquery or a function.
@@ -294,12 +339,12 @@ class ConsistentExecutor(Executor):
     def _run_outside_transaction(self, plan: Statement, query: Callable[[], Result]) -> Result:
         """Run a query outside a transaction, if possible without the barrier.
 
-        While nothing commits across shards, it is enough to check that afterwards. That suits only
+        While nothing commits, it is enough to check that afterwards. That suits only
         a quick query, which may be run twice, with one request to each shard.
         """
         pool = self.snapshots.pool
-        # `pool.quiet` has the shards' commit stamps, if nothing was committed across shards between
-        # the last two barriers. The stamps change with every such commit.
+        # `pool.quiet` has the shards' stamps, which change with every commit, if they were the same
+        # at the last two barriers.
         if plan in self._quick_queries and pool is not None and (stamps := pool.quiet) is not None:
             result = self._run_and_classify(plan, query)
             if self._has_one_request_each() and self.snapshots.is_unchanged(stamps):
@@ -325,6 +370,10 @@ class ConsistentExecutor(Executor):
         """Take or record the snapshots that the requests need, and then send them."""
         if requests and self.transaction.is_open and not self.transaction.participants:
             self._before_first_request(requests[0].shard)
+        if self._locks_reads and not self._is_planning:
+            engine = self.sessions.url.engine
+            locking = [each._replace(sql=with_shared_locks(each.sql, engine)) for each in requests]
+            return in_shard_order(partial(self._send, write=False, stream=stream), locking)
         if self._tracks_early_snapshots:
             snapshot_reads = [each for each in requests if not self._needs_no_snapshot(each.sql)]
             for each in snapshot_reads:
@@ -472,7 +521,7 @@ class ConsistentExecutor(Executor):
         if self.transaction.needs_tickets and self.transaction.is_open and not self._is_planning:
             self._record_rows_used(shard, sql)
         only_locks = _ONLY_LOCKS.match if write else self._needs_no_snapshot
-        if self._tracks_early_snapshots and not only_locks(sql):
+        if self._tracks_early_snapshots and not (self._locks_reads or only_locks(sql)):
             if not write:
                 self._before_second_shard(shard, sql)
             self._before_read(shard)

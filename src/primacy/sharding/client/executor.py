@@ -361,13 +361,13 @@ class Executor:
         send = partial(self._send, write=False, stream=stream)
         if self.transaction.is_open and not (self._is_planning or self.transaction.is_snapshot):
             if DIALECTS[self.sessions.url.engine].locks_whole_shard:  # Even to read.
-                return _in_shard_order(send, requests)
+                return in_shard_order(send, requests)
             for request in requests:
                 self.transaction.enlist(request.shard)
         return self.sessions.in_parallel(send, requests)
 
     def write(self, requests: Sequence[api.Request]) -> list[api.Result]:
-        return _in_shard_order(partial(self._send, write=True, stream=False), requests)
+        return in_shard_order(partial(self._send, write=True, stream=False), requests)
 
     def _send(self, request: api.Request, *, write: bool, stream: bool) -> api.Result:
         result = self.on_shard(*request, write=write, stream=stream)
@@ -382,6 +382,12 @@ class Executor:
     ) -> api.Result:
         """Run a statement whose shards should read one version. Here it runs as it is."""
         return statement()
+
+    def check_complete(self, _is_complete: Callable[[], bool], /) -> None:
+        """Do nothing, as `on_one_version` repeats nothing here."""
+
+    def locking_reads(self) -> AbstractContextManager[object]:
+        return nullcontext()
 
     def joined(self) -> Collection[str]:
         return self.transaction.participants
@@ -495,9 +501,7 @@ def can_follow(ours: ShardMap, latest: ShardMap, joined: Collection[str]) -> boo
     )
 
 
-def _in_shard_order[T](
-    send: Callable[[api.Request], T], requests: Sequence[api.Request]
-) -> list[T]:
+def in_shard_order[T](send: Callable[[api.Request], T], requests: Sequence[api.Request]) -> list[T]:
     """Taking locks in the order of the shards' names cannot deadlock."""
     order = sorted(range(len(requests)), key=lambda index: requests[index].shard)
     results = {index: send(requests[index]) for index in order}

@@ -14,7 +14,19 @@ from primacy.sqlwire.lexer import first_word, tokens
 _MENTION = re.compile("found_rows", re.IGNORECASE)
 _QUERY_WORDS = ("SELECT", "WITH", "SHOW", "CALL", "")
 """The first words of queries. That of a query in parentheses is empty."""
+_LOCKING_CLAUSES = ("FOR UPDATE", "FOR SHARE", "LOCK IN")
 _CALL = re.compile(r"FOUND_ROWS\s*\(\s*\)", re.IGNORECASE)
+
+
+def asks_for_count(sql: str) -> bool:
+    return bool(_MENTION.search(sql)) and any(
+        each.keyword == "SQL_CALC_FOUND_ROWS" for each in tokens(sql, "mysql")
+    )
+
+
+def locks_rows(sql: str) -> bool:
+    found = top_level(sql, "mysql")
+    return find(found, *_LOCKING_CLAUSES) < len(found)
 
 
 class FoundRows:
@@ -54,7 +66,7 @@ class FoundRows:
         """Count the rows that the query has without its LIMIT, locking or INTO clause."""
         text = statement.template.text
         query_tokens = top_level(text, "mysql")
-        end = find(query_tokens, "LIMIT", "FOR UPDATE", "FOR SHARE", "LOCK IN", "INTO")
+        end = find(query_tokens, "LIMIT", *_LOCKING_CLAUSES, "INTO")
         query = text[: query_tokens[end - 1].end]
         run = Run(statement.context, self._executor, statement.template.values(parameters))
         try:

@@ -22,8 +22,8 @@ class Options:
     query_memory_bytes: int
     time_limit_s: int
     """For SQLite's pragma of that name, or 0."""
-    reads: str = "per_shard"
-    """With `consistent`, a query over several shards runs on one snapshot."""
+    reads: str = "consistent"
+    """With `per_shard`, each shard reads its own snapshot, and nothing waits for the barrier."""
     found_rows: bool = False
     """On MariaDB and MySQL, `rowcount` counts matched rows instead of changed ones."""
 
@@ -59,7 +59,7 @@ def options_of(text: str, given: dict[str, object]) -> Options:
     deadlock_timeout_s = 0.2 if DIALECTS[url.engine].locks_whole_shard else 1
     if (found_rows := remaining.pop("found_rows", "false").lower()) not in ("true", "false"):
         raise InterfaceError(f"found_rows = {found_rows!r}", hint="Use true or false.")
-    if (reads := remaining.pop("reads", "per_shard")) not in ("consistent", "per_shard"):
+    if (reads := remaining.pop("reads", "consistent")) not in ("consistent", "per_shard"):
         raise InterfaceError(f"reads = {reads!r}", hint="Use consistent or per_shard.")
     return Options(
         reads=reads,

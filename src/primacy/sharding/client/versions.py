@@ -1,16 +1,18 @@
-"""Gives a statement that writes or locks rows one version of the tables that it only reads.
+"""Lets a statement that writes or locks rows on several shards see one version of the database.
 
 At READ COMMITTED, each shard takes a snapshot when its turn comes, so a transaction that commits
 in between would be seen by only some of them. The statement may wait for row locks, and therefore
-first runs without the commit barrier. If such a transaction may have committed, the statement is
-undone and runs once more while it holds the barrier.
+first runs without the commit barrier. If it may have seen part of a transaction, it is undone and
+runs once more while it holds the barrier. That depends on the tables that it is given:
 
-If all those tables are reference tables, only a write to one of them counts as a change. Otherwise
-any commit across shards does. A statement that runs twice also draws sequence values twice. It
-fails with `Conflict` if the servers release the barrier and another transaction commits.
+- If one of them is sharded, any commit counts that `Barrier.watch` finds.
+- If all are reference tables, only a write to one of them counts.
+- A plan that leaves out the table whose rows it changes or locks checks that table itself, with
+  `Shards.check_complete`. The rows that it has found are locked. If no other row matches once all
+  decided transactions are visible, it has the same effect as if it had begun at that moment.
 
-The *commit barrier* (`transactions/barrier.py`) holds back commits across shards. On some engines,
-each shard has a *stamp* that changes with every such commit.
+A statement that runs twice also draws sequence values twice. It fails with `Conflict` if the
+servers release the *commit barrier* (`transactions/barrier.py`) and another transaction commits.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,8 +30,8 @@ from primacy.sharding.transactions.snapshots import Snapshots
 
 
 class VersionsDiffer(TransactionConflict):
-    def __init__(self, tables: Sequence[Table]) -> None:
-        names = ", ".join(each.name for each in tables)
+    def __init__(self, tables: Sequence[Table] = ()) -> None:
+        names = ", ".join(each.name for each in tables) or "its table"
         super().__init__(
             "the transaction was rolled back: another one committed while the statement ran, so"
             f" its shards may have read different versions of {names}, which ISOLATION LEVEL"
@@ -38,7 +40,7 @@ class VersionsDiffer(TransactionConflict):
 
 
 class OneVersion:
-    """One execution of a statement that only reads `tables`."""
+    """One execution of a statement that needs one version of `tables`."""
 
     def __init__(self, executor: Executor, snapshots: Snapshots, tables: Sequence[Table]) -> None:
         self._executor = executor
@@ -53,7 +55,7 @@ class OneVersion:
             result = statement()
             with self._snapshots.unlocked_barrier() as barrier:
                 if has_changed(barrier):
-                    raise VersionsDiffer(self._tables)
+                    raise VersionsDiffer
             return result
         with executor.atomic():
             return self._snapshots.run_holding_barrier(
@@ -79,14 +81,13 @@ class OneVersion:
     def _watch(self) -> Callable[[Barrier], bool]:
         """Wait until the shards agree. Returns a test of whether the tables may have changed."""
         snapshots = self._snapshots
-        if not any(each.is_sharded for each in self._tables):
-            counts = snapshots.when_settled(self._write_counts)
-            return lambda barrier: self._write_counts(barrier) != counts
-        if snapshots.gate.has_stamps:
-            stamps = snapshots.when_settled(Barrier.peek)
-            return lambda barrier: barrier.peek() != stamps
-        began_s = snapshots.when_settled(lambda barrier: barrier.locked_s)
-        return lambda barrier: barrier.has_decided_since(began_s, self._executor.transaction.name)
+        if not self._tables:
+            return lambda _: False
+        if any(each.is_sharded for each in self._tables):
+            name = self._executor.transaction.name
+            return snapshots.when_settled(lambda barrier: barrier.watch(name))
+        counts = snapshots.when_settled(self._write_counts)
+        return lambda barrier: self._write_counts(barrier) != counts
 
     def _write_counts(self, barrier: Barrier) -> list[list[Row]]:
         """Read on each shard how often each reference table has been written.

@@ -37,7 +37,10 @@ class Result:
 
 
 class SideReads(NamedTuple):
-    """The tables that each shard only reads, for a statement that writes or locks rows."""
+    """The tables of which a statement that writes or locks rows must see one version.
+
+    A plan that calls `Shards.check_complete` leaves out those whose rows it locks.
+    """
 
     tables: Sequence[Table]
     are_named_by_write: bool
@@ -45,6 +48,10 @@ class SideReads(NamedTuple):
 
     InnoDB then locks their rows at REPEATABLE READ, which it does not for a query or function.
     """
+
+
+NO_TABLES = SideReads((), are_named_by_write=True)
+"""For a plan that needs `Shards.on_one_version` only to call `check_complete`."""
 
 
 class SchemaChanges(Protocol):
@@ -72,6 +79,15 @@ class Shards(Protocol):
 
     def on_one_version(self, reads: SideReads, statement: Callable[[], Result], /) -> Result:
         """Run a statement so that all shards read one version. It may be undone and repeated."""
+
+    def check_complete(self, is_complete: Callable[[], bool], /) -> None:
+        """Inside `on_one_version`, repeat the statement unless it has locked all matching rows.
+
+        `is_complete` is called only if another transaction can have added some unnoticed.
+        """
+
+    def locking_reads(self) -> AbstractContextManager[object]:
+        """Enclose the reads of a write, which lock their rows if one server's would."""
 
     def joined(self) -> Collection[str]:
         """The shards that the transaction has used."""

@@ -57,7 +57,7 @@ def take_point(control: Control) -> RestorePoint:
 
 
 def _positions(control: Control) -> dict[str, int]:
-    """Read each shard's log position while the barrier holds back commits across shards."""
+    """Read each shard's log position while the barrier holds back all commits."""
     barrier = Barrier(control.url, control.map)
     names = list(control.map.shards)
     sessions = {name: control.connect(control.map.shards[name], WITHIN_S) for name in names}

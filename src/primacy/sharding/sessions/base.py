@@ -78,6 +78,8 @@ class ShardSession(ABC):
     decisions_table: ClassVar[str] = shards.DECISIONS_TABLE
     _now: ClassVar[str]
     """SQL for the Unix time in seconds."""
+    _pass_gate: ClassVar[str] = ""
+    """SQL that waits for the commit barrier, and holds it off until the transaction has ended."""
     _reset: ClassVar[str]
     """SQL that resets the settings which a recorded schema change can have."""
 
@@ -354,12 +356,14 @@ class ShardSession(ABC):
         self._is_disposable = is_disposable
         return rows
 
-    def commit(self, decision: str = "") -> None:
+    def commit(self, decision: str = "", *, is_gated: bool = False) -> None:
         """Commit, together with the commit row for the transaction id `decision`.
 
-        Raises `IntegrityError` if that id already has an abort row.
+        Raises `IntegrityError` if that id already has an abort row. A commit row waits for the
+        commit barrier, and so does a commit that `is_gated`.
         """
-        self._end(partial(self._commit, self._commit_row(decision) if decision else ""))
+        gate = self._pass_gate if is_gated else ""
+        self._end(partial(self._commit, self._commit_row(decision) if decision else gate))
 
     def insert_commit_row(self, decision: str) -> None:
         self.execute(self._commit_row(decision))
@@ -410,7 +414,7 @@ class ShardSession(ABC):
         self.has_begun = False
 
     @contextmanager
-    def transaction(self) -> Iterator[None]:
+    def transaction(self, *, is_gated: bool = False) -> Iterator[None]:
         """Run a block as a transaction, or as part of the one that is open."""
         if self.in_transaction:
             yield
@@ -418,7 +422,7 @@ class ShardSession(ABC):
         self.begin()
         try:
             yield
-            self.commit()
+            self.commit(is_gated=is_gated)
         finally:
             self.rollback()
 

@@ -55,6 +55,7 @@ from primacy.sharding.sessions.errors import (
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Result, Row
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import tokens
+from primacy.sqlwire.shards import DECISIONS_TABLE
 
 _OVERFLOW = 1690
 _TABLE_NEWER_THAN_SNAPSHOT = 1412
@@ -76,6 +77,9 @@ class MySqlSession(ServerSession):
     engine = "mysql"
     _quote_mark = "`"
     _now = "UNIX_TIMESTAMP()"
+    _pass_gate = (
+        f"SELECT count(*) INTO @_primacy FROM {DECISIONS_TABLE} WHERE id='gate' LOCK IN SHARE MODE"
+    )
     _reset = "SET timestamp = DEFAULT"
 
     def __init__(self, url: str, timeout_s: float) -> None:
@@ -89,6 +93,8 @@ class MySqlSession(ServerSession):
         self._lock_timeout_set_s = 0.0
         self._arriving: Any = None
         """The cursor of a result that is being streamed."""
+        self._ahead: tuple[Sequence[str], list[Sequence[Row]]] = (), []
+        """The queries of `send_ahead`, and the list for their results."""
 
     def change_login(self, url: str) -> None:
         self._options = _parse(url)[1]
@@ -191,7 +197,8 @@ class MySqlSession(ServerSession):
         is_wrapped = bool(version) and (write or stream) and not self.in_transaction
         before = self._preamble(version, begins=is_wrapped or self.in_transaction)
         if version and not self.in_transaction:
-            text += f"\n;{'COMMIT' if is_wrapped else self._check(version)}"
+            commit = f"{self._pass_gate};COMMIT" if write else "COMMIT"
+            text += f"\n;{commit if is_wrapped else self._check(version)}"
         try:
             self._send(cursor, before, text)
             description = cursor.description
@@ -260,15 +267,25 @@ class MySqlSession(ServerSession):
         """Return SQL that fails if the fence, by default the higher one, exceeds `version`."""
         return f"SELECT ~0+({fence}>{version:d}) INTO @_primacy FROM {self._fence_table}"
 
+    def send_ahead(self, queries: Sequence[str]) -> list[Sequence[Row]]:
+        """Start the next request with `queries`. The returned list then gets their results."""
+        self._ahead = queries, []
+        return self._ahead[1]
+
     def _send(self, cursor: Any, before: list[str], text: str) -> None:
         """Send everything in one packet, and advance to the result of `text`."""
         had_begun, self.has_begun = self.has_begun, self.in_transaction
-        if not before:
+        (ahead, results), self._ahead = self._ahead, ((), [])
+        if not (before := [*ahead, *before]):
             cursor.execute(text)
             return
         try:
             cursor.execute(";".join([*before, text]))
-            self._skip(cursor, len(before) - 1)
+            for place in range(len(before)):
+                if place:
+                    cursor.nextset()
+                if place < len(ahead):
+                    results.append(cursor.fetchall())
         except pymysql.Error as error:
             if not had_begun:  # The transaction must not continue without its fence check.
                 self._undo()
@@ -277,11 +294,11 @@ class MySqlSession(ServerSession):
             raise
         cursor.nextset()
 
-    def _skip(self, cursor: Any, count: float = math.inf) -> None:
+    def _skip(self, cursor: Any) -> None:
         """Pass over the results of statements that the session has added."""
         try:
-            while count and cursor.nextset():
-                count -= 1
+            while cursor.nextset():
+                pass
         except pymysql.Error as error:
             if _code(error) == _OVERFLOW:
                 raise StaleMap from None

@@ -81,6 +81,9 @@ class PostgresSession(ServerSession):
     decisions_table = f"{SCHEMA}.decisions"
     _probe = struct.pack("!II", 8, 80877104)  # GSSENCRequest
     _reset = "RESET ROLE; RESET search_path; RESET lock_timeout"
+    _pass_gate = (
+        f"SET CONSTRAINTS ALL IMMEDIATE; {fence_sql.LOCK_GATE}; SELECT {fence_sql.STAMP_GATE}"
+    )
     _now = qualified("floor(extract(epoch FROM clock_timestamp()))")
 
     def __init__(self, url: str, timeout_s: float) -> None:
@@ -252,9 +255,11 @@ class PostgresSession(ServerSession):
                 return self._start_stream(text, parameters)
             return self._run(text, parameters, prepare=None if version else False)
 
-        return self._fenced(sql, version, send)
+        return self._fenced(sql, version, send, write=write)
 
-    def _fenced[T](self, sql: str, version: int, send: Callable[[str, bool], T]) -> T:
+    def _fenced[T](
+        self, sql: str, version: int, send: Callable[[str, bool], T], *, write: bool = False
+    ) -> T:
         """Check the fence, and call `send` with the text and whether it must read all rows.
 
         A statement that cannot have a WITH clause gets a transaction of its own, inside which this
@@ -266,11 +271,11 @@ class PostgresSession(ServerSession):
             if self._lock_timeout_set_s and sql[:8].upper() == "ROLLBACK":  # It may undo SET LOCAL.
                 self._lock_timeout_set_s = -1.0
         elif version:
-            if version != self._fences_read_for:
+            if version != self._fences_read_for or (write and not self._fences.has_gate_entry):
                 self._read_fences(version)
             rewrite = with_fence_cached if len(sql) < REMEMBERED_CHARS_MAX else with_fence
-            if not (fenced := rewrite(sql, self._fences, version)):
-                with self.transaction():
+            if not (fenced := rewrite(sql, self._fences, version, write=write)):
+                with self.transaction(is_gated=write):
                     again = partial(self._fenced, sql, version, lambda text, _: send(text, True))  # noqa: FBT003 - as above.
                     return self._call(again, commits=False)
             sql = fenced
@@ -376,7 +381,8 @@ class PostgresSession(ServerSession):
 
     def _commit(self, last_statement: str) -> Result:
         """Commit, after running `last_statement` unless that is empty."""
-        return self._run(f"{_DURABLY}; {last_statement}; COMMIT" if last_statement else "COMMIT")
+        durably = "" if last_statement in ("", self._pass_gate) else _DURABLY
+        return self._run("; ".join(filter(None, [durably, last_statement, "COMMIT"])))
 
     def _prepare(self, branch: Branch) -> Result:
         return self._run(f"{_DURABLY}; PREPARE TRANSACTION {self._name(branch)}")

@@ -7,6 +7,11 @@ ends. Raising the fence renames the view: that waits for those locks, and the ol
 The schema fence is a function that is named and renamed likewise. Using it takes no lock.
 
 A *fence* is the lowest version of the shard map that the shard serves.
+
+A write also has to pass the shard's *gate* (`transactions/gates/postgresql.py`), as late as it can,
+because consistent reads wait from then until its commit. A transaction locks the gate in the
+request that has its COMMIT. A single statement gets a second WITH query, which inserts no rows into
+the table `gate_entry`. The server runs that last, and its trigger locks the gate.
 """
 
 import re
@@ -34,7 +39,29 @@ AND (pronamespace = '{SCHEMA}'::regnamespace::oid))""")
 
 It is NULL on a shard whose schema has not been recorded since release 0.4.0.
 """
-READ = f"SELECT version, {SCHEMA_FENCE} FROM {SCHEMA}.fence"
+_HAS_ENTRY = f"pg_catalog.to_regclass('{SCHEMA}.gate_entry') IS NOT NULL"
+READ = f"SELECT version, {SCHEMA_FENCE}, {_HAS_ENTRY} FROM {SCHEMA}.fence"
+LOCK_GATE = f"LOCK TABLE {SCHEMA}.gate IN ROW EXCLUSIVE MODE"
+STAMP_GATE = qualified(
+    f"nextval('{SCHEMA}.gate_stamp') WHERE pg_current_xact_id_if_assigned() IS NOT NULL"
+    " AND (current_setting('transaction_read_only') = 'off')"
+)
+"""Follows SELECT or PERFORM, and changes the gate's stamp if the transaction has written."""
+_ENTER_GATE = f", _primacy_gate AS (INSERT INTO {SCHEMA}.gate_entry SELECT WHERE false)"
+CREATE_GATE = f"""
+IF NOT {_HAS_ENTRY} THEN
+    CREATE TABLE IF NOT EXISTS {SCHEMA}.gate () WITH (autovacuum_enabled = false);
+    CREATE TABLE {SCHEMA}.gate_entry (CHECK (false)) WITH (autovacuum_enabled = false);
+    CREATE SEQUENCE IF NOT EXISTS {SCHEMA}.gate_stamp;
+    GRANT SELECT, UPDATE ON {SCHEMA}.gate, {SCHEMA}.gate_stamp TO PUBLIC;
+    GRANT SELECT, INSERT ON {SCHEMA}.gate_entry TO PUBLIC;
+    CREATE OR REPLACE FUNCTION {SCHEMA}.enter_gate() RETURNS trigger LANGUAGE plpgsql
+    AS $gate$ BEGIN {LOCK_GATE}; PERFORM {STAMP_GATE}; RETURN NULL; END $gate$;
+    CREATE TRIGGER gate AFTER INSERT ON {SCHEMA}.gate_entry EXECUTE FUNCTION {SCHEMA}.enter_gate();
+    ALTER TABLE {SCHEMA}.gate_entry ENABLE ALWAYS TRIGGER gate;
+END IF;
+"""
+"""PL/pgSQL that creates what the commits of one shard need to pass the gate."""
 INSTALL = f"""
 DO $$ BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('{SCHEMA}'));
@@ -48,6 +75,7 @@ IF to_regclass('{SCHEMA}.fence') IS NULL THEN
     GRANT USAGE ON SCHEMA {SCHEMA} TO PUBLIC;
     GRANT SELECT ON {SCHEMA}.fence, {FENCE_VIEW}0 TO PUBLIC;
 END IF;
+{CREATE_GATE}
 END $$
 """
 RAISE = f"""
@@ -97,6 +125,8 @@ class Fences(NamedTuple):
 
     view: int
     function: int | None
+    has_gate_entry: bool = False
+    """False until agents of this release have prepared the shard."""
 
     @property
     def version(self) -> int:
@@ -118,16 +148,17 @@ def is_stale(sqlstate: str | None, message: str) -> bool:
     )
 
 
-def with_fence(sql: str, fences: Fences, version: int) -> str:
+def with_fence(sql: str, fences: Fences, version: int, *, write: bool = False) -> str:
     """Add the check of the fences to a statement. Returns "" if it cannot have a WITH clause.
 
     The map version is part of the text, so that no prepared statement outlives a schema change.
     """
     start = _START.match(sql)
-    if start is None:
+    if start is None or (write and not fences.has_gate_entry):
         return ""
     call = "" if fences.function is None else f"{_FUNCTION}{fences.function}() "
     check = f"_primacy_map_{version} AS (SELECT {call}FROM {FENCE_VIEW}{fences.view})"
+    check += _ENTER_GATE if write else ""
     return f"{start[0]} {check}, {sql[start.end() :]}" if start[1] else f"WITH {check} {sql}"
 
 

@@ -1,12 +1,12 @@
-"""The commit barrier: a moment at which no transaction is committed on only some of its shards.
+"""The commit barrier: a moment at which nothing commits, and nothing is partly committed.
 
-It locks the gate of every shard, so that no transaction can be decided, and waits until the decided
-ones have committed everywhere. Snapshots or log positions that are taken before the gates open
-again agree. See docs/contributors/protocols/two-phase-commit.md.
+It locks the gate of every shard, and waits until the decided transactions have committed
+everywhere. Snapshots or log positions that are taken before the gates open again are those of one
+moment. See docs/contributors/protocols/two-phase-commit.md.
 
-A transaction is *decided* once its commit row is visible, and a *gate* is the lock that every
-commit row must pass on its shard. A `Branch` names a prepared transaction and the shard that
-decides it. A gate's *stamp* changes whenever a commit row passes.
+A transaction on several shards is *decided* once its commit row is visible. A *gate* is the lock
+that every commit must pass on its shard, except that of a prepared transaction. A `Branch` names a
+prepared transaction and the shard that decides it. A gate's *stamp* changes with every commit.
 
 `Barrier.run` calls `lock`, the caller's work with its `settle`, and `unlock`. All of a
 transaction's other shards prepare before it is decided, so one that is only partly committed
@@ -69,8 +69,6 @@ class Barrier:
         self.stamps: Stamps | None = None
         """Those of the latest attempt, if it succeeded and the engine has stamps."""
         self._locked: list[str] = []
-        self._has_commit_row: dict[Branch, bool] = {}
-        """For each prepared transaction seen in this attempt, whether it has a commit row."""
 
     def run[T](
         self, work: Callable[[], T], deadline_s: float, stopped: threading.Event | None = None
@@ -117,11 +115,10 @@ class Barrier:
     def lock(self) -> None:
         """Lock the gates, in name order so that barriers cannot deadlock."""
         names = sorted(self.sessions.map.shards)
-        self._has_commit_row = {}
         self.stamps = None
         self.locked_s = monotonic_s()
         try:
-            self._connect_all()
+            self.connect()
             for name in names:
                 with self.using(name) as session:
                     self.gate.lock(session)
@@ -130,10 +127,12 @@ class Barrier:
             self.abandon()
             raise
 
-    def _connect_all(self) -> None:
-        """Connect to each shard that has no connection, as told by a false `is_configured`."""
+    def connect(self) -> None:
+        """Connect to each shard that has no connection, unless that would hide a lost lock."""
         sessions = self.sessions
         new = [name for name in sessions.map.shards if not sessions[name].is_configured]
+        if new and self._locked:
+            raise BarrierLost(new[0], "the connection was lost")
         sessions.in_parallel(self._connect, new)
 
     def _connect(self, name: str) -> None:
@@ -169,17 +168,17 @@ class Barrier:
         finally:
             self.abandon()
         stamps = self._stamps_of(readings)
-        self.stamps = stamps if stamps and None not in stamps.values() else None
+        self.stamps = stamps if stamps and self.gate.has_stamps else None
 
     def peek(self) -> Stamps:
-        """Read the stamps without locking. Raises as `unlock` does."""
+        """Read the stamps, and leave the gates as they are. Raises as `unlock` does."""
 
         def peek(name: str) -> Reading:
             with self.using(name) as session:
                 return self.gate.peek(session)
 
         names = list(self.sessions.map.shards)
-        self._connect_all()
+        self.connect()
         return self._stamps_of(
             dict(zip(names, self.sessions.in_parallel(peek, names), strict=True))
         )
@@ -211,17 +210,21 @@ class Barrier:
         """Wait until no transaction that has a commit row is still prepared.
 
         `observe` lists the prepared transactions of some shards. It is called again for those that
-        are not ready, so it may also take a snapshot after each list.
+        are not ready, so it may also take a snapshot after each list. While the gates are open,
+        the result holds only for the transactions that were decided before the call.
         """
+        has_commit_row: dict[Branch, bool] = {}
         unsettled_shards = sorted(self.sessions.map.shards)
         deadline_s = 0.0  # It is set once there is something to wait for.
         while True:
             prepared_by_shard = (observe or self._prepared)(unsettled_shards)
-            self._look_up_commit_rows([branch for each in prepared_by_shard for branch in each])
+            # No commit row is added while the gates are locked, so each is looked up only once.
+            new = {branch for each in prepared_by_shard for branch in each} - has_commit_row.keys()
+            has_commit_row |= self._look_up_commit_rows(new)
             unfinished = {
                 name: decided
                 for name, each in zip(unsettled_shards, prepared_by_shard, strict=True)
-                if (decided := [branch for branch in each if self._has_commit_row[branch]])
+                if (decided := [branch for branch in each if has_commit_row[branch]])
             }
             if not (unsettled_shards := list(unfinished)):
                 return
@@ -239,13 +242,9 @@ class Barrier:
 
         return self.sessions.in_parallel(ask, names)
 
-    def _look_up_commit_rows(self, branches: list[Branch]) -> None:
-        """Ask the deciding shards which of these transactions have a commit row.
-
-        No commit row is added while the gates are locked, so each is asked about only once.
-        """
-        new = {branch for branch in branches if branch not in self._has_commit_row}
-        self._has_commit_row |= dict.fromkeys(new, False)
+    def _look_up_commit_rows(self, new: set[Branch]) -> dict[Branch, bool]:
+        """Ask the deciding shards which of these transactions have a commit row."""
+        has_commit_row = dict.fromkeys(new, False)
         for decider in {branch.decider for branch in new} & self.sessions.map.shards.keys():
             ids = ", ".join(f"'{branch.id}'" for branch in new if branch.decider == decider)
             with self.using(decider) as session:
@@ -253,7 +252,19 @@ class Barrier:
                 rows = session.query(
                     f"SELECT id FROM {table} WHERE committed = 1 AND id IN ({ids})"
                 )
-            self._has_commit_row |= {Branch(each, decider): True for (each,) in rows}
+            has_commit_row |= {Branch(each, decider): True for (each,) in rows}
+        return has_commit_row
+
+    def watch(self, ignored: str) -> Callable[[Barrier], bool]:
+        """Once settled, return a test of whether anything has been committed since.
+
+        Without stamps, it finds only commits across shards. `ignored` is as below.
+        """
+        if not self.gate.has_stamps:
+            began_s = self.locked_s
+            return lambda barrier: barrier.has_decided_since(began_s, ignored)
+        stamps = self.peek()
+        return lambda barrier: barrier.peek() != stamps
 
     def has_decided_since(self, began_s: float, ignored: str) -> bool:
         """Whether a commit row may have been added since `began_s`, on the monotonic clock.

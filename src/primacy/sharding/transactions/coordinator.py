@@ -12,7 +12,7 @@ retries, so that a retry can ask whether the earlier attempt has committed.
 In a commit on several shards, the *decider* writes the row that makes the outcome final, after the
 others have prepared. A `Branch` is the transaction's id with the name of its decider. A *ticket* is
 a row on each shard that SERIALIZABLE transactions update or read, so that all shards order them
-alike. The *commit barrier* is a lock that keeps all such decisions from being made.
+alike. The *commit barrier* is a lock that holds back these decisions and all other commits.
 """
 
 import itertools
@@ -387,7 +387,7 @@ class Coordinator:
             is_slow = self.schema_changes is not None
             self._committer.commit(Branch(branch.id, voters[0]), voters[1:], is_slow=is_slow)
         elif voters:
-            participants[voters[0]].session.commit()
+            participants[voters[0]].session.commit(is_gated=True)
         return notifications
 
     def _use_tickets(self) -> None:

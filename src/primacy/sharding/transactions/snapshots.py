@@ -1,12 +1,13 @@
 """Gives a connection snapshots that agree on all shards.
 
 A transaction that writes to several shards commits on one after another. A reader that took each
-shard's snapshot whenever it got there could see a transfer's debit without its credit.
+shard's snapshot whenever it got there could see a transfer's debit without its credit, or only the
+later of two commits.
 
 Such a transaction is *decided* when its first shard commits. Each shard has a *gate*, a lock that
-holds decisions back. The *barrier* (`barrier.py`) locks all gates, and is *settled* once every
-decided transaction has committed everywhere. From then until the gates open, each transaction is
-visible on all of its shards or on none, so snapshots that are taken in that interval agree.
+holds back decisions and the commits of that shard alone. The *barrier* (`barrier.py`) locks all
+gates, and is *settled* once every decided transaction has committed everywhere. From then until the
+gates open, no shard changes, so snapshots that are taken in that interval agree.
 
 There are three protocols, between which `client/consistent.py` chooses:
 
@@ -33,7 +34,6 @@ from contextlib import AbstractContextManager, suppress
 
 from primacy.driver.connection import monotonic_s
 from primacy.driver.exceptions import Conflict, Error, StatementRefused, Unavailable
-from primacy.errors import Rejected
 from primacy.sharding.sessions import Branch
 from primacy.sharding.sessions.errors import TransactionConflict
 from primacy.sharding.sessions.group import SessionGroup, name_shard
@@ -81,9 +81,9 @@ class Snapshots:
         self.gate = gate_of(sessions.url.engine)
         self.interrupted = threading.Event()
         self.pool: BarrierPool | None = None
-        self.early_snapshots: dict[str, float] = {}
-        """The shards on which the transaction may have taken a snapshot by itself. Each has the
-        time up to which that snapshot lacks no commit."""
+        self.early_snapshots: dict[str, Callable[[], float]] = {}
+        """The shards on which the transaction may have taken a snapshot by itself. Each has a
+        function that gives the time up to which that snapshot lacks no decided transaction."""
         self._sessions = sessions
         self._deadlock_timeout_s = deadlock_timeout_s
         self._default_level = ""
@@ -112,20 +112,24 @@ class Snapshots:
     def unlocked_barrier(self) -> AbstractContextManager[Barrier]:
         """Borrow a barrier for its sessions, which are outside the transaction."""
         sessions = self._sessions
-        return (self.pool or pool_for(sessions.url)).barrier(sessions.map, sessions.timeout_s)
+        self.pool = self.pool or pool_for(sessions.url)
+        return self.pool.barrier(sessions.map, sessions.timeout_s)
+
+    def wait_for_decided(self) -> None:
+        """Wait until all shards show the transactions that any shard shows now."""
+        with suppress(BarrierLost), self.unlocked_barrier() as barrier:
+            barrier.connect()
+            barrier.settle()
+            return
+        self._under_barrier(Barrier.settle)
 
     def is_unchanged(self, stamps: Stamps) -> bool:
-        """Whether no transaction has been decided since the barrier that had these stamps.
-
-        A *stamp* is a gate's counter, which changes with each decision and can be read without the
-        lock.
-        """
-        sessions = self._sessions
-        pool = self.pool or pool_for(sessions.url)
-        with suppress(BarrierLost), pool.barrier(sessions.map, sessions.timeout_s) as barrier:
+        """Whether nothing has been committed since the barrier that had these stamps."""
+        with suppress(BarrierLost), self.unlocked_barrier() as barrier:
             if barrier.peek() == stamps:
                 return True
-        pool.note(None)
+        if self.pool is not None:
+            self.pool.note(None)
         return False
 
     def _connect(self) -> None:
@@ -230,23 +234,22 @@ class Snapshots:
            to pass the *fence*, which checks the version of the shard map.
         """
         session = self._sessions[shard]
-        complete_until_s = -math.inf
-        if session.has_begun or not session.in_transaction:  # Otherwise it would skip the fence.
-            if not self.is_repeatable(transaction, shard):
-                return
-            self.pool = self.pool or pool_for(self._sessions.url)
-            now_s = monotonic_s()
-            if now_s < self.pool.aligns_early_until_s and not self.early_snapshots:
-                self.align(transaction)
-                return
-            try:
-                with suppress(Rejected):  # The user may not list them.
-                    if not session.prepared():
-                        complete_until_s = now_s
-            except Error as error:
-                name_shard(error, shard)
-                raise
-        self.early_snapshots[shard] = complete_until_s
+        if session.in_transaction and not session.has_begun:
+            self.early_snapshots[shard] = lambda: -math.inf
+            return
+        if not self.is_repeatable(transaction, shard):
+            return
+        self.pool = self.pool or pool_for(self._sessions.url)
+        now_s = monotonic_s()
+        if now_s < self.pool.aligns_early_until_s and not self.early_snapshots:
+            self.align(transaction)
+            return
+        try:
+            may_have_prepared = self.gate.look_for_prepared(session)
+        except Error as error:
+            name_shard(error, shard)
+            raise
+        self.early_snapshots[shard] = lambda: -math.inf if may_have_prepared() else now_s
 
     def align_late(self, transaction: Coordinator) -> None:
         """Align a repeatable transaction that may have run statements.
@@ -265,7 +268,7 @@ class Snapshots:
         if not self.early_snapshots:
             return
         sessions = self._sessions
-        complete_until_s = min(self.early_snapshots.values())
+        complete_until_s = min(each() for each in self.early_snapshots.values())
         pool = self.pool or pool_for(sessions.url)
         if monotonic_s() - complete_until_s < COMMIT_ROWS_KEPT_S / 2:
             with pool.barrier(sessions.map, sessions.timeout_s) as barrier:
@@ -295,13 +298,28 @@ class Snapshots:
     ) -> T:
         """Run a query whose every step takes a new snapshot. The gates stay locked meanwhile.
 
-        If the servers open them first, the result still holds if nothing was decided since.
+        If the servers open them first, the result still holds if nothing was committed since.
         Otherwise the query runs again. Raises `TooSlow` once that has happened `overruns_max`
         times.
         """
-        held_query = _QueryUnderBarrier(self._sessions, transaction, query, overruns_max)
+        overruns_left = overruns_max
+
+        def attempt(barrier: Barrier) -> T:
+            nonlocal overruns_left
+            if overruns_left == 0:
+                raise TooSlow
+            barrier.settle()
+            has_changed = barrier.watch(transaction.name)
+            result = query()
+            if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
+                overruns_left -= 1
+                barrier.abandon()
+                if has_changed(barrier):
+                    raise BarrierLost(self._sessions.map.first_shard, "the query took too long")
+            return result
+
         self._connect()
-        return self._under_barrier(held_query.attempt)
+        return self._under_barrier(attempt)
 
 
 class _Alignment:
@@ -346,34 +364,6 @@ class _Alignment:
             self._transaction.restart()
         else:
             self._transaction.abort()
-
-
-class _QueryUnderBarrier[T]:
-    """The attempts to run one query. An *overrun* is one that outlasts the locks on the gates."""
-
-    def __init__(
-        self,
-        sessions: SessionGroup,
-        transaction: Coordinator,
-        query: Callable[[], T],
-        overruns_max: int,
-    ) -> None:
-        self._sessions = sessions
-        self._transaction = transaction
-        self._query = query
-        self._overruns_left = overruns_max
-
-    def attempt(self, barrier: Barrier) -> T:
-        if self._overruns_left == 0:
-            raise TooSlow
-        barrier.settle()
-        result = self._query()
-        if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
-            self._overruns_left -= 1
-            barrier.abandon()
-            if barrier.has_decided_since(barrier.locked_s, self._transaction.name):
-                raise BarrierLost(self._sessions.map.first_shard, "the query took too long")
-        return result
 
 
 def _named_level(transaction: Coordinator) -> str:

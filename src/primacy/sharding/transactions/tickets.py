@@ -15,7 +15,7 @@ of these cases that fits applies:
 3. Any other transaction reads the ticket of every shard it has used. Either it has only read, or it
    has written on its one home and has read reference tables elsewhere.
 
-Reading tickets orders a transaction correctly only with `reads=consistent`, and only relative to
+Reading tickets orders a transaction correctly only with consistent reads, and only relative to
 the transactions that take tickets. MariaDB, MySQL and SQLite need no tickets, because they lock
 what they read.
 """

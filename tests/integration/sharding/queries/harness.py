@@ -96,6 +96,12 @@ class Pair:
     def on_one_version(self, _reads, statement):
         return statement()
 
+    def check_complete(self, _is_complete):
+        pass
+
+    def locking_reads(self):
+        return nullcontext()
+
     def joined(self):
         return self.sessions if self._transaction else ()
 

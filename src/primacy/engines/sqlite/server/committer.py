@@ -6,8 +6,8 @@ SQLite transaction, the *group*, whose COMMIT therefore comes last:
 1. Append the group's records to the log, send them to the replicas, and sync the log once.
 2. Wait for the required acknowledgements.
 3. Check the *deadline page*, the shared memory that says until when this node holds the lease.
-4. Store the log's position in the database, and run COMMIT. The page is checked again before each
-   response.
+4. Store the log's position in the database, and run COMMIT once the shard's gate (`gate.py`) is
+   open. The page is checked again before each response.
 
 Readers see nothing before step 4. The file uses WAL mode with `synchronous = NORMAL`, so a power
 failure leaves a prefix of its commits. Replaying the log from the stored position restores the
@@ -25,6 +25,7 @@ active for 0.1 s, as it is on a replica without clients. `LoopWrites` ends that 
 
 import threading
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -32,6 +33,7 @@ from itertools import islice
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.failures import WRITES_RESUME, cancelled, failure_of
+from primacy.engines.sqlite.server.gate import Gate
 from primacy.engines.sqlite.server.jobs import Job
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.storage.recorder import Change
@@ -117,6 +119,9 @@ class Committer:
         self.running_since_s = 0.0
         self.committed_groups = 0
         self.is_awaiting_replicas = False
+        self.gate = Gate()
+        self.is_prepared = False
+        """A transaction across shards is prepared here, so no other client may write."""
         self.token_prefix = token_prefix(node, epoch)
         """Followed by its index, this forms the token of each transaction in the epoch."""
         self.worker = Worker("writer")
@@ -173,7 +178,7 @@ class Committer:
         now_us = self._now_us()
         entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes if not c.parts]
         if len(entries) == len(changes):
-            await self._commit(entries, waits=True, is_quick=is_quick)
+            await self._commit(entries, waits=True, is_quick=is_quick, has_data=True)
         else:
             await self._commit_in_parts(changes, now_us)
         self.committed_groups += 1
@@ -203,9 +208,12 @@ class Committer:
                 raise Unavailable(error.what, hint=error.hint) from error
             await self.worker.run(log.sync)
             raise
-        await self._commit([], waits=True, is_quick=False)  # All records are appended.
+        # All records are appended.
+        await self._commit([], waits=True, is_quick=False, has_data=True)
 
-    async def _commit(self, entries: Sequence[Entry], *, waits: bool, is_quick: bool) -> None:
+    async def _commit(
+        self, entries: Sequence[Entry], *, waits: bool, is_quick: bool, has_data: bool = False
+    ) -> None:
         """Take steps 1 to 4. Without `waits`, acknowledgements and the lease are not checked."""
         log = self._log
         outside = self.outside
@@ -227,8 +235,10 @@ class Committer:
             await self.worker.run(self.writer.rollback)
             raise
         is_quick = is_quick and not self.writer.commit_may_sync
-        await self.call(partial(self.writer.commit, end), is_quick=is_quick)
-        outside.applied(end)
+        # The gate's holders wait for the end of a prepared transaction, so that must pass.
+        async with self.gate.passing() if has_data and not self.is_prepared else nullcontext():
+            await self.call(partial(self.writer.commit, end), is_quick=is_quick)
+            outside.applied(end)
 
     async def _wait(self, end: Point) -> None:
         """Wait for the required acknowledgements, then check the lease."""

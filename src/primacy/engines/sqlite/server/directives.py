@@ -20,8 +20,6 @@ from primacy.sqlwire.protocol import Access, Branch, Failure, Row, Run
 
 NAME_CHARS_MAX = 200
 READ_FENCE = f"SELECT version FROM {shards.FENCE_TABLE}"
-COMMIT_ROW = f"INSERT INTO {shards.DECISIONS_TABLE} "
-"""How clients of every release start the statement that decides a transaction."""
 
 
 class FenceReader:

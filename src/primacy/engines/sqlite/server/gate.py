@@ -1,18 +1,19 @@
-"""The gate of a shard, which holds back commits that decide a transaction across shards.
+"""The gate of a shard, which keeps its commits from becoming visible.
 
-A client that reads several shards needs snapshots that agree on every such transaction. It locks
-the gates of all shards, opens its snapshots, and unlocks them.
+A client that reads several shards needs snapshots of one moment. It locks the gates of all shards,
+opens its snapshots, and unlocks them.
 
-The gate admits either any number of such *holders* (`lock`, `unlock`) or any number of commits
-(`enter`, `leave`), but never both kinds. When both are waiting they take turns. A holder waits for
-at most `GATE_WAIT_S`, and loses the gate after `GATE_HOLD_S`.
+The gate admits either any number of such *holders* (`lock`, `unlock`) or the writer's commit
+(`passing`). When both are waiting they take turns. A holder waits for at most `GATE_WAIT_S`, and
+loses the gate after `GATE_HOLD_S`.
 
 Call everything from the event loop.
 """
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 from primacy.sqlwire.gate import GATE_HOLD_S, GATE_WAIT_S
 
@@ -27,14 +28,14 @@ class Gate:
         """Each with its `answer` callback, and the timer that ends its wait."""
         self.stamp = secrets.randbits(62)
         """A number that changes with each commit, and differs from that of any other gate."""
-        self._commits = 0
-        """The number of commits that have entered and not yet left."""
-        self._waiting_commits: list[Callable[[], None]] = []
+        self._has_commit = False
+        """A commit is passing, or waits to."""
+        self._holders_have_left = asyncio.Event()
 
     def lock(self, owner: object, answer: Callable[[bool], None]) -> None:
         """Call `answer` with whether `owner` has got the gate within `GATE_WAIT_S`."""
         self.unlock(owner)
-        if self._commits or self._waiting_commits:
+        if self._has_commit:
             timer = asyncio.get_running_loop().call_later(GATE_WAIT_S, self.unlock, owner)
             self._waiting_holders[owner] = answer, timer
         else:
@@ -43,6 +44,7 @@ class Gate:
     def _grant(self, owner: object, answer: Callable[[bool], None]) -> None:
         loop = asyncio.get_running_loop()
         self._holders[owner] = loop.call_later(GATE_HOLD_S, self.unlock, owner)
+        self._holders_have_left.clear()
         answer(True)  # noqa: FBT003 - a callback has no keywords.
 
     def unlock(self, owner: object) -> bool:
@@ -52,36 +54,22 @@ class Gate:
             waiting[0](False)  # noqa: FBT003 - as above.
         if timer := self._holders.pop(owner, None):
             timer.cancel()
-        # Commits go next, unless holders are already waiting for the running ones to leave.
-        is_free = not self._holders and not (self._commits and self._waiting_holders)
-        if is_free and not self._admit_commits():
-            self._admit_holders()
+        if not self._holders:
+            self._holders_have_left.set()
         return timer is not None
 
-    def enter(self, start: Callable[[], None]) -> None:
-        """Start a commit now or later. `leave` must follow when it is visible or has failed."""
-        self._waiting_commits.append(start)
-        if not (self._holders or self._waiting_holders):
-            self._admit_commits()
-
-    def leave(self) -> None:
-        self._commits -= 1
-        if not self._commits and not self._admit_holders():
-            self._admit_commits()
-
-    def _admit_commits(self) -> bool:
-        """Start all waiting commits, and return whether there were any."""
-        waiting, self._waiting_commits = self._waiting_commits, []
-        self._commits += len(waiting)
-        self.stamp += len(waiting)
-        for start in waiting:
-            start()
-        return bool(waiting)
-
-    def _admit_holders(self) -> bool:
-        """Grant the gate to all waiting holders, and return whether there were any."""
-        waiting, self._waiting_holders = self._waiting_holders, {}
-        for owner, (answer, timer) in waiting.items():
-            timer.cancel()
-            self._grant(owner, answer)
-        return bool(waiting)
+    @asynccontextmanager
+    async def passing(self) -> AsyncIterator[None]:
+        """Enclose the step that makes a commit visible."""
+        self._has_commit = True
+        try:
+            if self._holders:
+                await self._holders_have_left.wait()
+            self.stamp += 1
+            yield
+        finally:
+            self._has_commit = False
+            waiting, self._waiting_holders = self._waiting_holders, {}
+            for owner, (answer, timer) in waiting.items():
+                timer.cancel()
+                self._grant(owner, answer)

@@ -35,7 +35,6 @@ from primacy.engines.sqlite.server.execution import (
     run_alone,
 )
 from primacy.engines.sqlite.server.failures import ERRORS, SlowClient, failure_of
-from primacy.engines.sqlite.server.gate import Gate
 from primacy.engines.sqlite.server.group import GROUP_BYTES_MAX, Group
 from primacy.engines.sqlite.server.idempotency import IdempotencyTable
 from primacy.engines.sqlite.server.interactive import InteractiveTransaction, expired
@@ -66,15 +65,12 @@ class Pipeline:
         self.committer = committer
         self.state = State.TAKING
         self.inbox = Inbox(committer.limits.waiting_max)
-        self.gate = Gate()
         self.acks = 0
         """For how many replicas a commit waits."""
         self.is_held = False
         """A client's interactive transaction has the writer."""
         self.held_since_s = 0.0
         self._writer = committer.writer
-        self.is_prepared = False
-        """A transaction across shards is prepared here, so no other client may write."""
         self._group = Group(committer, self.inbox)
         self._kept = IdempotencyTable(
             keep_s=committer.limits.requests_keep_s, clock=committer.clock
@@ -149,7 +145,7 @@ class Pipeline:
     async def _run(self) -> None:
         try:
             await self.committer.open_epoch()
-            self.is_prepared = participant.has_prepared(self._writer)
+            self.committer.is_prepared = participant.has_prepared(self._writer)
             await self._serve()
         except InDoubt as error:
             self._end(State.IN_DOUBT, str(error))
@@ -182,7 +178,7 @@ class Pipeline:
                 await group.flush()
             elif inbox.own:
                 await self._write_own(inbox.own.popleft())
-            elif self.is_prepared:
+            elif self.committer.is_prepared:
                 await self._serve_prepared()
             elif inbox.waiting_count:
                 await self._start(inbox.take(self.committer.limits.group_max - len(group.answers)))
@@ -202,7 +198,7 @@ class Pipeline:
     async def _flush_directive(self) -> None:
         if self._group.is_open and not self.inbox.is_closed:
             await self._group.flush()
-        self.is_prepared = participant.has_prepared(self._writer)
+        self.committer.is_prepared = participant.has_prepared(self._writer)
 
     async def _write_own(self, own: Own) -> None:
         try:

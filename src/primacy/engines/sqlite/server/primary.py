@@ -352,7 +352,7 @@ class PrimaryRole:
         self._last_acknowledged = self.log_sender.acknowledged_index if self.log_sender else 0
         if pipeline.committer.is_awaiting_replicas:
             return pipeline.is_committing and self._last_acknowledged > previously_acknowledged
-        return not pipeline.is_prepared
+        return not pipeline.committer.is_prepared
 
     # Helpers
 

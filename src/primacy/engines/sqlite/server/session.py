@@ -9,7 +9,7 @@ snapshot, and in a write transaction it holds the server's only writer. A *defer
 change between the two (`deferred.py`). A request ends in `_answer`, which starts the next one.
 
 A *directive* is a pseudo-statement of a sharded client, such as `PRIMACY PREPARE`. Its *fence*
-refuses an outdated shard map, and its *gate* holds back commits across shards during a snapshot.
+refuses an outdated shard map, and its *gate* holds back commits while snapshots are taken.
 
 `state.pipeline` is None unless this server is a primary that accepts writes, and
 `state.may_answer()` checks a primary's lease. In a `Done`, the arguments `0, -1, 0` mean that there
@@ -139,8 +139,6 @@ class Session:
         """Set while every request of the transaction has been deferred."""
         self._map_version = self._lock_timeout_ms = 0
         """The arguments of the current request's FENCE directive, or 0 if it has none."""
-        self._is_deciding = False
-        """The open transaction has inserted a commit row, which decides a commit across shards."""
         self._gate: Gate | None = None
         """The gate that it holds or waits for."""
         self._lock_timer: asyncio.TimerHandle | None = None
@@ -314,8 +312,8 @@ class Session:
         if pipeline is None:
             self._answer(not_primary(self._context.state, run.number))
         elif directive == LOCK:
-            self._gate = pipeline.gate
-            pipeline.gate.lock(self, on_locked)
+            self._gate = pipeline.committer.gate
+            pipeline.committer.gate.lock(self, on_locked)
         elif directive == SNAPSHOT:
             reader = self._cursor.take_reader()
             self._own.data_version()
@@ -328,8 +326,8 @@ class Session:
                 self._is_in = _READ
                 answer(prepared)
         else:
-            stamp = pipeline.gate.stamp
-            is_lost = directive == UNLOCK and not pipeline.gate.unlock(self)
+            stamp = pipeline.committer.gate.stamp
+            is_lost = directive == UNLOCK and not pipeline.committer.gate.unlock(self)
             answer([] if is_lost else [(self._context.readers.fence.read(directive), stamp)])
 
     def _is_stale(self) -> bool:
@@ -355,7 +353,6 @@ class Session:
         if _READ in (self._is_in, run.begin):
             self._start(self._read(run))
         else:
-            self._is_deciding = any(s.sql.startswith(directives.COMMIT_ROW) for s in run.statements)
             self._submit(run)
 
     def _run_alone(self, run: Run) -> None:
@@ -372,23 +369,8 @@ class Session:
             raise Rejected("no transaction is open", hint="Run BEGIN first.")
         if self._is_in is not _WRITE:
             self._end_read(end.number)
-        elif self._is_deciding and end.is_commit and self._pipeline is not None:
-            self._pipeline.gate.enter(partial(self._commit_decision, end, self._pipeline.gate))
         else:
             self._submit(end)
-
-    def _commit_decision(self, end: End, gate: Gate) -> None:
-        """Submit a commit that the gate has admitted, and leave the gate when it is answered."""
-
-        def answered(answer: Answer) -> None:
-            self._answered(answer)
-            gate.leave()
-
-        self._submit(end)
-        if self._job is None:
-            gate.leave()
-        else:
-            self._job.answer = answered
 
     async def _settle(self, settle: Settle) -> None:
         """End the sessions that a client has abandoned, and wait for the outcome of their writes.

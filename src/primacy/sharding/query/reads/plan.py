@@ -19,7 +19,7 @@ from sqlglot import exp
 from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.analysis.side_reads import side_reads_among
-from primacy.sharding.query.api import Result, SideReads
+from primacy.sharding.query.api import NO_TABLES, Result, SideReads
 from primacy.sharding.query.context import Cache, Plan, Run, Step
 from primacy.sharding.query.key_locks import key_locks, lock_keys
 from primacy.sharding.query.reads.aggregates import AggregateSplit
@@ -66,8 +66,24 @@ class ReadPlan(Plan):
 
     @cached_property
     def side_reads(self) -> SideReads | None:
-        """For a locking query, the tables that the shards read without a common snapshot."""
-        return side_reads_among(self._names, self._names.sources) if self.writes else None
+        """For a locking query, the tables that `_lock` cannot check by reading them again."""
+        names = self._names
+        if not self.writes:
+            return None
+        if not self._may_miss_rows:
+            return side_reads_among(names, names.sources)
+        is_repeatable = not names.is_volatile(names.tree)
+        return side_reads_among(names, names.sources, skips_locked=is_repeatable) or NO_TABLES
+
+    @cached_property
+    def _may_miss_rows(self) -> bool:
+        """Whether a locking query can differ from one server's by finding rows that have arrived.
+
+        One server's can find any of those under SKIP LOCKED, or at InnoDB's READ COMMITTED.
+        """
+        locks = self._names.tree.find_all(exp.Lock)
+        skips = any(each.args.get("wait") is False for each in locks)
+        return self._names.engine == "postgresql" and not skips
 
     def execute(self, run: Run) -> Result:
         if text := self._with_shared_markers(run.values):
@@ -97,6 +113,9 @@ class ReadPlan(Plan):
                     result.rows = list(result.rows)
                     if result.rows == rows:
                         break
+            if self._may_miss_rows and not names.is_volatile(tree):
+                result.rows = found = list(result.rows)
+                run.shards.check_complete(lambda: list(strategy.execute(run).rows) == found)
             return result
 
     def explain(self, run: Run) -> list[Step]:

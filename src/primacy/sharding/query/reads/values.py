@@ -68,7 +68,10 @@ def fetch_values(
     """
 
     def execute(text: str) -> Result:
-        return run.execute(text) if are_locked else read_consistently(run, text)
+        if are_locked:
+            return run.execute(text)
+        with run.shards.locking_reads():
+            return read_consistently(run, text)
 
     transport = transport_of(run.context.engine)
     types: list[ColumnType | None] = [None] * width

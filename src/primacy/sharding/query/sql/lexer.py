@@ -43,6 +43,38 @@ def top_level(sql: str, engine: str) -> list[Token]:
     return outer_tokens
 
 
+def with_shared_locks(sql: str, engine: str) -> str:
+    """Add MySQL's locking clause to each SELECT of a query, since none covers its subqueries."""
+    parts = []
+    done = 0
+    # The index in `parts` at which the current SELECT begins, and whether it has a FROM clause.
+    start, has_from = None, False
+
+    def copy_until(end: int) -> None:
+        nonlocal done
+        parts.append(sql[done:end])
+        done = end
+
+    last_end = 0
+    for token in top_level(sql, engine):
+        if token.kind == "group":
+            copy_until(token.start + 1)
+            parts.append(with_shared_locks(token.text[1:-1], engine))
+            done = token.end - 1
+        elif token.keyword == "SELECT":
+            copy_until(token.start)
+            start, has_from = len(parts), False
+        elif token.keyword == "FROM":
+            has_from = start is not None
+        elif token.keyword in ("UNION", "INTERSECT", "EXCEPT") and start is not None and has_from:
+            copy_until(last_end)
+            parts[start:] = ["(", *parts[start:], " LOCK IN SHARE MODE)"]
+            start, has_from = None, False
+        last_end = last_end if token.text == ";" else token.end
+    copy_until(last_end)
+    return "".join([*parts, " LOCK IN SHARE MODE" if has_from else "", sql[done:]])
+
+
 def split_list(sql: str, engine: str) -> list[str]:
     """The items of a comma-separated list."""
     commas = [token.start for token in top_level(sql, engine) if token.text == ","]

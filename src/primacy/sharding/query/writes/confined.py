@@ -81,7 +81,7 @@ class LockThenWrite(Plan):
     @cached_property
     def side_reads(self) -> SideReads | None:
         """The subquery and the write must agree, also on the rows that each of them gathers."""
-        return self._inner.side_reads_except([])
+        return self._inner.other_tables()
 
     def execute(self, run: Run) -> Result:
         with run.shards.atomic():

@@ -329,6 +329,7 @@ class InsertPlan(Plan):
         code = " ".join(
             ["" if is_one_query else insert.ctes, *cells, insert.conflict, insert.returning]
         )
+        code = " ".join([code, *self._relation.policies.values()])
         relations = named(self._context.catalog, code).reads.values()
         return side_reads_of(self._context, relations, code, is_write=is_one_query)
 

@@ -1,7 +1,8 @@
 """Runs an UPDATE of the shard key by deleting the rows and inserting them on their new shards.
 
 On PostgreSQL, a row that keeps its shard is updated in place, so that a statement which waits for
-it finds its new version. `key_locks.py` protects those that leave.
+it finds its new version. `key_locks.py` protects those that leave. If a row might stay and yet be
+deleted and inserted, the table is locked instead, so that other writers wait before they look.
 
 The constructor derives the statements for these steps, which run in one transaction:
 
@@ -108,7 +109,7 @@ class KeyChange:
         self._table = table
         self._delete = f"DELETE {alias if context.is_mysql else ''} FROM {table} {where}"
         self._lock = f"SELECT 1 FROM {table} {where} FOR UPDATE"
-        name = ".".join(
+        self._name = name = ".".join(
             context.quote(names.name(each)) for each in clauses(target.node, "db", "this")
         )
         head = f"INSERT INTO {name} ({', '.join(quoted)})"
@@ -129,6 +130,10 @@ class KeyChange:
         ]
         self._shard_key_at = quoted.index(key)
 
+    @property
+    def _must_leave_together(self) -> bool:
+        return self._has_subquery or not self._relation.primary_key
+
     def execute(self, run: Run, update: Callable[[Run], Result]) -> Result:
         """`update` runs the statement itself on the shards of its rows."""
         for relation, column in self._assigned:
@@ -138,6 +143,10 @@ class KeyChange:
         with run.shards.atomic(), run.checked_by_server(self._text, reason):
             shards = sorted(context.map.shards_of(context.table_of(self._relation)))
             lock_keys(run, self._locks, shards, is_exclusive=True)
+            may_rewrite_any = self._must_leave_together or not self._may_rows_stay
+            if may_rewrite_any and context.engine == "postgresql":
+                table_lock = f"LOCK TABLE {self._name} IN EXCLUSIVE MODE"
+                run.shards.write([run.request(each, table_lock) for each in shards])
             locked = run.execute(self._lock)
             count = sum(1 for _ in locked.rows)
             rows = self._fetch_rows(run)
@@ -174,8 +183,7 @@ class KeyChange:
         old = self._insert.shards_of_keys(run, [row.old_key[0] for row in rows])
         new = self._insert.shards_of_keys(run, [row.new_values[self._shard_key_at] for row in rows])
         leaving = [row for row, one, other in zip(rows, old, new, strict=True) if one != other]
-        must_leave_together = self._has_subquery or not self._relation.primary_key
-        return rows if leaving and must_leave_together else leaving
+        return rows if leaving and self._must_leave_together else leaving
 
     def _remove(self, run: Run, rows: list[_Row], *, is_all: bool) -> None:
         """Delete the leaving rows, and raise `Conflict` if a different number is found.

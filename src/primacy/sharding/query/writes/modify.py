@@ -26,7 +26,7 @@ from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.analysis.ownership import ShardStatement
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.analysis.side_reads import side_reads_among
-from primacy.sharding.query.api import Result, SideReads
+from primacy.sharding.query.api import NO_TABLES, Result, SideReads
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Plan, Run, Step
 from primacy.sharding.query.key_locks import key_locks, lock_keys
@@ -55,6 +55,7 @@ from primacy.sharding.query.writes.determinism import (
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert_syntax import assignments
 from primacy.sharding.query.writes.key_change import KeyChange
+from primacy.sharding.query.writes.missed_rows import MissedRows
 from primacy.sharding.query.writes.reference import (
     ACTION,
     Write,
@@ -167,19 +168,36 @@ class ModifyPlan(Plan):
 
     @cached_property
     def side_reads(self) -> SideReads | None:
-        """Gathered rows come from one snapshot, unless the statement changes a shard key."""
+        """The target is among them if `_missed_rows` cannot tell that it was read as a whole."""
         if self._is_reference and not self._placement.tables:
             return None  # The first shard alone evaluates it.
-        if self._new_key is not None:
-            return self.side_reads_except([])
-        queries, sources = self._remote_parts
-        gathered = self._placement.tables_in(*queries)
-        return self.side_reads_except(gathered + [each for each in sources if each.is_partial])
+        if self._missed_rows:
+            return self.other_tables() or NO_TABLES
+        # One InnoDB server, too, can find any part of the rows that arrive during its scan.
+        if self._context.is_mysql and not any(self._remote_parts):
+            return self.other_tables()
+        return side_reads_among(self._names, self._names.sources)
 
-    def side_reads_except(self, sources: list[Source]) -> SideReads | None:
-        return side_reads_among(self._names, set(self._names.sources) - {self._target, *sources})
+    def other_tables(self) -> SideReads | None:
+        return side_reads_among(self._names, set(self._names.sources) - {self._target})
+
+    @cached_property
+    def _missed_rows(self) -> MissedRows | None:
+        names = self._names
+        is_plain = len(self._scope.sources) == 1 and not clauses(self._tree, "with_")
+        if names.engine != "postgresql" or not is_plain or any(self._remote_parts):
+            return None
+        if not self._table.is_sharded or any(map(names.is_volatile, clauses(self._tree, "where"))):
+            return None
+        return MissedRows(names, self._target)
 
     def execute(self, run: Run) -> Result:
+        result = self._execute(run)
+        if self._missed_rows and len(shards := self._shards(run.values)) > 1:
+            run.shards.check_complete(partial(self._missed_rows.is_empty, run, shards))
+        return result
+
+    def _execute(self, run: Run) -> Result:
         if not self._may_move_rows(run.values):
             return self._execute_in_place(run)
         if self._may_keep_rows(run.values):
@@ -248,10 +266,14 @@ class ModifyPlan(Plan):
 
         others = [t for t in self._placement.tables if t is not self._target]
         takes_several_reads = len(others) > 1 or len(self._placement.shards(run.values, others)) > 1
-        if any(self._remote_parts) and takes_several_reads:
-            on_one_snapshot(run, gather)
-        else:
+        if not any(self._remote_parts):
             gather(run)
+            return attempts[-1]
+        with run.shards.locking_reads():
+            if takes_several_reads:
+                on_one_snapshot(run, gather)
+            else:
+                gather(run)
         return attempts[-1]
 
     def _as_write(self, relation: Relation, text: str) -> Write:

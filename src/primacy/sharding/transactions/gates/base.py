@@ -1,16 +1,16 @@
-"""The gate of a shard: a lock that keeps commit rows from being committed there.
+"""The gate of a shard: a lock that holds back its commits.
 
-The shard enforces it, so it also stops the clients of earlier releases. The shard releases it if
-its holder is silent for too long.
+A transaction on several shards is decided when its *commit row* is committed on one of them, and
+the shard makes every such row pass the gate. The commit of a single shard is sent through it by the
+session, or on SQLite by the server. The shard releases the gate if its holder is silent too long.
 
-A transaction on several shards is decided when its *commit row* is committed on one of them.
-`barrier.py` locks all gates to get a moment without decisions, in which snapshots or log positions
-of all shards can be taken that agree. A `Gate` has one engine's SQL for the lock and for those.
+`barrier.py` locks all gates to get a moment without commits, in which snapshots or log positions of
+all shards can be taken that agree. A `Gate` has one engine's SQL for the lock and for those.
 """
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -31,7 +31,7 @@ class Reading(NamedTuple):
 
     fence: int
     stamp: int | None = None
-    """It changes, for good, before a further commit row is visible. Not every engine has one."""
+    """It changes, for good, before a further commit is visible. Not every engine has one."""
 
 
 class Gate(ABC):
@@ -39,12 +39,12 @@ class Gate(ABC):
 
     fence_query = f"SELECT version FROM {FENCE_TABLE} WHERE id = 1"
     """A harmless query with which a transaction takes its snapshot. It locks no schema fence."""
-    clock = ""
-    """SQL for the Unix time, with its fraction."""
     writes_take_snapshot = True
     """Whether any statement fixes a transaction's snapshot, or only a query without locks."""
     has_stamps = False
     """Whether its readings have a `stamp`."""
+    clock = ""
+    """Without stamps, SQL for the Unix time with its fraction."""
     shows_rewrites = False
     """Whether a table that is truncated or rewritten looks empty to older snapshots."""
     install_hint = "The agents of the cluster that holds the map create it within seconds."
@@ -67,6 +67,13 @@ class Gate(ABC):
 
     def peek(self, session: ShardSession) -> Reading:
         """Take a reading without the lock. Only a gate that has stamps needs to."""
+        raise NotImplementedError
+
+    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
+        """Look before a transaction's next request. Afterwards, the result says if any may exist.
+
+        Only an engine without `writes_take_snapshot` needs this.
+        """
         raise NotImplementedError
 
     @abstractmethod

@@ -1,21 +1,29 @@
-"""The gate on MariaDB and MySQL is a row, on which a trigger takes a shared lock for each commit.
+"""The gate on MariaDB and MySQL is a row, on which each commit takes a shared lock.
 
 LOCK TABLES cannot serve: its shared form starves behind overlapping commits, and its exclusive
 form waits for dumps and backups.
 
-`base.py` says what a gate is for. Its row is in the table of decisions, with the id 'gate', and
-only the insertion of a commit row takes the shared lock. `lock` selects the row FOR UPDATE, and
-sets a short idle timeout, so that the server disconnects a holder that has frozen.
+`base.py` says what a gate is for. Its row is in the table of decisions, with the id 'gate'. A
+trigger takes the shared lock for a commit row, and the session for any other commit. `lock` selects
+the row FOR UPDATE, and sets a short idle timeout, so that the server disconnects a frozen holder.
 """
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, cast
 
 from primacy.driver.exceptions import Error, Unavailable
 from primacy.engines.mariadb import gtid
 from primacy.engines.mysql import gtids
+from primacy.errors import Rejected
 from primacy.sharding.query.catalog.mysql import GATE_TRIGGER
 from primacy.sharding.sessions import Branch, LockTimeout, ShardSession
 from primacy.sharding.transactions.gates.base import MARKER, Gate, Reading, branches_named
 from primacy.sqlwire.gate import GATE_WAIT_S
 from primacy.sqlwire.shards import DECISIONS_TABLE, FENCE_TABLE
+
+if TYPE_CHECKING:
+    from primacy.sharding.sessions.mysql import MySqlSession
 
 _TIMED_OUT = {1969, 3024}
 _TABLE_DEFINITION_CHANGED = 1412
@@ -44,7 +52,7 @@ class MySqlGate(Gate):
     )
     privileges_hint = (
         f"The user needs SELECT and UPDATE on {DECISIONS_TABLE}, and on MySQL XA_RECOVER_ADMIN."
-        " Or replace reads=consistent by reads=per_shard."
+        " Or add reads=per_shard to the URL."
     )
 
     def is_installed(self, session: ShardSession) -> bool:
@@ -84,6 +92,13 @@ class MySqlGate(Gate):
             raise Unavailable("the gate has been deleted", hint="Try again.")
         return Reading(*rows[0])
 
+    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
+        """It takes a request of its own, because the user may lack the privilege."""
+        may_exist = True
+        with suppress(Rejected):
+            may_exist = bool(session.prepared())
+        return lambda: may_exist
+
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
         statements = [
             "XA RECOVER",
@@ -115,6 +130,10 @@ class MySqlGate(Gate):
 
 
 class MariaDbGate(MySqlGate):
+    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
+        results = cast("MySqlSession", session).send_ahead(["XA RECOVER"])
+        return lambda: not results or bool(branches_named(row[3] for row in results[0]))
+
     def log_position(self, session: ShardSession) -> int:
         """Read the position, and commit the `MARKER` row to wait until the replicas have it."""
         [(position,)] = session.query("SELECT @@gtid_binlog_pos")

@@ -1,20 +1,18 @@
-"""The gate on PostgreSQL is a lock on an empty table, which a trigger takes for each commit row.
+"""The gate on PostgreSQL is a lock on an empty table, which each commit takes at its end.
 
-A transaction on several shards is decided by its *commit row* in one shard's table of decisions.
-A reader locks the gates of all shards to hold those rows back while it takes snapshots that agree.
-Each reading of a gate also has the shard's *fence*, the lowest version of the map that it serves.
+A trigger takes it for the *commit row* that decides a transaction on several shards, and
+`sessions/postgresql_fence.py` for the commits of one shard. Those locks do not conflict with each
+other, but all conflict with the one that `lock` takes. Locking the table of decisions itself would
+also wait for autovacuum, and need more privileges.
 
-The triggers' locks do not conflict with each other, but all conflict with the one that `lock`
-takes. Locking the table of decisions itself would also wait for autovacuum, and need more
-privileges.
-
-The trigger also stores the time as the *stamp*, so a reader that sees the same stamp twice knows
-that no commit row has passed in between. It is kept in a sequence, which is not transactional.
+Each reading of a gate has the shard's *fence*, the lowest version of the map that it serves. Its
+*stamp* is a sequence, which is not transactional, and which each commit changes once it has the
+lock. The server's own position would not do, because the agent's heartbeats advance that too.
 """
 
 from primacy.driver.exceptions import Unavailable
 from primacy.sharding.sessions import Branch, ShardSession
-from primacy.sharding.sessions.postgresql_fence import FENCE_VIEW, SCHEMA, SCHEMA_FENCE
+from primacy.sharding.sessions.postgresql_fence import CREATE_GATE, FENCE_VIEW, SCHEMA, SCHEMA_FENCE
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sharding.transactions.gates.base import MARKER, Gate, Reading, branches_named
 from primacy.sqlwire.gate import GATE_HOLD_S, GATE_WAIT_S
@@ -26,10 +24,8 @@ DO $$ BEGIN
 SET LOCAL lock_timeout = {GATE_WAIT_S * 1000:.0f};
 SET LOCAL search_path = pg_catalog, pg_temp;
 PERFORM pg_advisory_xact_lock(hashtext('{SCHEMA}'));
+{CREATE_GATE}
 IF NOT {_IS_INSTALLED} THEN
-    CREATE TABLE IF NOT EXISTS {SCHEMA}.gate () WITH (autovacuum_enabled = false);
-    CREATE SEQUENCE IF NOT EXISTS {SCHEMA}.gate_stamp;
-    GRANT SELECT, UPDATE ON {SCHEMA}.gate, {SCHEMA}.gate_stamp TO PUBLIC;
     GRANT SELECT ON {SCHEMA}.decisions TO PUBLIC;
     CREATE OR REPLACE FUNCTION {SCHEMA}.pass_gate() RETURNS trigger LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $gate$ BEGIN
@@ -72,7 +68,6 @@ TRUNCATE and some forms of ALTER TABLE make a table look empty to older snapshot
 
 class PostgresGate(Gate):
     fence_query = _FENCE
-    clock = qualified("extract(epoch FROM clock_timestamp())")
     has_stamps = True
     shows_rewrites = True
 

@@ -1,6 +1,6 @@
 """On SQLite the server implements the gate; see `engines/sqlite/server/gate.py`.
 
-A *gate* is a lock that holds back commits across shards, and `base.py` describes the methods. Each
+A *gate* is a lock that holds back commits, and `base.py` describes the methods. Each
 sends one of the special statements of `sqlwire/gate.py`.
 """
 
@@ -12,7 +12,6 @@ from primacy.sqlwire import gate
 
 class SqliteGate(Gate):
     has_stamps = True
-    privileges_hint = "Finish upgrading the shard, or replace reads=consistent by reads=per_shard."
 
     def is_installed(self, session: ShardSession) -> bool:
         """The gate is built into the server, so this query only opens the connection."""
