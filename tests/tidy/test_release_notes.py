@@ -40,11 +40,22 @@ def test_releases_are_told_from_other_numbers(text: str, *, is_release: bool) ->
     assert bool(RELEASE.search(text)) == is_release
 
 
-def test_changelog_links_to_the_notes_for_each_release() -> None:
+def test_changelog_links_to_the_steps_from_the_previous_release() -> None:
     changelog = (DOCS.parent / "CHANGELOG.md").read_text()
     notes = (DOCS / "upgrade-notes.md").read_text()
     versions = re.findall(r"^## (\d+\.\d+\.\d+|Unreleased)$", changelog, re.MULTILINE)
     assert len(versions) >= len(COMMITS)
-    for version in versions[1:]:
-        assert f"## Upgrading from {version}\n" in notes
-        assert f"(docs/upgrade-notes.md#upgrading-from-{version.replace('.', '')})" in changelog
+    previous = versions[1]
+    assert re.findall(r"^## Upgrading from (.*)$", notes, re.MULTILINE) == [previous]
+    assert f"(docs/upgrade-notes.md#upgrading-from-{previous.replace('.', '')})" in changelog
+    for version in versions[2:]:
+        assert f"\n| {version} |" in notes, f"The notes have no check of data for {version}."
+
+
+def test_headings_that_the_changelog_names_are_in_the_notes() -> None:
+    changelog = (DOCS.parent / "CHANGELOG.md").read_text()
+    headings = re.findall(r"^#+ (.*)$", (DOCS / "upgrade-notes.md").read_text(), re.MULTILINE)
+    anchors = {each.lower().replace(".", "").replace(" ", "-") for each in headings}
+    named = set(re.findall(r"upgrade-notes\.md#([\w-]+)", changelog))
+    assert named
+    assert named <= anchors

@@ -60,7 +60,7 @@ class DamageRecords:
             self._reached[node] = decoded(Reached, after.value)
 
     def added_to(self, store: StoreView, now_s: float) -> StoreView:
-        """Return `store` with these records added, if the cluster's feature level has them.
+        """Return `store` with these records added.
 
         Marks on data that has since been replaced are left out, and so are records from before
         `first_epoch`, whose history a restore in place has discarded.

@@ -46,7 +46,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     activity: Activity | None = None
     """None if the database did not answer."""
     host: HostLoad | None = None
-    """Written from feature level 5 on, by data nodes."""
+    """Written by data nodes."""
 
 
 class Outdated(msgspec.Struct, frozen=True, kw_only=True):

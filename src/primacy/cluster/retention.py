@@ -17,8 +17,7 @@ cluster. The *horizon* is the epoch from which the store still has all branches.
 
 Step 3 loses no acknowledged write, because the promotion rule counts only on the nodes in the
 durability record, to which the step never applies. An outdated view in step 1 can therefore cost a
-needless copy, but nothing more. Earlier releases lack step 3, so the horizon waits for feature
-level 9.
+needless copy, but nothing more.
 
 A *branch* records where an epoch begins in the log. `store.reached` has the furthest position that
 each node has applied, and `store.forgotten` has the horizon and the totals of the deleted history.

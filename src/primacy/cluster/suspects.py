@@ -1,8 +1,7 @@
 """Reads and writes the marks on suspected copies. `replication.suspicion` has the rules.
 
 Every check and comparison of data reports its result here. The planner keeps a suspected node
-from donating a copy, lets a wrong primary hand over, and replaces a wrong replica. Below feature
-level 5 nothing is written.
+from donating a copy, lets a wrong primary hand over, and replaces a wrong replica.
 
 A mark says that a copy is *wrong* (damaged, older or outvoted), or merely *disputed*, if it differs
 from others and nothing has decided between them. Each report reads all marks, works out the

@@ -108,7 +108,7 @@ class BaseInfo:
     log_start: int | None = None
     """If set, the backup is consistent only with the archived log from here to `position`."""
     settings: tuple[Settings, ...] = ()
-    """The settings of the copied server, or none if an earlier release took the backup.
+    """The settings of the copied server, or none for an old backup that lacks them.
 
     For a replay, there is one entry for each period of the log up to the target, in order.
     """

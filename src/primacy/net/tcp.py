@@ -56,7 +56,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     newest: int = 0
     """The sender speaks the versions from `version` to this one."""
     recipient: str = ""
-    """Whom the sender means to reach, if it has used a host name. Earlier releases ignore it."""
+    """Whom the sender means to reach, if it has used a host name."""
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):

@@ -1,4 +1,4 @@
-"""The record of the test restores by which replicas prove backups. It needs feature level 5.
+"""The record of the test restores by which replicas prove backups.
 
 A replica restores a base backup into a scratch directory, runs the engine's checks on it, and
 compares it with its own data. An attempt succeeds, finds a *failure* of the backup, or meets an

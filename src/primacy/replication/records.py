@@ -134,7 +134,7 @@ class SealNote(msgspec.Struct, frozen=True, kw_only=True):
     is_restarted: bool = False
     """The server has not replicated since it started, so its files may be an older copy."""
     has_followed: bool = False
-    """The node was following the primary when that failed. From feature level 8."""
+    """The node was following the primary when that failed."""
 
 
 OPEN_TRANSACTION = Finding(
@@ -288,7 +288,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     mismatch_by: Position = ORIGIN
     """A position at or after that record."""
     unapplied: Unapplied | None = None
-    """The last such stretch since the agent started, even after a clone. From feature level 7."""
+    """The last such stretch since the agent started, even after a clone."""
     bad_donors: tuple[NodeId, ...] = ()
     """The nodes whose copies have failed this node's check. They then check their own data."""
     wall_s: float = 0.0
@@ -531,7 +531,7 @@ class HistoryTotals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
-    """What remains of the records that `cluster.retention` has removed. From feature level 9."""
+    """What remains of the records that `cluster.retention` has removed."""
 
     horizon: Epoch = Epoch(0)
     """The branches of earlier epochs may be missing."""

@@ -12,7 +12,7 @@ differ, but it is not known which side is wrong. See docs/contributors/protocols
 A copy that fails its own check is wrong. When copies differ, a majority of the data nodes decides,
 also against the primary. A clone may have inherited its donor's damage, so it has no vote until it
 has compared equal to another node. Nor has a replica that has applied a wrong primary's records
-despite a mismatch, which may have hidden a fault of its own. The records need feature level 5.
+despite a mismatch, which may have hidden a fault of its own.
 
 A change that replication does not reproduce is no damage, and a majority says nothing about it. It
 puts all copies in a dispute whose marks have `seen_on`, and no copy is outvoted while that lasts.
@@ -65,8 +65,7 @@ class SuspectRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `seen_on` is an author against which a majority has voted. Either side may then be
     wrong, so each copy runs its own check, and is kept if it is replaced."""
     has_seen_data: bool | None = None
-    """Whether it has the data of `seen_on`, if that does not follow from the node's name. It needs
-    feature level 7."""
+    """Whether it has the data of `seen_on`, if that does not follow from the node's name."""
 
     @property
     def is_origin(self) -> bool:
@@ -186,7 +185,7 @@ def origins(seen_on: NodeId | None, suspects: Mapping[NodeId, SuspectRecord]) ->
 
 def on_side_of(mark: SuspectRecord, member: Member) -> SuspectRecord:
     """Return the mark for another copy that has the same data as the marked one."""
-    # `has_seen_data` is left out where possible, because a mark with it needs feature level 7.
+    # `has_seen_data` is left out if it follows from the name.
     follows_from_name = mark.is_origin == (mark.seen_on == member.node)
     return msgspec.structs.replace(
         mark,

@@ -50,7 +50,7 @@ class Forwarded:
     app_name: str = ""
     """Set by a router on an application's host, which proves its own key instead of the secret."""
     is_reader: bool = False
-    """Whether the client has used a read-only port. Sent from feature level 9."""
+    """Whether the client has used a read-only port."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,4 @@
-"""What routers report about their sessions, for `primacy sessions` and the doctor.
-
-The records need feature level 5.
-"""
+"""What routers report about their sessions, for `primacy sessions` and the doctor."""
 
 from typing import Literal
 

@@ -1,8 +1,8 @@
 """Small JSON files whose last field is a checksum of the text before it.
 
 In `{"version":1,"checksum":"..."}`, it is the CRC-32 of `{"version":1` in hexadecimal. Without it,
-a flipped bit in a number or a name would go unnoticed. Releases before 0.4.0 ignore the field and
-do not write it, so a file without it is accepted.
+a flipped bit in a number or a name would go unnoticed. Old files lack the field, so a file without
+it is accepted.
 """
 
 import re

@@ -16,7 +16,7 @@ from primacy.errors import Rejected
 from primacy.runtime.files import new_file, replace_file
 
 FIRST_LEVEL = 1
-"""The level of release 0.1.0, which does not announce one."""
+"""The level of a store or a node that has recorded none, as in data of release 0.1.0."""
 
 NEWEST_LEVEL = 10
 """The highest level that this release supports."""

@@ -1,6 +1,6 @@
 """Which release of primacy is installed, and which one a process that outlives the agent runs.
 
-Such a process has a note beside its other run-time files. Release 0.3.0 and earlier wrote none.
+Such a process has a note beside its other run-time files.
 The launcher imports this module, so it uses only the standard library.
 """
 
@@ -34,7 +34,7 @@ def note_release(beside: Path, release: str = RELEASE) -> None:
 
 
 def noted_release(beside: Path) -> str:
-    """Return what `note_release` recorded, or "" if the process is of an earlier release."""
+    """Return what `note_release` recorded, or "" if the note cannot be read."""
     try:
         return beside.with_suffix(NOTE_SUFFIX).read_text()
     except OSError, ValueError:

@@ -1,7 +1,7 @@
 """The directives and tables with which a SQLite server acts as a shard.
 
-A directive is the first statement of a `Run`. It is not SQL, so a server of an older release
-refuses it. See docs/contributors/protocols/two-phase-commit.md.
+A directive is the first statement of a `Run`. It is not SQL.
+See docs/contributors/protocols/two-phase-commit.md.
 
 The *fence* is the lowest version of the shard map that the shard serves. A *decision* is the
 recorded outcome of a transaction on several shards. `PREPARE`, `COMMIT` and `ROLLBACK` are the

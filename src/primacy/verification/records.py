@@ -1,4 +1,4 @@
-"""What the store holds about comparisons of the nodes' data. All of it needs feature level 5.
+"""What the store holds about comparisons of the nodes' data.
 
 key under cluster/verify/   value          written by
 order                       Request        the primary, for each step

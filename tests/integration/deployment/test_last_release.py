@@ -1,4 +1,4 @@
-"""A cluster that an earlier release has deployed is maintained during and after its upgrade."""
+"""A cluster that the previous release has deployed is maintained during and after its upgrade."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Withheld rows across a failover, a restore, an upgrade from 0.2.0 and Django migrations."""
+"""Withheld rows across a failover, a restore and Django migrations."""
 
 from pathlib import Path
 

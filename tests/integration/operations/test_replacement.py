@@ -156,7 +156,7 @@ def test_status_names_processes_of_an_earlier_release_and_its_remedies_work(clus
 
     node = cluster.replicas[0]
     assert findings() == {}
-    for note in ("run/router.release", "guard/guard.release"):  # Earlier releases wrote none.
+    for note in ("run/router.release", "guard/guard.release"):
         (cluster.config.state_dir(node) / note).unlink()
     remedies = until(lambda: len(reported := findings()) == 2 and reported)
     assert set(remedies) <= set(run(cluster, "status", code=None)["notes"])

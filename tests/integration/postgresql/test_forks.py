@@ -175,7 +175,7 @@ async def test_wal_beyond_a_hole_is_not_reported_and_is_kept(cluster, monkeypatc
     await cluster.fail_over(B, acks=0)
     await write_segments(cluster, B, 1)
     beyond = segment_name(cluster[B].server.wal.history().timeline, fork + SEGMENT, SEGMENT)
-    with monkeypatch.context() as patch:  # It attaches as release 0.5.0 does.
+    with monkeypatch.context() as patch:  # It attaches without repairing its WAL.
         patch.setattr(server.wal, "tail", lambda *_: None)
         patch.setattr(Standby, "repair", lambda _: asyncio.sleep(0))
         await cluster[B].exclude(C)

@@ -1,6 +1,6 @@
-"""The passwords that earlier releases exposed are replaced at feature level 5, under load.
+"""The exposed passwords in old data are replaced under load.
 
-At level 6, their verifiers get a single iteration.
+Their verifiers get a single iteration.
 """
 
 from contextlib import nullcontext

@@ -24,7 +24,7 @@ CREATE = "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')"
 
 
 def version_18():
-    """As in a cluster from an earlier release, only the consumer can ask for a failover slot."""
+    """Only the consumer can ask for a failover slot."""
     bin_dir = str(servers.directory("postgresql-18") / "bin")
     return start_cluster({"postgresql": {"bin_dir": bin_dir, "failover_slots": "requested"}})
 

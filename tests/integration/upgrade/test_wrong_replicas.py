@@ -5,7 +5,7 @@ import re
 import shlex
 import signal
 import subprocess
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pymysql
@@ -16,8 +16,6 @@ from tests.integration.membership.hosts import PRIMACY
 from tests.integration.upgrade.installations import WITHIN_S, connect, rows
 from tests.integration.upgrade.installations import machine as machine
 from tests.polling import until
-
-from primacy.local.processes import node_processes
 
 pytestmark = [
     pytest.mark.integration,
@@ -35,7 +33,7 @@ def blocks_of_the_notes():
     return [each["text"] for each in FENCED.finditer(section)]
 
 
-def follow(machine, block, code=0):
+def follow(machine, block):
     script = f'primacy() {{ {shlex.join(map(str, PRIMACY))} "$@"; }}\n{block}'
     variables = {"PYTHONPATH": machine.home / "src", "PRIMACY_CONFIG": machine.config_path}
     done = subprocess.run(
@@ -46,8 +44,7 @@ def follow(machine, block, code=0):
         capture_output=True,
         timeout=2 * WITHIN_S,
     )
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def server_of(machine, node):
@@ -88,15 +85,6 @@ def lose_a_row_on_both_replicas(machine):
     until(lambda: rows_on(machine, "b") == rows_on(machine, "c") == {1, 3}, within_s=WITHIN_S)
 
 
-def end_the_primarys_comparison_process(machine):
-    path = machine.config_path
-    for process in node_processes(path.parent / "a", "a", path):
-        with suppress(FileNotFoundError, ProcessLookupError):
-            words = Path(f"/proc/{process.pid}/cmdline").read_text().split("\0")
-            if {"primacy.daemon.services", "verify"} <= set(words):
-                os.kill(process.pid, signal.SIGTERM)
-
-
 def restored_rows(machine, archive, base):
     output = machine.home / base
     machine.run("restore", archive, "--backup", base, "--output", output)
@@ -112,27 +100,23 @@ def restored_rows(machine, archive, base):
 
 @pytest.mark.parametrize("release", ["0.5.0"])
 def test_steps_of_the_upgrade_notes_keep_every_row(machine):
-    compare, repair, back_up, finish = blocks_of_the_notes()
+    copy_replicas, compare_and_back_up = blocks_of_the_notes()
     servers.directory("mariadb")
     archive = machine.home / "archive"
     if machine.up("mariadb", "--backup", archive)["primary"] != "a":
         machine.run("switchover", "--to", "a")
     machine.healthy_primary()
-    machine.run("verify")  # Its process stays for a while.
+    machine.run("verify")  # The next comparison in the background is then far off.
     lose_a_row_on_both_replicas(machine)
     assert machine.healthy_primary() == "a"
 
-    machine.wait_until_loaded()
+    follow(machine, copy_replicas)
+    machine.run("down")
     machine.upgrade()
-    end_the_primarys_comparison_process(machine)
-    assert "row 2 exists only on a" in follow(machine, compare, code=1)
-    assert "either side may be wrong" in str(machine.run("status", code=1)["problems"])
-    for block in (repair, back_up, finish):
-        follow(machine, block)
+    machine.run("up", "--timeout", WITHIN_S)
+    follow(machine, compare_and_back_up)
 
     assert [rows_on(machine, node) for node in "abc"] == [WRITTEN] * 3
-    kept = machine.config_path.parent.glob("*/kept/*/app/ledger.ibd")
-    assert sorted(each.parents[3].name for each in kept) == ["b", "c"]
     machine.run("down")
     bases = [each.stem for each in archive.glob("base/*.manifest")]
     assert [restored_rows(machine, archive, base) for base in bases] == [WRITTEN] * 2

@@ -92,7 +92,7 @@ async def test_each_waiter_reads_the_queue_a_few_times(store, kind):
 
 
 async def test_waiter_enters_behind_a_holder_that_says_nothing(store):
-    """Release 0.3.0 does not write its key again when it enters."""
+    """A paused contender does not write its key again when it enters."""
     leases = [(await store.grant(60)).lease for _ in range(3)]
     for lease in leases:
         await store.txn(Txn(then=(Put(f"primacy/semaphores/x/{lease}", b"2", lease),)))

@@ -1,4 +1,4 @@
-"""Renewals that are confirmed in memory, from feature level 7."""
+"""Renewals that are confirmed in memory."""
 
 import msgspec
 import pytest

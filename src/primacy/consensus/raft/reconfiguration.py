@@ -2,8 +2,7 @@
 
 A group starts with the members in the configuration file. The first change stores that
 configuration in the log. From then on the log and the snapshots decide, and the file supplies only
-addresses. A cluster whose members have never changed therefore writes nothing beyond feature
-level 1.
+addresses.
 
 The leader reads the wanted voters and learners from the key `cluster/membership/target` and
 approaches them in steps:

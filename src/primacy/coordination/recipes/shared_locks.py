@@ -31,7 +31,7 @@ from primacy.errors import Conflict, LeaseLost, Rejected
 
 RECHECK_S_PER_PLACE = 0.5
 """A waiter also reads the queue after this long for each contender before it. A predecessor that is
-paused, or that runs release 0.3.0, does not say that it has entered."""
+paused does not say that it has entered."""
 
 Rule = Callable[[bytes, list[bytes]], bool]
 """Whether a contender may enter, given its value and those of the earlier contenders."""

@@ -157,7 +157,7 @@ class GuardSupervisor:
     # -- shutdown
 
     async def allow_shutdown(self) -> None:
-        """Let a primary shut down cleanly. A guard of release 0.6.0 or earlier refuses this."""
+        """Let a primary shut down cleanly."""
         await self._request("allow_shutdown")
 
     async def kill(self) -> None:

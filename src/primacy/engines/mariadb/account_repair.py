@@ -1,6 +1,6 @@
 """Keeps primacy's accounts working on a running server, and in step with the cluster's nodes.
 
-The replication accounts also get their new passwords here, when the feature level allows them.
+The replication accounts of old data also get their new passwords here.
 
 A session keeps the global privileges with which it logged in, so one that stays open can undo any
 change to the accounts. If it has been killed too, the agent logs in as its operating-system user.

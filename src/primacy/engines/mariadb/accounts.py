@@ -27,8 +27,8 @@ ADMIN = "primacy_admin"
 MAINTENANCE = "primacy_maintenance"
 REPLICATION_PREFIX = "primacy_repl_"
 PASSWORD_VERSIONS = (2, 1)
-"""The versions of the replication passwords, newest first. Releases before feature level 5 left
-version 1 in MariaDB's general log and in MySQL's table `slave_master_info`."""
+"""The versions of the replication passwords, newest first. Old data has version 1, which was
+exposed in MariaDB's general log and in MySQL's table `slave_master_info`."""
 RESTORE_VALIDATION = "SET GLOBAL strict_password_validation = @was_strict"
 """The last of MariaDB's `account_statements`, which must also run if another one fails."""
 

@@ -29,8 +29,7 @@ class Dialect:
     set_delay: tuple[str, ...]
     """Statements that change the replication delay to `{}` seconds, while the receiver runs."""
     local_tables: tuple[str, ...]
-    """Tables with one server's own state, which a dump replaces. MySQL's replicas ignore them,
-    and so does a MariaDB server that release 0.5.0 or an earlier one has started."""
+    """Tables with one server's own state, which a dump replaces. MySQL's replicas ignore them."""
 
     def credentials(self, password: str) -> str:
         """Return the clause that gives an account a password."""

@@ -19,8 +19,8 @@ passes an acknowledgement on.
    would ignore a failure of that sync, so it does not acknowledge.
 5. Point the server to its upstream, and start both threads.
 
-The replication password has two *versions* (`accounts.py`). Each server changes to the newer one
-when its own agent learns of feature level 5, so `history_of` tries both and remembers which worked.
+The replication password has two *versions* (`accounts.py`). Old data has the first until its
+server's agent changes it, so `history_of` tries both and remembers which worked.
 
 Restarting the receiver, in `_point` or `_switch_acknowledging`, can meet a fault of the server that
 this module does not handle. If the old connection is still open and silent, the primary hangs until

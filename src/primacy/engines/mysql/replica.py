@@ -223,7 +223,7 @@ class MySqlFollower(Follower):
     def _stored_password(self, upstream: NodeId) -> str:
         """Return the password for CHANGE REPLICATION SOURCE, which is normally empty.
 
-        Users could read it in `mysql.slave_master_info`. Only earlier releases need it there.
+        Users could read it in `mysql.slave_master_info`. Only version 1 is kept there.
         """
         return super()._stored_password(upstream) if self._version_for(upstream) == 1 else ""
 

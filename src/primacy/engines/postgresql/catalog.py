@@ -30,7 +30,7 @@ from primacy.sqlwire.scram import salted_password
 
 SCRAM_ITERATIONS = 4096
 FAST_ITERATIONS = 1
-"""From feature level 6. Iterations protect only passwords that can be guessed, and those of
+"""Iterations protect only passwords that can be guessed, and those of
 primacy's roles have 256 random bits. They would slow down each login during a failover."""
 
 # A `client_port` of -1 means the Unix socket.

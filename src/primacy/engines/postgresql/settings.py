@@ -46,7 +46,7 @@ DEFAULT_HBA = ("host all all all scram-sha-256",)
 PASSWORD_VERSIONS = (2, 1)
 """The ways of deriving the roles' passwords from the secret, newest first.
 
-Releases before feature level 5 showed version 1 in settings and logs.
+Old data has version 1, which was exposed in settings and logs.
 """
 
 

@@ -4,7 +4,7 @@ Requests are numbered and may be answered in any order. New fields must have def
 unknown request is answered with a failure. The only access control is the socket's mode, 0600. See
 `docs/contributors/protocols/control.md`. No I/O.
 
-The tags and some field names on the wire keep their spelling from earlier releases, such as
+The tags and some field names on the wire keep the spelling of release 0.8.0, such as
 `open-doors` for `EnableWrites`.
 """
 
@@ -117,7 +117,7 @@ class Acknowledge(msgspec.Struct, frozen=True, kw_only=True, tag="acknowledge"):
 class HoldApplier(msgspec.Struct, frozen=True, kw_only=True, tag="hold-applier"):
     """Make a replica apply nothing beyond `until`, so that a snapshot can be opened there.
 
-    The reply follows the batch in progress. Receiving goes on. Needs feature level 5.
+    The reply follows the batch in progress. Receiving goes on.
     """
 
     until: int

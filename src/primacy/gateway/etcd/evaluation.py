@@ -75,7 +75,7 @@ class Evaluation:
 
     def _store_op(self, write: Version | Delete) -> Put | Delete:
         if isinstance(write, Delete):
-            # An earlier release would ignore the end.
+            # Release 0.8.0 would ignore the end.
             if write.end and (level := self._caller.mirror.level) < Level.V10:
                 raise level_too_low("deleting this range of keys", Level.V10, level)
             return write

@@ -51,7 +51,7 @@ class _Channel(Channel):
 
 
 async def fetch(network: Network, address: Address, cluster_id: int, until: int) -> Page | None:
-    """Return None if the node is down, runs an earlier release or is another cluster's."""
+    """Return None if the node is down, runs release 0.8.0 or is another cluster's."""
     with suppress(OSError, PrimacyError, GRPCError, StreamTerminatedError):
         async with asyncio.timeout(PAGE_WITHIN_S), _Channel(network, address) as channel:
             call: UnaryUnaryMethod[Message, Message] = UnaryUnaryMethod(

@@ -54,7 +54,7 @@ class Kind(IntEnum):
     GTID_LIST = 8
     """Appears only in a file's header. It has no index of its own and is not replicated."""
     PART = 9
-    """A piece of a large transaction (`transactions.py`). Needs feature level 2."""
+    """A piece of a large transaction (`transactions.py`)."""
 
 
 PART_PREFIX = struct.Struct("<II")

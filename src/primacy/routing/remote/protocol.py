@@ -40,7 +40,7 @@ class WriteCounts(msgspec.Struct, frozen=True, tag=True):
 
 
 class WritePage(msgspec.Struct, frozen=True, tag=True):
-    """A part of the router's report for `primacy sessions`. It needs feature level 5."""
+    """A part of the router's report for `primacy sessions`."""
 
     survey: str
     number: int
@@ -73,7 +73,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     refuses_unreplicated: bool = False
     refuses_replacement: bool = False
     refuses_hazards: bool = False
-    """Only routers of releases 0.7 and 0.8 read it. It equals `refuses_unreplicated`."""
+    """Only routers of release 0.8.0 read it. It equals `refuses_unreplicated`."""
 
 
 class Value(msgspec.Struct, frozen=True, tag=True):

@@ -20,7 +20,7 @@ from primacy.runtime.files import sync_directory
 
 NOTE_NAME = "crash.json"
 EARLIER_XA_MARKER = "primacy-xa-recovery"
-"""Releases up to 0.6.0 keep `xa_from` in this file of the data directory."""
+"""Data of releases up to 0.6.0 has `xa_from` in this file of the data directory."""
 
 
 class Crash(msgspec.Struct, frozen=True, kw_only=True):

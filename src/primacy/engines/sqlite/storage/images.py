@@ -55,7 +55,7 @@ class TableMap(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     alias: int | None
     """The column that is the rowid (INTEGER PRIMARY KEY)."""
     primary: tuple[int, ...] = ()
-    """The columns of any other primary key, for the change feed. Older releases ignore it."""
+    """The columns of any other primary key, for the change feed. Old records lack it."""
 
 
 class Insert(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=INSERT):
@@ -117,13 +117,13 @@ class Ddl(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class StatementWithPragmas(Statement, frozen=True, tag=4):
-    """A statement that ran with other pragmas than the defaults. Needs feature level 2."""
+    """A statement that ran with other pragmas than the defaults."""
 
     pragmas: dict[str, int]
 
 
 class DdlWithPragmas(Ddl, frozen=True, tag=5):
-    """A schema change whose result depends on these pragmas. Needs feature level 2."""
+    """A schema change whose result depends on these pragmas."""
 
     pragmas: dict[str, int]
 
@@ -143,7 +143,7 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Published(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=8):
-    """Messages for linked sites, each with its stamp. Replicas skip it. Needs feature level 3."""
+    """Messages for linked sites, each with its stamp. Replicas skip it."""
 
     stamps: list[int]
     messages: list[bytes]

@@ -2,8 +2,7 @@
 
 A *note* is a short text such as `table sqlite_sequence`, `pragma user_version = 3` or `index DIGEST
 on DIGEST`. Each note travels in the connection's state like the name of a table, so that the next
-server can keep these names from reaching permanent objects too. A server of release 0.5.0 takes a
-note for a lost table that nobody uses.
+server can keep these names from reaching permanent objects too.
 """
 
 import hashlib
