@@ -90,6 +90,10 @@ def main():
             stack.enter_context(closing(connect(each.url, autocommit=True)))
             for each in group.members.values()
         ]
+        for each in direct:
+            each.execute(
+                "PRAGMA one_shard = 1" if engine == "sqlite" else "SET primacy.one_shard = 1"
+            )
         for before, rows in ((BUCKETS, 10_000), (10_000, 100_000), (100_000, 1_000_000)):
             grow(direct, before, rows)
             for name, sql in AGGREGATES.items() if rows <= 100_000 else ():

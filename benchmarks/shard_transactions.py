@@ -22,10 +22,14 @@ BURST = 20
 
 
 def connect_directly(engine, url):
-    if engine != "mariadb":
-        return (primacy if engine == "sqlite" else psycopg).connect(url, autocommit=True)
+    if engine == "postgresql":
+        return psycopg.connect(url, autocommit=True, options="-c primacy.one_shard=on")
+    if engine == "sqlite":
+        (connection := primacy.connect(url, autocommit=True)).execute("PRAGMA one_shard = ON")
+        return connection
     parts = urlsplit(url)
     login = {"user": parts.username, "password": parts.password, "database": parts.path[1:]}
+    login["init_command"] = "SET @primacy_one_shard = 1"
     return pymysql.connect(host=parts.hostname, port=parts.port, autocommit=True, **login)
 
 

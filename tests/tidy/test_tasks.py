@@ -23,6 +23,7 @@ AWAITED = {
     "engines/postgresql/handover.py",
     "engines/sqlite/clone.py",
     "engines/sqlite/copies.py",
+    "routing/moving/mysql/shard_names.py",
     "runtime/threads.py",
 }
 """These modules await the task or read its result, so its error reaches a caller."""

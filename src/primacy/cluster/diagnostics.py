@@ -49,6 +49,10 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Written by data nodes."""
 
 
+SHARD_CLIENT = "sharded driver or gateway on"
+"""With a host after it, the `process` of an `Outdated` client of the node."""
+
+
 class Outdated(msgspec.Struct, frozen=True, kw_only=True):
     """A process that does not run the release that is installed on its host."""
 

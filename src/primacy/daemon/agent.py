@@ -15,6 +15,7 @@ import importlib
 import os
 import socket
 import sys
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -69,7 +70,7 @@ from primacy.operations.verify.schedule import Schedule
 from primacy.operations.verify.store_digests import publish_digests
 from primacy.runtime import kept_listeners, loops
 from primacy.runtime.descriptors import allow_open_files
-from primacy.runtime.features import FeatureGate
+from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.log_rotation import keep_logs_bounded
 from primacy.runtime.memory import use_one_heap
@@ -78,6 +79,7 @@ from primacy.runtime.priority import raise_priority
 from primacy.runtime.release import installed_release
 from primacy.runtime.stalls import StallSummary
 from primacy.runtime.stderr import print_error
+from primacy.sharding import MAP_KEY
 from primacy.telemetry import Counted
 
 if TYPE_CHECKING:
@@ -206,7 +208,7 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             lifecycle.stop_first(api)  # It is slow to stop, so the lease is renewed meanwhile.
         else:
             kept_listeners.release("api")  # Close the port if the previous agent has left it open.
-        await _start_upkeep(parts, lifecycle, store, tasks)
+        await _start_upkeep(parts, lifecycle, store, tasks, _watch_shard_clients(server, monitor))
         tasks.create_task(monitor.run(store), name="doctor")
         tasks.create_task(monitor.start_watch.run(), name="start-check")
         tasks.create_task(supervise_services(parts, store), name="services")
@@ -241,12 +243,23 @@ async def _node(parts: Components, lifecycle: ProcessLifecycle) -> None:
             tasks.create_task(_serve_as_witness(parts, lifecycle, store), name="witness")
 
 
+def _watch_shard_clients(server: StoreServer | None, monitor: Monitor) -> Callable[[], list[str]]:
+    """Only the embedded store can tell who follows the shard map with release 0.8.0."""
+    if server is not None:
+        monitor.old_shard_clients = partial(server.watchers_below, Level.V10, MAP_KEY)
+    return monitor.old_shard_clients
+
+
 async def _start_upkeep(
-    parts: Components, lifecycle: ProcessLifecycle, store: DeclaredStore, tasks: asyncio.TaskGroup
+    parts: Components,
+    lifecycle: ProcessLifecycle,
+    store: DeclaredStore,
+    tasks: asyncio.TaskGroup,
+    old_shard_clients: Callable[[], list[str]],
 ) -> None:
     """Wait until no node can be older than release 0.8.0, and start the tasks of every node."""
     state_dir, may_serve = parts.config.state_dir(parts.node), asyncio.Event()
-    levels = sync_feature_level(parts, store, lifecycle.name, may_serve)
+    levels = sync_feature_level(parts, store, lifecycle.name, may_serve, old_shard_clients)
     tasks.create_task(levels, name="feature-level")
     await may_serve.wait()
     tasks.create_task(Schedule(parts, store).run(), name="comparisons")

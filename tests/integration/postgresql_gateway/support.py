@@ -39,6 +39,7 @@ class Site:
         found = []
         for member in self.group.members.values():
             with connect(member.url) as connection:
+                connection.execute("SET primacy.one_shard = on")
                 found.append(value(connection, sql))
         return found
 

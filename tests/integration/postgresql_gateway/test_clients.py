@@ -81,6 +81,7 @@ def db(site):
 
 def key_on(site, shard):
     with connect(site.group.members[shard].url) as connection:
+        connection.execute("SET primacy.one_shard = on")
         return value(connection, "SELECT min(id) FROM items")
 
 

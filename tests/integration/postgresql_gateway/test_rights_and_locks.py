@@ -223,7 +223,7 @@ def test_an_interrupted_schema_change_runs_only_as_its_author(site, session, mon
     assert site.on_shards(owners) == [["clerk", "deputy"]] * 2
     site.as_superuser("ALTER TABLE unrelated OWNER TO app")
     guard = "SELECT max(proowner::regrole::text) FROM pg_proc WHERE proname LIKE 'refuse%'"
-    assert site.on_shards(guard) == [None, "app"]
+    assert site.on_shards(guard) == ["app", "app"]
 
 
 INDEXES = "SELECT array_agg(indisvalid) FROM pg_index WHERE indexrelid = to_regclass('by_n')"

@@ -64,6 +64,7 @@ from primacy.errors import (
 )
 from primacy.model import Address, NodeId, Revision
 from primacy.net.tls import Tls
+from primacy.runtime.features import NEWEST_LEVEL
 
 WITHIN_S = 5.0
 """The total time allowed for a call, including retries. It exceeds a store election."""
@@ -384,7 +385,9 @@ class StoreClient:
     async def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision
     ) -> AsyncIterator[AsyncIterator[WatchBatch]]:
-        async with aclosing(self._batches(WatchKeys(key, is_prefix, from_revision))) as batches:
+        async with aclosing(
+            self._batches(WatchKeys(key, is_prefix, from_revision, NEWEST_LEVEL))
+        ) as batches:
             yield batches
 
     async def _batches(self, asked: WatchKeys) -> AsyncGenerator[WatchBatch]:
@@ -397,7 +400,7 @@ class StoreClient:
         node = self._near or self._rng.choice(self._nodes)
         is_shared = True
         while True:
-            asked = WatchKeys(asked.key, asked.is_prefix, next_revision)
+            asked = WatchKeys(asked.key, asked.is_prefix, next_revision, asked.level)
             next_node = self._member_after(node)
             try:
                 async with (

@@ -101,12 +101,13 @@ class _Watch:
     not been examined for it.
     """
 
-    __slots__ = ("is_prefix", "key", "next_revision", "number", "sent_revision")
+    __slots__ = ("is_prefix", "key", "level", "next_revision", "number", "sent_revision")
 
     def __init__(self, number: int, asked: WatchKeys) -> None:
         self.number = number
         self.key = asked.key
         self.is_prefix = asked.is_prefix
+        self.level = asked.level
         self.next_revision = asked.from_revision
         self.sent_revision = 0
 
@@ -130,6 +131,11 @@ class Connection(asyncio.Protocol):
     @property
     def is_idle(self) -> bool:
         return not self.watches and self.outstanding_count == 0
+
+    @property
+    def host(self) -> str:
+        peer = self._transport and self._transport.get_extra_info("peername")
+        return peer[0] if peer else "an unknown host"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
@@ -299,6 +305,11 @@ class StoreListener:
             "connections": Quota(len(busy_connections), CONNECTIONS_MAX),
             "watches": Quota(sum(len(each.watches) for each in busy_connections), WATCHES_MAX),
         }
+
+    def watchers_below(self, level: int, key: str) -> list[str]:
+        """The hosts of the clients that watch `key`, and do not support a feature level."""
+        watches = ((it.host, each) for it in self._connections for each in it.watches.values())
+        return sorted({host for host, each in watches if each.key == key and each.level < level})
 
     def on_changes(self, batch: WatchBatch) -> None:
         """Send the changes of a newly applied revision to the watches that they match."""

@@ -39,6 +39,8 @@ class WatchKeys(msgspec.Struct, frozen=True, tag=True):
     key: str
     is_prefix: bool
     from_revision: Revision
+    level: int = 0
+    """The highest feature level that the client supports. Release 0.8.0 does not say."""
 
 
 class CancelWatch(msgspec.Struct, frozen=True, tag=True):

@@ -220,6 +220,10 @@ class StoreServer:
                 self.is_open.set()
                 await self._lend_transport(transport)
 
+    def watchers_below(self, level: int, key: str) -> list[str]:
+        """The hosts of the clients that watch `key` here, and do not support a feature level."""
+        return self._listener.watchers_below(level, key) if self._listener else []
+
     async def _lend_transport(self, transport: TcpTransport) -> None:
         """Let `update_peers` use the transport for as long as it is open."""
         self._transport = transport

@@ -37,6 +37,7 @@ from primacy.errors import Unavailable
 from primacy.model import NodeId
 from primacy.net.names import is_literal
 from primacy.net.threads import resolve
+from primacy.sqlwire.shards import ONE_SHARD_OPTION
 
 IDLE_MAX = 3
 QUERY_S = 10.0
@@ -47,6 +48,7 @@ _COMMON_OPTIONS = (
     " -c default_transaction_read_only=off -c jit=off -c local_preload_libraries="
     " -c post_auth_delay=0 -c standard_conforming_strings=on -c exit_on_error=off"
     r" -c idle_in_transaction_session_timeout=0 -c default_transaction_isolation=read\ committed"
+    f" {ONE_SHARD_OPTION}"
 )
 """The options that any role may set. `SESSION` adds those that need a superuser."""
 SESSION = {

@@ -19,6 +19,7 @@ import msgspec
 from primacy.errors import Rejected
 from primacy.sqlwire.keywords import REMEMBERED_CHARS_MAX, first_word, is_blank, is_query
 from primacy.sqlwire.protocol import PAGE_ROWS_MAX, Parameters, Row
+from primacy.sqlwire.shards import FENCE_TABLE
 
 QUERIES_MAX = 1000
 STEPS_PER_CHECK = 500
@@ -133,6 +134,8 @@ class QuickReader:
         """Learn the columns without running the query. Returns whether it may run here."""
         is_new = not query.rows_max
         query.rows_max = 0
+        if not self._rules and self._connection.table_exists("main", FENCE_TABLE):
+            return False  # Only the server's authorizer knows what a shard must refuse.
 
         def record_columns(cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
             columns = cursor.get_description()

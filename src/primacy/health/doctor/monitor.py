@@ -12,10 +12,19 @@ view, vitals and findings with the agent's other tasks.
 import asyncio
 import shutil
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 
 from primacy.cluster.causes import DELAYS
-from primacy.cluster.diagnostics import REPORT_KEY, VITALS_PREFIX, Outdated, Report, Usage, Vitals
+from primacy.cluster.diagnostics import (
+    REPORT_KEY,
+    SHARD_CLIENT,
+    VITALS_PREFIX,
+    Outdated,
+    Report,
+    Usage,
+    Vitals,
+)
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read
@@ -73,6 +82,8 @@ class Monitor:
         """The store's last known term. It is 0 before the first election, which does not count."""
         self.meter: UsageMeter | None = None
         """Set on a data node once its engine exists."""
+        self.old_shard_clients: Callable[[], list[str]] = list
+        """Returns the hosts of the connected sharded drivers and gateways of release 0.8.0."""
         self._failures = TaskFailures(parts.events)
         self.start_watch = StartWatch(parts)
         """Finds out whether the node could start again."""
@@ -148,7 +159,10 @@ class Monitor:
         """Return the node's processes that do not run the installed release."""
         newest = self._snapshots.newest
         has_server = newest is not None and newest.view.engine.state is ServerState.RUNNING
-        return await asyncio.to_thread(list, outdated_processes(self._parts, has_server=has_server))
+        clients = [Outdated(process=f"{SHARD_CLIENT} {host}") for host in self.old_shard_clients()]
+        return clients + await asyncio.to_thread(
+            list, outdated_processes(self._parts, has_server=has_server)
+        )
 
     async def _impaired(self) -> list[tuple[int, str]]:
         """Return the failed background tasks of the node's other processes, with process IDs."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from primacy.cluster.diagnostics import Outdated, Vitals
+from primacy.cluster.diagnostics import SHARD_CLIENT, Outdated, Vitals
 from primacy.config.sections import ROUTER_PROCESSES_MAX
 from primacy.health.doctor.results import ok, warning
 from primacy.model import Finding
@@ -63,6 +63,11 @@ def _replacement_remedy(evidence: Evidence, vitals: Vitals, outdated: Outdated) 
             return (
                 f"While {vitals.node} is not the primary, run `systemctl restart {unit}` on its"
                 " host. That restarts its database and its router."
+            )
+        case client if client.startswith(SHARD_CLIENT):
+            return (
+                "Upgrade primacy there, and restart that program. The cluster does not reach"
+                " feature level 10 before that, since its shards would then refuse the program."
             )
         case _:
             return _kill_remedy(vitals, outdated.pid)

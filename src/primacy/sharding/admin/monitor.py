@@ -5,13 +5,13 @@
 - `_publish` asks each shard for its size, its fence and its prepared transactions, and stores these
   *observations* for the status displays. It also reopens a shard that an interrupted move has left
   closed (see `Control.switch`), and deletes old abort rows (see `transactions/commit.py`).
-- `_keep_protected` brings the guards of unsharded tables (`guards/`) up to date when the schema or
-  the list of shards has changed.
+- `_keep_protected` brings the guards (`guards/`) up to date when the schema, the tables' shards or
+  the feature level have changed.
 
 A shard's *fence* is the lowest map version that it serves.
 
 An *abort row* records on a shard that a transaction across shards must never commit. A *guard*
-makes a shard refuse the use of an unsharded table, whose rows only the first shard has. The schema
+makes a shard refuse a client that takes its version of a table for the whole. The schema
 has *drifted* if the shards' catalogs differ. `operate` runs a function with a `Control` in a
 thread.
 """
@@ -32,7 +32,7 @@ from primacy.sharding.admin.catalogs import compare_catalogs
 from primacy.sharding.admin.schema import protect
 from primacy.sharding.control import Control, operate
 from primacy.sharding.map.model import Shard
-from primacy.sharding.map.storage import PREFIX, read_map, reopen
+from primacy.sharding.map.storage import PREFIX, level_of_store, read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.query.ddl.journal import is_locked, read_pending
@@ -133,14 +133,15 @@ async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
 
 async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
     """Create the guards after an upgrade, and follow the schema changes of older routers."""
-    # The schema version, shards and pending change for which the guards were last updated.
+    # The state for which the guards were last updated.
     protected_state: object = None
     while True:
         await clock.sleep(OBSERVE_EVERY_S)
         with suppress(PrimacyError):
             current = await read_map(store)
             pending = await read_pending(store)
-            state = current.schema_version, list(current.shards), pending
+            owners = [list(current.shards), *(each.shards for each in current.keyspaces.values())]
+            state = current.schema_version, owners, pending, await level_of_store(store)
             is_due = state != protected_state and not current.job
             if is_due and not await is_locked(store):
                 await operate(store, url, protect)

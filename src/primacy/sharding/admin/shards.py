@@ -142,4 +142,5 @@ def remove_shard(name: str, control: Control) -> ShardMap:
     control.retry(lambda: control.switch([name], without))
     # Make the remaining shards refuse the maps that still have the removed one.
     control.publish(lambda old: old, control.map.shards)
+    protect(control)
     return control.map

@@ -112,8 +112,7 @@ def _change_map(
     table = after.tables[old.name]
     if table == old and after.keyspaces == before.keyspaces:
         return table.name, None
-    if old.scheme == "unsharded":
-        update_guards(control, catalog, after)
+    update_guards(control, catalog, after, is_planned=True)
     _check(control, catalog, old, after)
     if table.is_sharded and (children := unsharded_children(catalog, after, table)):
         report(f"Declare {', '.join(children)} next: a foreign key works only within a shard.")

@@ -1,20 +1,26 @@
-"""Makes the databases refuse any use of an unsharded table on the shards that do not hold its rows.
+"""Makes each shard refuse the uses of a table that the whole database would answer differently.
 
-The planner refuses such statements when it can see the table. A *guard* covers what it cannot see,
-and routers of earlier releases. Guards follow from the map, so any process that holds the schema
-lock can bring them up to date. Their names hide them from schema comparisons.
+A *guard* keeps clients of a shard's own URL from taking a part of a table for the whole, and from
+changing one copy of a reference table. primacy's sessions pass these guards by setting `ONE_SHARD`.
+On an unsharded table's empty copies, a guard stops them too, for the code that the planner cannot
+see.
+
+Guards follow from the map, so any process that holds the schema lock can bring them up to date.
+Their names hide them from schema comparisons.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pkgutil import resolve_name
 
 from primacy.errors import Rejected
+from primacy.runtime.features import Level
 from primacy.sharding.control import LOCK_WAIT_S, Control
 from primacy.sharding.engines import DIALECTS
-from primacy.sharding.guards.base import Guards, guard_name
-from primacy.sharding.map.model import ShardMap
+from primacy.sharding.guards.base import Guards, Kind
+from primacy.sharding.map.model import ShardMap, Table
+from primacy.sharding.map.storage import level_of_store
 from primacy.sharding.query.catalog import Catalog
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.ddl.journal import Journal
@@ -32,23 +38,45 @@ def schema_locked(control: Control) -> Iterator[Journal]:
         control.call(journal.release(control.store))
 
 
-def update_guards(control: Control, catalog: Catalog, shard_map: ShardMap) -> bool:
-    """Create and drop guards to match `shard_map`. The caller holds the schema lock.
+def update_guards(
+    control: Control,
+    catalog: Catalog,
+    shard_map: ShardMap,
+    *,
+    is_planned: bool = False,
+    shards: Collection[str] = (),
+) -> bool:
+    """Create and drop guards on `shards`, or on all. The caller holds the schema lock.
+
+    If `shard_map` is only planned, or has a job, either side of a change may be in force. A table
+    is then guarded as `ABSENT` only if it was already, and loses no other guard.
 
     Returns whether routers have to read the catalog again.
     """
-    unsharded = [
-        relation
-        for relation in catalog.relations.values()
-        if (table := shard_map.table(relation.parent or relation.name))
-        if table.scheme == "unsharded" and not relation.is_of_extension
-    ]
-    may_create = not shard_map.job
-    # The first shard holds the rows, and so has no guards.
-    for shard in list(shard_map.shards)[1:]:
-        control.retry(partial(_update, control, shard, catalog, unsharded, may_create=may_create))
-    copied = [control.retry(partial(_copy_code, control, s, catalog)) for s in shard_map.shards]
-    return any(copied)
+    level = control.call(level_of_store(control.store))
+    is_changing = is_planned or bool(shard_map.job)
+    wait_s = 0.0
+    for shard in shards or shard_map.shards:
+        kinds = {
+            name: kind
+            for name, table in shard_map.tables.items()
+            if (kind := _kind(shard_map, shard, table))
+            # The drivers and gateways of release 0.8.0 do not set `ONE_SHARD`.
+            if kind is Kind.ABSENT or level >= Level.V10
+        }
+        update = partial(_update, control, shard, catalog, kinds, is_changing=is_changing)
+        wait_s = max(wait_s, control.retry(update))
+    control.stopped.wait(wait_s)
+    control.check_running()
+    names = shards or shard_map.shards
+    return any([control.retry(partial(_copy_code, control, s, catalog)) for s in names])  # noqa: C419 - it visits all.
+
+
+def _kind(shard_map: ShardMap, shard: str, table: Table) -> Kind | None:
+    """The guard that a table needs on a shard. There is none if it has all rows, and alone."""
+    if shard_map.shards_of(table) == (shard,):
+        return None
+    return {"unsharded": Kind.ABSENT, "reference": Kind.COPY}.get(table.scheme, Kind.PART)
 
 
 def _guards(control: Control, shard: str) -> Guards:
@@ -62,24 +90,52 @@ def _copy_code(control: Control, shard: str, catalog: Catalog) -> bool:
 
 
 def _update(
-    control: Control, shard: str, catalog: Catalog, tables: list[Relation], *, may_create: bool
-) -> None:
-    """Give one shard a guard for each of the unsharded `tables`, and drop its other guards."""
+    control: Control, shard: str, catalog: Catalog, kinds: dict[str, Kind], *, is_changing: bool
+) -> float:
+    """Give one shard the guards in `kinds`, and drop its others. Returns when they will apply."""
     guards = _guards(control, shard)
-    wanted = {(each.name, guard_name(each)): each for each in tables}
+    tables = [
+        (relation, kind)
+        for relation in catalog.relations.values()
+        if (kind := kinds.get(relation.parent or relation.name)) and not relation.is_of_extension
+    ]
+    wanted = {
+        (relation.name, name): (relation, kind, sql)
+        for relation, kind in tables
+        for name, sql in guards.objects(relation, kind).items()
+    }
     existing = guards.existing()
+    missing = [
+        (relation, kind, sql)
+        for key, (relation, kind, sql) in wanted.items()
+        if key not in existing and not (is_changing and kind is Kind.ABSENT)
+    ]
+    for kind in {kind for _, kind, _ in missing}:
+        guards.install(kind)
+
+    def create(relation: Relation, kind: Kind, sql: str) -> bool:
+        """A table with misplaced rows stays readable, so that they can be recovered."""
+        with suppress(Rejected):  # The planner alone protects a table that this user does not own.
+            if kind is not Kind.ABSENT or not guards.has_rows(relation):
+                _run(control, shard, sql)
+            return True
+        return False
+
+    # A renamed table gets its new guard before it loses the old one, unless their names collide.
+    missing = [each for each in missing if each[1] is Kind.ABSENT or not create(*each)]
     for key in existing.keys() - wanted.keys():
-        _run(control, shard, existing[key])
-    for key, relation in wanted.items():
-        # A table with misplaced rows stays readable, so that they can be recovered. The planner
-        # alone protects a table that this user does not own.
-        if may_create and key not in existing:
-            with suppress(Rejected):
-                if not guards.has_rows(relation):
-                    _run(control, shard, guards.create(relation))
-    with suppress(Rejected):
-        first = control.session(control.map.first_shard)
-        guards.update_routines(first, catalog, {t.name for t in tables}, may_create=may_create)
+        if not is_changing or key[1].startswith(Kind.ABSENT.prefix):
+            _run(control, shard, existing[key])
+    for each in missing:
+        create(*each)
+    if shard != control.map.first_shard:
+        with suppress(Rejected):
+            absent = {relation.name for relation, kind in tables if kind is Kind.ABSENT}
+            first = control.session(control.map.first_shard)
+            guards.update_routines(first, catalog, absent, may_create=not is_changing)
+    with suppress(Rejected):  # The monitor then does it, as the registered user.
+        return guards.tell_routers(catalog, kinds, may_remove=not is_changing)
+    return 0.0
 
 
 def _run(control: Control, shard: str, sql: str) -> None:

@@ -1,24 +1,40 @@
 """What each engine supplies for guards.
 
-An unsharded table exists on every shard, but has its rows on the first. A *guard* makes another
-shard refuse the use of its empty copy.
+Every table exists on every shard. A *guard* makes a shard refuse those uses of its own version that
+would give another result than the whole database.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from enum import Enum
 from hashlib import sha256
 
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.sessions import ShardSession
-from primacy.sqlwire.shards import GUARD_PREFIX
+from primacy.sqlwire import shards
 
 
-def guard_name(relation: Relation) -> str:
+class Kind(Enum):
+    """What a shard has of a table. Each has the prefix of its guards' names, and their error."""
+
+    ABSENT = shards.GUARD_PREFIX, shards.GUARD_MESSAGE
+    """Nothing, since the table is unsharded. Every session is refused."""
+    PART = shards.PART_PREFIX, shards.PART_MESSAGE
+    """Some of its rows. Only a session that has set `ONE_SHARD` may use them."""
+    COPY = shards.COPY_PREFIX, shards.COPY_MESSAGE
+    """One of a reference table's copies. Only such a session may change it."""
+
+    def __init__(self, prefix: str, message: str) -> None:
+        self.prefix = prefix
+        self.message = message
+
+
+def guard_name(relation: Relation, kind: Kind) -> str:
     """Name the table's guard by a hash of the table's name and that of its partitioned parent.
 
     The name changes when the table is renamed or attached, so that the guard is then replaced.
     """
-    return GUARD_PREFIX + sha256(repr((relation.name, relation.parent)).encode()).hexdigest()[:24]
+    return kind.prefix + sha256(repr((relation.name, relation.parent)).encode()).hexdigest()[:24]
 
 
 class Guards(ABC):
@@ -41,10 +57,23 @@ class Guards(ABC):
         """Store the code that some users could not examine. Returns whether it has changed."""
         return False
 
-    @abstractmethod
-    def existing(self) -> dict[tuple[str, str], str]:
-        """By table and guard name, the statement that drops each guard."""
+    def tell_routers(
+        self,
+        catalog: Catalog,  # noqa: ARG002 - as above.
+        kinds: Mapping[str, Kind],  # noqa: ARG002 - as above.
+        *,
+        may_remove: bool,  # noqa: ARG002 - as above.
+    ) -> float:
+        """Have the routers refuse what the server cannot. Returns how many seconds they need."""
+        return 0.0
 
     @abstractmethod
-    def create(self, relation: Relation) -> str:
-        """The statement that creates the table's guard."""
+    def existing(self) -> dict[tuple[str, str], str]:
+        """By table and name, the statement that drops each object of a guard."""
+
+    @abstractmethod
+    def objects(self, relation: Relation, kind: Kind) -> dict[str, str]:
+        """By name, the statement that creates each object of the table's guard."""
+
+    def install(self, kind: Kind) -> None:  # noqa: B027 - only PostgreSQL needs it.
+        """Create what all guards of this kind share."""

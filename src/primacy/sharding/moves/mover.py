@@ -5,7 +5,8 @@ that time the rows exist twice. Each shard has a *key list* of those that it doe
 map *hides* them by telling queries to skip these keys. On PostgreSQL, a policy shows a user only
 the keys of rows that it may read in the table itself.
 
-1. `check` enters the job in the map, which keeps schema changes out.
+1. `check` enters the job in the map, which keeps schema changes out, and guards the tables against
+   the clients of the shards' own URLs.
 2. `prepare` starts to record the source's changes, before any row is read.
 3. `copy`, `follow` and `verify` make the copies equal to the originals (`copier.py`).
 4. `cut_over` closes the source, applies the last changes and swaps the map.
@@ -80,10 +81,13 @@ class Mover:
             self._create_schema(move)
             if declarations := control.catalog(move.source).declarations:
                 store_declarations(control.session(move.shard.name), declarations.values())
-        elif isinstance(move, Declaration):
-            with schema_locked(control):
-                update_guards(control, control.catalog(move.source), move.apply(control.map))
         copier = Copier(self.space, move)
+        with schema_locked(control):
+            after = move.apply(control.map)
+            shards = (
+                after.shards if isinstance(move, Declaration) else [move.source, *copier.targets]
+            )
+            update_guards(control, control.catalog(move.source), after, shards=shards)
         check_move(control, move, list(copier.tables.values()), copier.targets)
         self._save(targets=copier.targets, position="", copied=[], started=None)
 
@@ -243,8 +247,14 @@ class Mover:
 
     def finish_job(self) -> None:
         """Clean up, and take the job out of the map, which allows schema changes again."""
+        control = self._control
         self.clean_up()
-        self._control.publish(lambda old: replace(old, job="", cutovers=0))
+        control.publish(lambda old: replace(old, job="", cutovers=0))
+        # A table that is back on one shard loses its guard. The monitor covers the other shards.
+        involved = {self._move.source, *self._run.job.data.get("targets", [])}
+        with schema_locked(control):
+            shards = [each for each in control.map.shards if each in involved]
+            update_guards(control, control.catalog(shards[0]), control.map, shards=shards)
 
     @contextmanager
     def _copier(self) -> Iterator[Copier]:

@@ -55,7 +55,7 @@ from primacy.sharding.sessions.errors import (
 from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Result, Row
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import tokens
-from primacy.sqlwire.shards import DECISIONS_TABLE
+from primacy.sqlwire.shards import DECISIONS_TABLE, ONE_SHARD_VARIABLE
 
 _OVERFLOW = 1690
 _TABLE_NEWER_THAN_SNAPSHOT = 1412
@@ -129,6 +129,7 @@ class MySqlSession(ServerSession):
                 connect_timeout=CONNECT_TIMEOUT_S,
                 read_timeout=CONNECT_TIMEOUT_S,
                 defer_connect=True,
+                init_command=f"SET @{ONE_SHARD_VARIABLE} = 1",
                 **self._options,
             )
             names.wait_for_first(each for each, _ in self._hosts)

@@ -13,6 +13,7 @@ been sent its BEGIN. A `Branch` is this shard's part of a two-phase commit.
 """
 
 import math
+import os
 import re
 import struct
 import zlib
@@ -61,6 +62,7 @@ from primacy.sharding.sessions.results import (
 )
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
+from primacy.sqlwire.shards import ONE_SHARD_OPTION
 
 _DEFAULTS = {
     "connect_timeout": CONNECT_TIMEOUT_S,
@@ -74,6 +76,12 @@ _WAITED = qualified("""
 SELECT count(*), coalesce(extract(epoch FROM max(clock_timestamp() - waitstart)), 0)::float8
 FROM pg_locks WHERE pid = {:d}""")
 """How many locks a server process holds or awaits, and how long it has been waiting."""
+
+
+def _on_one_shard(options: dict[str, Any]) -> dict[str, Any]:
+    """Add the setting that passes the guards. It is given at login, so that no RESET undoes it."""
+    given = options.get("options", os.environ.get("PGOPTIONS", ""))  # noqa: TID251 - as libpq does.
+    return options | {"options": f"{given} {ONE_SHARD_OPTION}"}
 
 
 class PostgresSession(ServerSession):
@@ -94,6 +102,7 @@ class PostgresSession(ServerSession):
             raise InterfaceError(
                 "the shard's URL is not valid", hint="Write postgresql://USER@HOST:PORT/DATABASE."
             ) from None
+        self._options = _on_one_shard(self._options)
         self._url = url
         self._wait_limit_s = 0.0
         """The limit that `limit_lock_waits` has set, or 0 for none."""
@@ -110,7 +119,7 @@ class PostgresSession(ServerSession):
 
     def change_login(self, url: str) -> None:
         self._url = url
-        self._options |= conninfo_to_dict(url)
+        self._options |= _on_one_shard(conninfo_to_dict(url))
 
     def close(self) -> None:
         super().close()

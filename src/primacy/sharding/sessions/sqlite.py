@@ -94,6 +94,7 @@ class SqliteSession(ShardSession):
         self._runner = BlockingRunner()
         self._core = _Core(self._target, now_s=monotonic_s, nonce=nonce)
         self._core.abandoned.join_pool()
+        self._core.set_pragmas({shards.ONE_SHARD: 1})
 
     def _disconnect(self) -> None:
         self._runner.close()

@@ -9,6 +9,7 @@ from primacy.engines.postgresql.connection import BlockingConnection
 from primacy.engines.postgresql.readers import Access
 from primacy.engines.postgresql.text import encoded
 from primacy.errors import Corrupt, PrimacyError, Unavailable
+from primacy.sqlwire.shards import ONE_SHARD_OPTION
 from primacy.verification.model import TableGone
 
 BEGIN = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
@@ -18,6 +19,7 @@ OPTIONS = (
     " -c lock_timeout=1s -c max_parallel_workers_per_gather=0 -c enable_seqscan=off"
     " -c enable_tidscan=on -c constraint_exclusion=off -c log_parameter_max_length_on_error=0"
     " -c idle_in_transaction_session_timeout=10min -c client_connection_check_interval=1s"
+    f" {ONE_SHARD_OPTION}"
 )
 """They are given at login, so that RESET ALL returns to them."""
 

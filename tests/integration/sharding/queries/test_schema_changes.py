@@ -130,10 +130,12 @@ def test_a_waiting_schema_change_does_not_deadlock_with_a_write(group, db, monke
 
     monkeypatch.setattr(SchemaChanger, "_execute", noting)
     with closing(primacy.connect(group.members["s1"].url)) as first, ThreadPoolExecutor(1) as pool:
+        first.execute("PRAGMA one_shard = ON")
         first.execute("UPDATE users SET n = n")
         change = pool.submit(db.execute, "CREATE TABLE awaited (id int)")
         until(lambda: started)
         with closing(primacy.connect(group.members["s2"].url)) as second:
+            second.execute("PRAGMA one_shard = ON")
             second.execute("UPDATE users SET n = n")
             assert started == ["s1"]
         first.rollback()

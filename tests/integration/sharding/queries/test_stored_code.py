@@ -1,12 +1,18 @@
 """Routines, triggers, policies and schema changes either give the right result or are refused."""
 
 import json
-from contextlib import closing
+import os
+import re
+import subprocess
+from contextlib import closing, contextmanager, suppress
+from urllib.parse import urlsplit
 
+import psycopg
 import pymysql
 import pytest
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.polling import until
+from tests.servers import program
 from typer.testing import CliRunner
 
 import primacy
@@ -23,6 +29,11 @@ KEYS = range(1, 21)
 CLEAN = {"pending": None, "drift": []}
 CLERK = "clerk@'127.%'"
 ABSENT = "only the first shard has its rows"
+WAY_IN = {
+    "sqlite": "PRAGMA one_shard = ON",
+    "postgresql": "SET primacy.one_shard = on",
+    "mysql": "SET @primacy_one_shard = 1",
+}
 
 
 @pytest.fixture(scope="module", params=engines("sqlite", "postgresql"))
@@ -173,6 +184,121 @@ def test_guard_follows_the_declaration(group, db):
     command(group, "table", "late", "--unsharded")
     with pytest.raises(Error, match=ABSENT):
         on_shard(group, "s2", "INSERT INTO late VALUES (1)")
+
+
+@contextmanager
+def at_own_url(group, name):
+    """Yields a function that runs a statement as an ordinary client of one shard does."""
+    url = group.members[name].url
+    if url.startswith("primacy"):
+        connection = primacy.connect(url, autocommit=True)
+    elif url.startswith("postgres"):
+        connection = psycopg.connect(url, autocommit=True)
+    else:
+        parts = urlsplit(url)
+        login = {"user": parts.username, "password": parts.password, "database": "app"}
+        connection = pymysql.connect(host=parts.hostname, port=parts.port, autocommit=True, **login)
+
+    def run(sql):
+        (cursor := connection.cursor()).execute(sql)
+        return [tuple(row) for row in cursor.fetchall()] if cursor.description else None
+
+    with closing(connection):
+        yield run
+
+
+def is_refused(run, sql, reason="spans shards"):
+    with pytest.raises((Error, psycopg.Error, pymysql.Error), match=f"{reason}.*primacy shard url"):
+        run(sql)
+
+
+def test_own_url_refuses_tables_that_span_shards(group, db):
+    db.execute("CREATE VIEW totals AS SELECT total FROM accounts")
+    count = "SELECT count(*) FROM accounts"
+    statements = [
+        *(count, "SELECT total FROM accounts WHERE id = 1", "SELECT * FROM totals"),
+        *("INSERT INTO accounts VALUES (99, 1)", "UPDATE accounts SET total = 0"),
+        *("DELETE FROM accounts", "CREATE TABLE partial AS SELECT * FROM accounts"),
+        "CREATE TEMPORARY TABLE partial AS SELECT * FROM accounts",
+    ]
+    changes = ["INSERT INTO kinds VALUES (8)", "UPDATE kinds SET kind = 8", "DELETE FROM kinds"]
+    if db.engine != "sqlite":
+        statements.append("TRUNCATE accounts")
+        db.execute("CREATE TABLE lone (id int PRIMARY KEY)")
+        command(group, "table", "lone", "--reference")
+        changes.append("TRUNCATE lone")
+    if db.engine == "postgresql":
+        statements.append(f"ANALYZE accounts; {count}")
+    db.execute("INSERT INTO kinds VALUES (7)")
+    parts = []
+    for name in group.members:
+        with at_own_url(group, name) as run, at_own_url(group, name) as repair:
+            repair(WAY_IN.get(db.engine, WAY_IN["mysql"]))
+            for _ in range(3):  # The server must not reuse what it has prepared for `repair`.
+                part = repair(count)
+                repair(statements[1])
+                repair("UPDATE accounts SET total = 0")
+                repair("UPDATE accounts SET total = 10")
+                for sql in statements:
+                    is_refused(run, sql)
+            for sql in changes:
+                is_refused(run, sql, "is on all shards")
+            assert run("SELECT kind FROM kinds") == [(7,)]
+            run("ANALYZE accounts" if db.engine in WAY_IN.keys() - {"mysql"} else "SHOW TABLES")
+            parts.append(part[0][0])
+    with at_own_url(group, "s1") as run:
+        assert run("SELECT rate FROM rates") == [(2,)]
+    with at_own_url(group, "s2") as run, pytest.raises(Exception, match=ABSENT):
+        run("SELECT rate FROM rates")
+    assert 0 < parts[0] == 20 - parts[1] < 20
+    assert value(db, "SELECT sum(total) FROM totals") == 200
+    db.execute("DELETE FROM kinds")
+    db.execute("DROP VIEW totals")
+    assert command(group, "schema") == CLEAN
+
+
+@pytest.mark.not_on("sqlite", reason="Its dump is made of queries")
+def test_dump_of_one_shard_needs_the_way_in(group, db):
+    url = urlsplit(group.members["s1"].url)
+    if db.engine == "postgresql":
+        dump = [program(db.engine, "pg_dump"), url.geturl(), "--table=accounts", "--data-only"]
+        way_in = {"env": os.environ | {"PGOPTIONS": "-c primacy.one_shard=on"}}
+    else:
+        name = "mariadb-dump" if db.engine == "mariadb" else "mysqldump"
+        dump = [program(db.engine, name), "--no-defaults", f"-h{url.hostname}", f"-P{url.port}"]
+        dump += [f"-u{url.username}", f"-p{url.password}", "--no-tablespaces", "app", "accounts"]
+        dump += ["--set-gtid-purged=OFF"] * (db.engine == "mysql")
+        way_in = {"args": [*dump, "--where=@primacy_one_shard := 1"]}
+    refused = subprocess.run(dump, capture_output=True, text=True, check=False)
+    assert refused.returncode
+    assert "accounts spans shards" in refused.stderr
+    allowed = subprocess.run(**{"args": dump} | way_in, capture_output=True, text=True, check=True)
+    [(key,)] = on_shard(group, "s1", "SELECT min(id) FROM accounts")
+    assert re.search(rf"\b{key}[\t,]10\b", allowed.stdout)
+
+
+def test_own_url_serves_a_table_only_while_it_has_all_rows(group, db):
+    db.execute("CREATE TABLE visits (visit int PRIMARY KEY)")
+    db.executemany("INSERT INTO visits VALUES (?)", [(n,) for n in KEYS])
+    count = "SELECT count(*) FROM visits"
+    with at_own_url(group, "s1") as job:
+        command(group, "table", "visits", "--key", "visit", "--by", "range")
+        assert [job(count) for _ in range(7)] == [[(20,)]] * 7  # psycopg prepares it by now.
+        command(group, "split", "s1", "--to", "s2", "--table", "visits", "--at", "10")
+        is_refused(job, count)
+        db.execute("ALTER TABLE visits RENAME TO stays")
+        is_refused(job, "SELECT count(*) FROM stays", "stays spans shards")
+        command(group, "move", "s2", "--table", "stays", "--to", "s1")
+
+        def is_served():
+            with suppress(pymysql.Error):  # Its router may need a second to learn of it.
+                return job("SELECT count(*) FROM stays") == [(20,)]
+
+        until(is_served, "the first shard serves the table again")
+        job("INSERT INTO stays VALUES (21)")
+    with at_own_url(group, "s2") as job:
+        is_refused(job, "INSERT INTO stays VALUES (22)")
+    assert value(db, "SELECT count(*) FROM stays") == 21
 
 
 # Routines, triggers, views and policies.

@@ -60,5 +60,6 @@ class ShardedShell(Shell):
 
     def _dump(self, _only: str) -> None:
         raise Rejected(
-            "a sharded database has no snapshot to dump", hint="Dump each shard at its own URL."
+            "a sharded database has no snapshot to dump",
+            hint="Dump each shard at its own URL, after PRAGMA one_shard = ON.",
         )

@@ -26,7 +26,7 @@ from primacy.engines.sqlite.quick_reads import QuickReader
 from primacy.engines.sqlite.server.calls import ClientCalls
 from primacy.engines.sqlite.server.directives import FenceReader
 from primacy.engines.sqlite.server.failures import timed_out
-from primacy.engines.sqlite.storage.authorizer import Authorizer
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Guarded
 from primacy.engines.sqlite.storage.client_context import ClientContext
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_own_reader, open_reader
 from primacy.engines.sqlite.storage.failures import opening
@@ -47,6 +47,7 @@ from primacy.sqlwire.protocol import (
     Row,
     Run,
 )
+from primacy.sqlwire.shards import ONE_SHARD
 
 RESERVED_MAX = 32
 RESERVED_S = 10.0
@@ -73,7 +74,7 @@ class Reader:
         self,
         path: Path,
         settings: StorageSettings,
-        guarded: Callable[[], frozenset[str]] = frozenset,
+        guarded: Guarded = lambda _: {},
     ) -> None:
         self._rules = Authorizer(guarded)
         with opening(path):
@@ -257,13 +258,22 @@ class Readers:
         self.fence = FenceReader(path, settings)
         """Reads the shard's fence, against which a sharded client's version of the map is
         checked."""
-        self.quick = QuickReader(
-            open_reader(path, settings, rules=Authorizer(self._guarded)),
-            budget_s=0.001,
-            value_bytes_max=16 << 10,
-            values_max=1000,
-        )
+        self.quick = self._quick_reader(is_one_shard=False)
         """For the event loop. Its limits keep a result within one message."""
+        self._quick_for_one_shard: QuickReader | None = None
+
+    def _quick_reader(self, *, is_one_shard: bool) -> QuickReader:
+        rules = Authorizer(self._guarded, is_one_shard=is_one_shard)
+        connection = open_reader(self._path, self._settings, rules=rules)
+        return QuickReader(connection, budget_s=0.001, value_bytes_max=16 << 10, values_max=1000)
+
+    def quick_for(self, state: ConnectionState) -> QuickReader:
+        """Statements are authorized once, so clients that pass the guards cannot share `quick`."""
+        if not state.pragmas.get(ONE_SHARD):
+            return self.quick
+        if self._quick_for_one_shard is None:
+            self._quick_for_one_shard = self._quick_reader(is_one_shard=True)
+        return self._quick_for_one_shard
 
     def take(self, owner: object = None) -> Reader:
         """A connection for one session, until `release`."""
@@ -360,6 +370,7 @@ class Readers:
                 wait([reader.work], timeout=0.01)
             reader.close()
         self.fence.close()
-        self.quick.close()
+        for quick in filter(None, (self.quick, self._quick_for_one_shard)):
+            quick.close()
         self._guarded.close()
         self._threads.shutdown()

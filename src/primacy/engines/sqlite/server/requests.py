@@ -17,6 +17,7 @@ from primacy.sqlwire.keywords import MAY_READ, READS, first_word
 from primacy.sqlwire.protocol import (
     Access,
     Branch,
+    ConnectionState,
     Done,
     Failure,
     FromServer,
@@ -88,7 +89,9 @@ def check_begin(run: Run, *, is_in: Access) -> None:
         raise Rejected("cannot start a transaction within a transaction", hint="End it first.")
 
 
-def quick_answer(run: Run, readers: Readers, state: ServerState) -> Done | None:
+def quick_answer(
+    run: Run, readers: Readers, state: ServerState, own: ConnectionState
+) -> Done | None:
     """Answer a short query on the event loop. Returns None if it needs a reader."""
     statements = run.statements
     # A sharded client puts a FENCE directive before its query (see `directives.py`).
@@ -103,11 +106,12 @@ def quick_answer(run: Run, readers: Readers, state: ServerState) -> Done | None:
         return None
     if run.fresh_ms is not None and not state.is_fresh(run.fresh_ms):
         return None
-    rows = readers.quick.rows(statements[0].sql, statements[0].rows[0])
+    quick = readers.quick_for(own)
+    rows = quick.rows(statements[0].sql, statements[0].rows[0])
     # `may_answer` checks that a primary's lease has not run out.
     if rows is None or not state.may_answer():
         return None
-    query = readers.quick.query
+    query = quick.query
     # The numbers mean no cursor, no count of changed rows and no inserted rowid.
     return Done(run.number, query.columns, rows, 0, -1, 0, token, False, None, query.types)  # noqa: FBT003 - keywords are slower.
 

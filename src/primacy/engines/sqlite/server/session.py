@@ -237,7 +237,8 @@ class Session:
             return False
         if affects_queries(self._own.state):
             return False
-        if (done := quick_answer(run, self._context.readers, self._context.state)) is not None:
+        done = quick_answer(run, self._context.readers, self._context.state, self._own.state)
+        if done is not None:
             self.client.send(framed(done))
         return done is not None
 

@@ -8,7 +8,7 @@ linked site, which clients may read.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -46,6 +46,9 @@ class Refusal:
     what: str
     hint: str
 
+
+type Guarded = Callable[[bool], Mapping[str, Refusal]]
+"""Given `is_one_shard`, returns the tables that queries may not read. See `guards.py`."""
 
 # The pragmas that a client may read, and below those that take an argument but change nothing.
 PRAGMAS_READ = frozenset(
@@ -109,10 +112,11 @@ class _CallerScope:
 class Authorizer:
     """The callback for apsw. Set `actions` to a list to record its calls."""
 
-    def __init__(self, guarded: Callable[[], frozenset[str]] = frozenset) -> None:
-        """`guarded` returns the tables that queries may not read. See `guards.py`."""
+    def __init__(self, guarded: Guarded = lambda _: {}, *, is_one_shard: bool = False) -> None:
         self._read_guarded = guarded
-        self._guarded = frozenset[str]()
+        self._guarded: Mapping[str, Refusal] = {}
+        self.is_one_shard = is_one_shard
+        """Whether the client has set the pragma that passes a shard's guards."""
         self.caller = Caller.CLIENT
         self.actions: list[Action] | None = None
         self.refusal: Refusal | None = None
@@ -143,9 +147,9 @@ class Authorizer:
         refusal = refused(action, has_argument=second is not None)
         # Each SELECT refreshes the guarded tables, before SQLite asks about its columns.
         if code == apsw.SQLITE_SELECT:
-            self._guarded = self._read_guarded()
-        elif self._guarded and code == apsw.SQLITE_READ and action.first.lower() in self._guarded:
-            refusal = Refusal(shards.GUARD_MESSAGE.format(action.first), shards.GUARD_HINT)
+            self._guarded = self._read_guarded(self.is_one_shard)
+        elif self._guarded and code == apsw.SQLITE_READ:
+            refusal = self._guarded.get(action.first.lower(), refusal)
         if refusal is None:
             return apsw.SQLITE_OK
         self.refusal = self.refusal or refusal

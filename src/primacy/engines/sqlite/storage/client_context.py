@@ -30,6 +30,7 @@ from primacy.sqlwire.protocol import (
     ConnectionState,
     after_transaction,
 )
+from primacy.sqlwire.shards import ONE_SHARD
 
 
 class ClientContext:
@@ -57,6 +58,8 @@ class ClientContext:
         """The flags that differ from the cluster's defaults. Never modified in place."""
         # Called before flags or functions change, so that the owner can discard its cached plans.
         self.on_flags_changed: Callable[[], None] = lambda: None
+        self.on_guards_applying: Callable[[], None] = self._expire_statements
+        """Called when a client that a shard's guards apply to follows one that passes them."""
         self.total_at_start = 0
         """The shared connection's own total when the current statement began."""
         self._pragmas: dict[str, int] = {}
@@ -140,7 +143,8 @@ class ClientContext:
             if name not in pragmas.ECHOED:
                 return Reply()
         # The reply is the client's own value, or else its default, or else the connection's.
-        value = self._pragmas.get(name, 0 if name == TIME_LIMIT else self._defaults.get(name))
+        default = 0 if name in (TIME_LIMIT, ONE_SHARD) else self._defaults.get(name)
+        value = self._pragmas.get(name, default)
         if value is None:
             with self._rules.as_caller(Caller.OWN):
                 value = self._connection.pragma(name)
@@ -163,8 +167,16 @@ class ClientContext:
                 # These are the flags that are overridden either before or afterwards, but not both.
                 for name in overrides.keys() ^ self.overrides.keys():
                     set_flag(self._connection, name, overrides.get(name, self._defaults[name]))
+        is_one_shard = bool(new_pragmas.get(ONE_SHARD))
+        if self._rules.is_one_shard and not is_one_shard:
+            self.on_guards_applying()
+        self._rules.is_one_shard = is_one_shard
         self._pragmas = new_pragmas
         self.overrides = overrides
+
+    def _expire_statements(self) -> None:
+        """Make SQLite authorize its cached statements again."""
+        self._connection.authorizer = self._connection.authorizer
 
     def _set_like(self, *, is_case_sensitive: bool) -> None:
         self.stubs.set_like(is_case_sensitive=is_case_sensitive)

@@ -1,7 +1,7 @@
-"""Refuses statements that use a table whose rows are on another shard.
+"""Refuses statements that use a table with rows on other shards.
 
-Such a table is *guarded*: it has a trigger whose name starts with `GUARD_PREFIX`. See
-`primacy.sharding.guards`.
+Such a table is *guarded*: it has a trigger whose name has one of the prefixes in
+`sqlwire/shards.py`. See `primacy.sharding.guards`.
 """
 
 import re
@@ -10,15 +10,15 @@ from collections.abc import Callable
 
 import apsw
 
+from primacy.engines.sqlite.storage.authorizer import Refusal
 from primacy.engines.sqlite.storage.schema import Schema
 from primacy.engines.sqlite.storage.statements import Facts, Form, Plan
 from primacy.errors import Rejected
-from primacy.sqlwire.shards import GUARD_HINT, GUARD_MESSAGE, GUARD_PREFIX
+from primacy.sqlwire import shards
+from primacy.sqlwire.shards import GUARD_HINT, GUARD_MESSAGE
 
-_GUARDED = (
-    "SELECT lower(tbl_name) FROM sqlite_schema"
-    f" WHERE type = 'trigger' AND name GLOB '{GUARD_PREFIX}*'"
-)
+_GUARDED = "SELECT tbl_name FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? || '*'"
+_HINT = shards.ONE_SHARD_HINT.format(f"PRAGMA {shards.ONE_SHARD} = ON")
 _USES = (apsw.SQLITE_READ, apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 
 
@@ -38,6 +38,21 @@ def check_guards(facts: Facts, plan: Plan, schema: Schema) -> None:
                 raise Rejected(GUARD_MESSAGE.format(action.first), hint=GUARD_HINT)
 
 
+def check_spread(facts: Facts, plan: Plan, schema: Schema) -> None:
+    """Check a statement of the writer for a client that has not set `ONE_SHARD`."""
+    if not schema.spread or plan.form in (Form.DEFINE, Form.RUN_AGAIN):
+        return
+    for action in facts.actions:
+        if (
+            action.code in _USES
+            and (is_copy := schema.spread.get(action.first.lower())) is not None
+        ):
+            if not is_copy:
+                raise Rejected(shards.PART_MESSAGE.format(action.first), hint=_HINT)
+            if action.code != apsw.SQLITE_READ:
+                raise Rejected(shards.COPY_MESSAGE.format(action.first), hint=_HINT)
+
+
 def mentions(sql: str, name: str) -> bool:
     return re.search(rf"(?<![\w$]){re.escape(name)}(?![\w$])", sql, re.IGNORECASE) is not None
 
@@ -53,16 +68,23 @@ class GuardedTables:
         self._connection: apsw.Connection | None = None
         self._lock = threading.Lock()
         self._version = -1
-        self._names = frozenset[str]()
+        self._absent: dict[str, Refusal] = {}
+        self._all: dict[str, Refusal] = {}
 
-    def __call__(self) -> frozenset[str]:
+    def __call__(self, is_one_shard: bool) -> dict[str, Refusal]:  # noqa: FBT001 - a callback.
         """Return the guarded tables in lower case, reading them again after a schema change."""
         with self._lock:
             connection = self._connection = self._connection or self._connect()
+
+            def read(prefix: str, message: str, hint: str) -> dict[str, Refusal]:
+                names = connection.execute(_GUARDED, (prefix,))
+                return {name.lower(): Refusal(message.format(name), hint) for (name,) in names}
+
             if (version := connection.execute("PRAGMA schema_version").get) != self._version:
-                self._names = frozenset(name for (name,) in connection.execute(_GUARDED))
+                self._absent = read(shards.GUARD_PREFIX, GUARD_MESSAGE, GUARD_HINT)
+                self._all = self._absent | read(shards.PART_PREFIX, shards.PART_MESSAGE, _HINT)
                 self._version = version
-            return self._names
+            return self._absent if is_one_shard else self._all
 
     def close(self) -> None:
         with self._lock:

@@ -14,6 +14,7 @@ import apsw
 from primacy.engines.sqlite.storage.images import Value, quoted
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import QUERY_FLAGS, TIME_LIMIT, TIME_LIMIT_MAX_S
+from primacy.sqlwire.shards import ONE_SHARD
 
 FLAGS = (
     "foreign_keys",
@@ -73,7 +74,8 @@ ECHOED = frozenset(
 """SQLite returns the new value when one of these is set."""
 
 PER_CLIENT = frozenset(
-    {*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *ALWAYS_ON, *NO_EFFECT, "data_version", TIME_LIMIT}
+    {*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *ALWAYS_ON, *NO_EFFECT}
+    | {"data_version", TIME_LIMIT, ONE_SHARD}
 )
 
 

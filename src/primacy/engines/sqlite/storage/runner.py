@@ -34,7 +34,7 @@ from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.ddl import define
 from primacy.engines.sqlite.storage.determinism import Determinism
 from primacy.engines.sqlite.storage.dump_loading import loads_schema, refuse_schema_edit, script_for
-from primacy.engines.sqlite.storage.guards import check_guards
+from primacy.engines.sqlite.storage.guards import check_guards, check_spread
 from primacy.engines.sqlite.storage.images import (
     Ddl,
     DdlWithPragmas,
@@ -102,6 +102,7 @@ class Runner:
             is_in_schema=lambda name: bool(recording.schema.tables_using(name)),
         )
         self.client.on_flags_changed = self.forget_plans
+        self.client.on_guards_applying = self._forget_unguarded_plans
         self.rebuilds = RebuildGuard(connection)
         self._quick: dict[str, bool] = {}
         self._plans: dict[str, Plan] = {}
@@ -116,6 +117,10 @@ class Runner:
         self._plans.clear()
         self.simple.clear()
         self._quick.clear()
+
+    def _forget_unguarded_plans(self) -> None:
+        if self._recording.schema.spread:
+            self.forget_plans()
 
     def plan(self, sql: str, params: Params) -> Plan:
         """Return a statement's plan, which is cached. Raises `Rejected` for a forbidden write."""
@@ -168,6 +173,8 @@ class Runner:
     def _plan_of(self, facts: Facts) -> Plan:
         plan = plan_of(facts, self._recording.schema)
         check_guards(facts, plan, self._recording.schema)
+        if not self._rules.is_one_shard:
+            check_spread(facts, plan, self._recording.schema)
         return restricted(plan, facts, self._recording.schema, self.client)
 
     def is_quick(self, sql: str, params: Params) -> bool:

@@ -28,7 +28,7 @@ from primacy.errors import Rejected
 from primacy.sqlwire.function_calls import uses_function
 from primacy.sqlwire.keywords import folded
 from primacy.sqlwire.lexer import first_word
-from primacy.sqlwire.shards import GUARD_PREFIX
+from primacy.sqlwire.shards import COPY_PREFIX, GUARD_PREFIX, PART_PREFIX
 
 OWN = "_primacy_"
 """The prefix of internal tables, which are replicated but hidden from clients and not hashed."""
@@ -122,6 +122,8 @@ class Schema:
     """On a shard, the tables whose rows are on another shard, in lower case."""
     guarded_triggers: frozenset[str] = frozenset()
     """The triggers of those tables, in lower case."""
+    spread: dict[str, bool] = field(default_factory=dict)
+    """The tables that span shards, in lower case, each with whether it is a reference table."""
     triggers: dict[str, str] = field(default_factory=dict)
     """The table of each trigger, both in lower case."""
     own_names: frozenset[str] = frozenset()
@@ -215,6 +217,11 @@ def _extended(
     guarded = base.guarded.union(
         on for name, on in new_triggers.items() if name.startswith(GUARD_PREFIX)
     )
+    spread = base.spread | {
+        on: name.startswith(COPY_PREFIX)
+        for name, on in new_triggers.items()
+        if name.startswith((PART_PREFIX, COPY_PREFIX))
+    }
     return Schema(
         tables=tables,
         texts=texts,
@@ -227,6 +234,7 @@ def _extended(
         enforced=base.enforced.union(word for word in ENFORCED if word in all_text),
         guarded=guarded,
         guarded_triggers=frozenset(name for name, on in triggers.items() if on in guarded),
+        spread=spread,
         triggers=triggers,
         own_names=base.own_names.union(name for name, _ in defined if name.startswith(OWN)),
         hashed=hashed,

@@ -42,6 +42,7 @@ from primacy.routing.moving.mysql.facts import Origin
 from primacy.routing.moving.mysql.login import Login
 from primacy.routing.moving.mysql.packets import Capability, Command, Greeting, Response
 from primacy.routing.moving.mysql.questions import FindConnection, Whereabouts
+from primacy.routing.moving.mysql.shard_names import Listing
 from primacy.routing.moving.mysql.stored_code import Inventory
 from primacy.routing.moving.mysql.tracker import Tracker
 from primacy.routing.moving.reasons import Ended, Unmovable
@@ -95,6 +96,7 @@ class ConnectionMode(SessionMode, ABC):
         self.unanswered_s: dict[bytes, dict[str, float]] = defaultdict(dict)
         """For each user, when certain questions of a review last had no rows as their answer."""
         self.inventories: SharedReadings[Inventory] = SharedReadings()
+        self.listings: dict[NodeId, Listing] = defaultdict(Listing)
         self.login_names: SharedReadings[bytes] = SharedReadings()
         self.readings = asyncio.Semaphore(READINGS_AT_ONCE)
 

@@ -37,10 +37,12 @@ from primacy.engines.mariadb.settings import Layout
 from primacy.errors import PrimacyError
 from primacy.routing.moving.mode import AUXILIARY_S
 from primacy.routing.moving.mysql import catalog, questions, stored_code
+from primacy.routing.moving.mysql.code import folded, quoted
 from primacy.routing.moving.mysql.effects import CALLED
 from primacy.routing.moving.mysql.stored_code import Code, Inventory, Source
 from primacy.routing.moving.shared import SharedReadings
 from primacy.runtime.wait import wait_until
+from primacy.sqlwire.shards import FENCE_TABLE, GUARDED_NAMES_TABLE
 
 SEQUENCES_MAX = 50
 TRANSACTIONS_CACHED_S = 0.11
@@ -128,6 +130,8 @@ class Inspector:
             case questions.CountCertifiedAccounts():
                 count_accounts = partial(self._run, _count_certified)
                 return await self._certified.get(None, count_accounts, clock, age_s=1.0)
+            case questions.ReadGuardedNames():
+                return await self._answers.get("guarded", partial(self._run, _read_guarded), clock)
             case questions.CheckServer():
                 return await self._answers.get(None, partial(self._run, _check), clock)
             case _:
@@ -191,6 +195,21 @@ def _sequences(connection: Connection) -> dict[bytes, tuple[bytes, ...]]:
 def _check(_connection: Connection) -> questions.Running:
     """Confirm that the server runs. The login that precedes this call is the whole check."""
     return questions.Running()
+
+
+def _read_guarded(connection: Connection) -> questions.GuardedNames:
+    """A database with a fence is a shard, and may soon get a list even if it has none."""
+    having = "SELECT table_schema AS db FROM information_schema.tables WHERE table_name = '{}'"
+    found: dict[bytes, dict[bytes, tuple[bool, str]]] = {
+        folded(_encoded(row["db"])): {} for row in rows(connection, having.format(FENCE_TABLE))
+    }
+    for row in rows(connection, having.format(GUARDED_NAMES_TABLE)) if found else ():
+        database = _encoded(row["db"])
+        table = f"{quoted(database).decode()}.{GUARDED_NAMES_TABLE}"
+        for each in rows(connection, f"SELECT * FROM {table} ORDER BY is_readable DESC"):
+            verdict = bool(each["is_readable"]), _encoded(each["message"]).decode()
+            found.setdefault(folded(database), {})[folded(_encoded(each["name"]))] = verdict
+    return questions.GuardedNames(found)
 
 
 def _read_variables(connection: Connection) -> dict[object, list[bytes]]:

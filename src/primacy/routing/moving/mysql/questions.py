@@ -78,6 +78,15 @@ class Variables(msgspec.Struct, frozen=True, tag=True):
     """None if the performance schema does not know the connection."""
 
 
+class ReadGuardedNames(msgspec.Struct, frozen=True, tag=True):
+    """Asks which names the server's shards refuse. It needs level 10."""
+
+
+class GuardedNames(msgspec.Struct, frozen=True, tag=True):
+    by_database: dict[bytes, dict[bytes, tuple[bool, str]]]
+    """For each shard, by folded name: whether queries may use it, and the error."""
+
+
 class CheckServer(msgspec.Struct, frozen=True, tag=True):
     """It is answered only if the node's server accepts a login."""
 
@@ -95,6 +104,7 @@ class RecordUnlogged(msgspec.Struct, frozen=True, tag=True):
 ServerQuestion = (
     ListVariables
     | CheckServer
+    | ReadGuardedNames
     | ReadInventory
     | CountTemporaryTables
     | CountLocks
@@ -103,7 +113,7 @@ ServerQuestion = (
 )
 """The router answers these from its node's server, in `inspector.py`."""
 Question = FindConnection | RecordUnlogged | ServerQuestion
-Answer = Whereabouts | Variables | Running | Inventory | Count | Text
+Answer = Whereabouts | Variables | Running | Inventory | Count | Text | GuardedNames
 
 QUESTIONS: msgspec.msgpack.Decoder[Question] = msgspec.msgpack.Decoder(Question)
 ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)

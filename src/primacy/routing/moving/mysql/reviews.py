@@ -4,7 +4,7 @@
 `routing/mysql_hazards/` may refuse, and an *unlogged* write, which skips the binary log. Once all
 earlier requests are answered, the router borrows the session's server connection, `_channel`, to
 ask about the tables and settings concerned. If the request is refused, the router drops it and
-sends the client an error, and the session continues.
+sends the client an error, and the session continues. So it does for a name that a shard guards.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-from primacy.routing.moving.mysql import catalog, packets, questions, state, unreplicated
+from primacy.routing.moving.mysql import (
+    catalog,
+    packets,
+    questions,
+    shard_names,
+    state,
+    unreplicated,
+)
 from primacy.routing.moving.mysql.channel import TIMED_OUT, Channel, ServerError, query
 from primacy.routing.moving.mysql.code import folded
 from primacy.routing.moving.mysql.connection import Connection, ConnectionMode
@@ -33,6 +40,8 @@ from primacy.sqlwire import lexer
 RECENT_S = 1.0
 """The age up to which sessions share what one of them has learnt about a server."""
 
+_READ_GUARDED = questions.ReadGuardedNames()
+_NO_LISTING = shard_names.Listing()
 _PREVENTED = b"\xff\x8a\x06#HY000"
 """Error 1674, with which MySQL refuses a statement that is unsafe for replication."""
 _INTERRUPTED = (1205, 1213, 1317, *TIMED_OUT)
@@ -101,7 +110,7 @@ class ReviewingConnection(Connection):
         self, side: ClientSide, arrival: Arrival, context: SessionContext, mode: ConnectionMode
     ) -> None:
         super().__init__(side, arrival, context, mode)
-        self._guard = self._commands.guard = unreplicated.ReplicationGuard()
+        self._guard = self._commands.guard = unreplicated.ReplicationGuard(self._may_be_guarded)
         self._recorded_s: dict[str, float] = {}
         """When each of the latest unlogged writes was recorded, by its description."""
 
@@ -110,12 +119,38 @@ class ReviewingConnection(Connection):
             raise ConnectionRefusedError("it has no server")
         return await self._inventory(self._destination, age_s=age_s)
 
+    def _listing(self) -> tuple[shard_names.Listing, bool]:
+        """Return the server's guarded names, and whether they are fresh."""
+        if (found := self._destination) is None or self._context.view().feature_level < Level.V10:
+            return _NO_LISTING, True
+        listing = self._mode.listings[found.node]
+        ask = partial(self._try_asking, found.node, _READ_GUARDED, questions.GuardedNames)
+        return listing, listing.is_fresh(self._now_s(), ask)
+
+    def _may_be_guarded(self, request: Request) -> bool:
+        if not any(map(shard_names.uses_rows, request.steps)):
+            return False
+        listing, is_fresh = self._listing()
+        database = self._commands.facts.database
+        return not is_fresh or bool(shard_names.refusal(request, database, listing.names))
+
+    async def _refusal_of_shard(self, request: Request) -> str:
+        if self._guard.is_one_shard or not self._may_be_guarded(request):
+            return ""
+        listing, is_fresh = self._listing()
+        if not is_fresh:
+            await listing.renewed()
+        return shard_names.refusal(request, self._commands.facts.database, listing.names)
+
     async def _review(self, review: unreplicated.Review) -> None:
         """Refuse a request that may not replicate, or mark it as reviewed so that it passes.
 
         A permitted unlogged write is recorded here.
         """
         guard = self._guard
+        if refusal := await self._refusal_of_shard(review.request):
+            error = shard_names.REFUSED + refusal.encode()
+            return await self._refuse_request(review, refusal, error)
         if guard.is_logged is None:
             with suppress(ServerError):
                 guard.is_logged = await state.values(self._channel, [b"@@sql_log_bin + 0"]) == [

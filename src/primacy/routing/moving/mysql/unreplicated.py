@@ -8,9 +8,10 @@ A `Request` is one command of the client, and a `Step` one statement in it, whos
 first keyword. `LOG_SWITCH` is the name `sql_log_bin`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from primacy.routing.moving.mysql import shard_names
 from primacy.routing.moving.mysql.assignments import Scope
 from primacy.routing.moving.mysql.effects import Trait
 from primacy.routing.moving.mysql.sql_text import LOG_SWITCH, Request, Step
@@ -53,7 +54,11 @@ class Review:
 
 
 class ReplicationGuard:
-    def __init__(self) -> None:
+    def __init__(self, may_be_guarded: Callable[[Request], bool] = lambda _: False) -> None:
+        """`may_be_guarded` says whether a shard may have to refuse a request (`shard_names.py`)."""
+        self._may_be_guarded = may_be_guarded
+        self.is_one_shard = False
+        """Whether the session has set the variable that passes a shard's guards."""
         self.xa = XaWatch()
         self.is_logged: bool | None = True
         """The session's `sql_log_bin`, or None if the server has to be asked."""
@@ -63,6 +68,10 @@ class ReplicationGuard:
     def lets_pass(self, request: Request) -> bool:
         """Take a request that is about to be sent. It needs a `Review` if this returns False."""
         was_reviewed, self.is_reviewed = self.is_reviewed, False
+        if not self.is_one_shard:
+            self.is_one_shard = shard_names.VARIABLE in request.effects.variables
+            if not (self.is_one_shard or was_reviewed) and self._may_be_guarded(request):
+                return False
         # The common case: logging is on, and nothing in the request could be refused.
         if self.is_logged and not request.may_bypass_log and self.xa.written is None:
             return True
@@ -80,6 +89,7 @@ class ReplicationGuard:
     def on_reset(self) -> None:
         """Note a reset of the session, after which a `sql_log_bin` that was off is unknown."""
         self.is_logged, self.xa.written = self.is_logged or None, None
+        self.is_one_shard = False
 
     def may_skip_log(self, request: Request) -> bool:
         """Whether the request writes at a point where `sql_log_bin` is not known to be on."""

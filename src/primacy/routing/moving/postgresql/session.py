@@ -32,7 +32,7 @@ from primacy.routing.cancels import may_cancel
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
 from primacy.routing.moving.mode import AUXILIARY_S, POLL_S
-from primacy.routing.moving.postgresql import inspector, preparing, restoring, traits
+from primacy.routing.moving.postgresql import inspector, preparing, restoring, shard_copy, traits
 from primacy.routing.moving.postgresql.activity import text
 from primacy.routing.moving.postgresql.catalog import Connect, Snapshot
 from primacy.routing.moving.postgresql.login import ClientLogin
@@ -523,7 +523,9 @@ class PostgresMovableSession(MovableSession):
         """
         tracker, wanted = self._tracker, self._requests.wanted
         if wanted is None:
-            return False
+            return (
+                bool(tracker.copied_table) and tracker.is_settled and await self._check_copy(server)
+            )
         if not tracker.is_settled:
             server.write(tracker.barrier())
             return False
@@ -537,6 +539,20 @@ class PostgresMovableSession(MovableSession):
             raise
         finally:
             self._is_preparing = False
+        return True
+
+    async def _check_copy(self, server: Link) -> bool:
+        """Decide about the held COPY TO.
+
+        In a failed transaction, the server refuses it anyway. A replication connection cannot run
+        the router's query, and copies a shard's rows as the start of that shard's change feed.
+        """
+        tracker = self._tracker
+        tracker.is_copy_refused = False
+        if tracker.status != b"E" and self._can_move:  # Only a replication connection cannot.
+            self._borrow(server)
+            async with self._probing() as own:
+                tracker.is_copy_refused = await shard_copy.is_guarded(own, tracker.copied_table)
         return True
 
     # ---- cancel requests

@@ -19,7 +19,7 @@ nothing more from this server may reach the client.
 from enum import Enum, auto
 from typing import Literal
 
-from primacy.routing.moving.postgresql import probe
+from primacy.routing.moving.postgresql import probe, shard_copy
 from primacy.routing.moving.postgresql.read_only import without_read_write
 from primacy.routing.moving.postgresql.requests import BARRIER, CLOSED, DESCRIBED, Requests
 from primacy.routing.moving.postgresql.traits import Kind, Trait
@@ -106,6 +106,9 @@ class Tracker:
         """Whether a drain lets through a request for the key of the row just inserted."""
         # How many bytes at the end of the client's last chunk must be offered again.
         self.held_bytes = 0
+        self.copied_table = b""
+        """The table of a COPY TO that is held until the session has set `is_copy_refused`."""
+        self.is_copy_refused: bool | None = None
         self.has_quit = False
         self.is_over = False
         """The client has said goodbye, or has been sent a fatal error."""
@@ -147,14 +150,14 @@ class Tracker:
     def is_goodbye(self, data: bytes | bytearray) -> bool:
         return data.startswith(messages.TERMINATE)
 
-    def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:  # noqa: C901 - a call costs time in every request.
+    def from_client(self, data: bytes, *, is_draining: bool = False) -> bytes:  # noqa: C901, PLR0912 - a call costs time in every request.
         """Take a chunk, and return the bytes that may be sent to the server.
 
         It stops at a request that needs a missing statement, and while draining at one that may
         begin a transaction.
         """
         self.held_bytes = kept = 0
-        self.requests.wanted = None
+        self.requests.wanted, self.copied_table = None, b""
         if self._partial:
             kept = len(self._partial)
             self._partial += data
@@ -173,6 +176,10 @@ class Tracker:
             if kind in _READ and 4 <= length < KEPT_BYTES_MAX and end <= size:
                 if self.is_read_only and kind in (_QUERY, _PARSE):
                     data = self._kept_read_only(kind, data, offset + 5, end)
+                if kind == _QUERY and (table := shard_copy.copied_table(data[offset + 5 : end])):
+                    if not (checked := self._checked_copy(table, data, offset + 5, end)):
+                        return self._hold(data, offset, kept)
+                    data = checked
                 is_taken = self._read(kind, data[offset + 5 : end])
                 if kind == _BIND and is_taken and data.startswith(_RUN_PORTAL, end):
                     end += self._run_portal()
@@ -186,6 +193,16 @@ class Tracker:
                 return self._hold(data, offset, kept)
             offset = end
         return data
+
+    def _checked_copy(self, table: bytes, data: bytes, start: int, end: int) -> bytes:
+        """Return `data`, with its COPY replaced if that is refused, or nothing if it must wait."""
+        is_refused, self.is_copy_refused = self.is_copy_refused, None
+        if is_refused is None and self._batch is _NONE:
+            self.copied_table = table
+            return b""
+        if not is_refused:
+            return data
+        return data[:start] + shard_copy.failing_query(table, end - start) + data[end:]
 
     def _kept_read_only(self, kind: int, data: bytes, start: int, end: int) -> bytes:
         has_escapes = self.parameters.get(b"standard_conforming_strings") == b"off"
