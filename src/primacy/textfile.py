@@ -1,44 +1,20 @@
 """Read the text files that users write: configuration, passwords, tokens and SQL scripts.
 
-UTF-8 is accepted with or without a byte order mark, and UTF-16 and UTF-32 with one. Other
+UTF-8 is accepted with or without a byte order mark, and UTF-16 with one. Other
 encodings are never guessed. Every failure is a `Rejected` error that names the file and the cause
 without quoting the content, which may be secret.
 """
 
-import codecs
-import os
 from pathlib import Path
 from typing import IO
+
+import webencodings
 
 from primacy.errors import NotFound, Rejected
 
 TEXT_BYTES_MAX = 1 << 20
 LINE_BYTES_MAX = 1 << 16
 _SAVE_AS_UTF8 = "Save it as UTF-8."
-_MARKS = (  # The little-endian UTF-32 mark begins with the UTF-16 one, so it comes first.
-    (codecs.BOM_UTF32_LE, "UTF-32-LE"),
-    (codecs.BOM_UTF32_BE, "UTF-32-BE"),
-    (codecs.BOM_UTF16_LE, "UTF-16-LE"),
-    (codecs.BOM_UTF16_BE, "UTF-16-BE"),
-    (codecs.BOM_UTF8, "UTF-8"),
-)
-
-
-def path_named(name: str) -> Path:
-    """Return the path that a text file names, with `~` expanded.
-
-    If the locale cannot express the name, its UTF-8 bytes are used.
-    """
-    try:
-        os.fsencode(name)
-    except UnicodeEncodeError:
-        name = os.fsdecode(name.encode(errors="surrogateescape"))
-    return Path(name).expanduser()
-
-
-def encoding_of(head: bytes) -> tuple[bytes, str]:
-    """The byte order mark with which a file begins, if any, and the file's encoding."""
-    return next(((mark, name) for mark, name in _MARKS if head.startswith(mark)), (b"", "UTF-8"))
 
 
 def decode_text(raw: bytes, name: str, *, keep_newlines: bool = False) -> str:
@@ -46,15 +22,12 @@ def decode_text(raw: bytes, name: str, *, keep_newlines: bool = False) -> str:
 
     CRLF and CR become LF unless `keep_newlines` is set, which SQL needs for its string literals.
     """
-    mark, encoding = encoding_of(raw)
-    body = raw[len(mark) :]
     try:
-        text = body.decode(encoding)
+        text: str = webencodings.decode(raw, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
-        line = _last_line_number(body[: error.start].decode(encoding))
-        raise Rejected(
-            f"{name} is not valid {encoding} (line {line})", hint=_SAVE_AS_UTF8
-        ) from None
+        line = _last_line_number(error.object[: error.start].decode(error.encoding))
+        what = f"{name} is not valid {error.encoding.upper()} (line {line})"
+        raise Rejected(what, hint=_SAVE_AS_UTF8) from None
     if "\0" in text:
         line = _last_line_number(text[: text.index("\0")])
         raise Rejected(

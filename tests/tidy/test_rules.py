@@ -280,31 +280,6 @@ def test_the_lock_file_pins_every_dependency_with_hashes() -> None:
     assert "index-url" not in lock.replace("--no-emit-index-url", "")
 
 
-GOES_ON_AFTER_A_GROUP = {
-    "src/primacy/operations/backup/archiver.py": "each attempt runs in a task of its own",
-    "src/primacy/daemon/agent.py": "the process ends with it",
-    "src/primacy/daemon/store_member.py": "each life of the store is a task of its own",
-    "src/primacy/demo/runner.py": "the end of a demo",
-    "src/primacy/cluster/control/rolling_restart.py": "raises the error, and its task ends with it",
-    "src/primacy/engines/sqlite/server/replica.py": "its task ends with it",
-}
-
-
-def test_no_task_continues_after_its_task_group_fails() -> None:
-    """Before Python 3.13, a failed task group leaves its parent's cancellation count raised.
-
-    Before 3.11.3 (Debian 12 has 3.11.2), the parent's next `asyncio.timeout` then cancels it
-    silently.
-    """
-    found = {
-        relative(path)
-        for path in SOURCES
-        if "except*" in path.read_text()
-        if any(isinstance(node, ast.TryStar) for node in ast.walk(tree_of(path)))
-    }
-    assert found == set(GOES_ON_AFTER_A_GROUP)
-
-
 def test_postgresql_connections_are_opened_only_where_their_settings_are_pinned() -> None:
     """A superuser's connection with a database's own `search_path` would run its owner's code."""
     opening = re.compile(r"\bpsycopg\.(\w*Connection\.)?connect\(|\bis_for_shared=")

@@ -9,7 +9,7 @@ from primacy.errors import NotFound, Rejected
 from primacy.textfile import decode_text, read_first_line, read_text, stray_space_hint
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_marked_encodings_are_decoded(encoding, newline):
     raw = f"\ufeffcafé{newline}b".encode(encoding)
@@ -22,6 +22,7 @@ def test_marked_encodings_are_decoded(encoding, newline):
     [
         ("a\ncafé".encode("latin-1"), r"not valid UTF-8 \(line 2\)"),
         ("abc".encode("utf-16-le"), "UTF-16 with no byte order mark"),
+        ("abc".encode("utf-32"), "NUL byte"),
         ("abc".encode("utf-16")[:-1], "not valid UTF-16"),
     ],
 )

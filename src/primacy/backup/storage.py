@@ -24,7 +24,7 @@ from primacy.backup.bucket import Bucket, has_answered, has_timed_out, may_be_un
 from primacy.backup.directory import PAGE_OBJECTS, STAGING, Directory, Stored
 from primacy.backup.location import UNCONDITIONAL, Location
 from primacy.backup.parallel import in_order
-from primacy.clock import SystemClock
+from primacy.clock import SystemClock, doubling
 from primacy.errors import NotFound, Unavailable
 from primacy.runtime.temporary import large_files_directory
 
@@ -217,7 +217,7 @@ class Storage:
         """
         is_large = size_bytes > SMALL_BYTES
         began_s = _CLOCK.now_s()
-        pause_s = PAUSE_MIN_S
+        pauses = doubling(PAUSE_MIN_S, PAUSE_MAX_S)
         timeout_s = LARGE_TIMEOUT_S if is_large else SMALL_TIMEOUT_S
         while timeout_s < min(2 * self._took_s[is_large], TIMEOUT_MAX_S):
             timeout_s *= 2
@@ -239,8 +239,7 @@ class Storage:
                 self.on_retry(what)
                 if has_timed_out(error):
                     timeout_s = min(2 * timeout_s, TIMEOUT_MAX_S)
-                self._is_closed.wait(pause_s)
-                pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                self._is_closed.wait(next(pauses))
             else:
                 self._has_answered = True
                 if size_bytes:

@@ -8,6 +8,7 @@ would also end the process when a socket is closed.
 import io
 import os
 import sys
+from collections.abc import Buffer
 from typing import Any, TextIO
 
 
@@ -19,7 +20,7 @@ class OutputClosed(OSError):
 
 
 class _Output(io.FileIO):
-    def write(self, data: Any, /) -> int:  # Any: Python 3.11 has no type for buffers.
+    def write(self, data: Buffer, /) -> int:
         try:
             return super().write(data)
         except (BrokenPipeError, ConnectionResetError) as error:

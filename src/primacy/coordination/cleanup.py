@@ -13,7 +13,7 @@ HURRIED_S = 1.0
 async def stop(task: asyncio.Task[Any]) -> None:
     """Cancel a task repeatedly until it ends. A cancellation of the caller is raised after that.
 
-    Once is not enough, because `asyncio.wait_for` in Python 3.11 can swallow a cancellation.
+    Once is not enough, because an application's code or a library can swallow a cancellation.
     """
     cancellation = None
     while task.cancel():

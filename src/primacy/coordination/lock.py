@@ -273,16 +273,11 @@ def _cancel_count() -> int:
 
 async def _release_quickly(keeper: LeaseKeeper) -> None:
     """Try for `RELEASE_WITHIN_S` to revoke the lease, which otherwise expires."""
-    cancel_count = _cancel_count()
     try:
         async with asyncio.timeout(RELEASE_WITHIN_S):
             await keeper.release()
     except Unavailable, OutcomeUnknown, TimeoutError:
         return  # The lease will expire.
-    except asyncio.CancelledError:
-        if _cancel_count() > cancel_count:
-            raise
-        # Before Python 3.11.4, a timeout in an already cancelled task raises `CancelledError`.
 
 
 class Lock:

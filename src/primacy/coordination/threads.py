@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from primacy.clock import SystemClock
+from primacy.clock import SystemClock, doubling
 
 POLL_FIRST_S, POLL_MAX_S = 0.001, 0.02
 """Under gevent, a waiter polls, and doubles its pause from the first value up to the second."""
@@ -81,12 +81,11 @@ class Flag:
     def wait(self, timeout_s: float = math.inf) -> bool:
         """Return whether the flag was set in time."""
         until_s = _CLOCK.now_s() + timeout_s
-        pause_s = POLL_FIRST_S
+        pauses = doubling(POLL_FIRST_S, POLL_MAX_S)
         while not self.is_set and (left_s := until_s - _CLOCK.now_s()) > 0:
             if _gevent() is not None:
                 # Blocking on the mutex would stop all greenlets of this thread, so poll instead.
-                time.sleep(min(left_s, pause_s))  # noqa: TID251 - it switches greenlets.
-                pause_s = min(2 * pause_s, POLL_MAX_S)
+                time.sleep(min(left_s, next(pauses)))  # noqa: TID251 - it switches greenlets.
             elif self._held_until_set.acquire(timeout=min(left_s, BLOCK_MAX_S)):
                 self._held_until_set.release()  # Let the next waiter through.
         return self.is_set

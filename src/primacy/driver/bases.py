@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from primacy.driver import stdlib
 from primacy.driver.exceptions import NotSupportedError
 from primacy.driver.stdlib import sqlite3
+from primacy.sqlwire.quoting import quoted
 
 if TYPE_CHECKING or not stdlib.IS_PRESENT:  # The driver's signatures are wider than sqlite3's.
 
@@ -65,10 +66,9 @@ def take_over_base(connection: Any) -> None:
     except sqlite3.ProgrammingError:  # The subclass has not initialized the base.
         close_base(connection)
         return
-    if hasattr(_CONNECTION, "autocommit"):  # Python 3.12 has added it.
-        autocommit = _CONNECTION.autocommit.__get__(connection)
-        if isinstance(autocommit, bool) and "autocommit" not in connection.explicit_settings:
-            connection.autocommit = autocommit
+    autocommit = _CONNECTION.autocommit.__get__(connection)
+    if isinstance(autocommit, bool) and "autocommit" not in connection.explicit_settings:
+        connection.autocommit = autocommit
     try:
         connection.detect_types = _detect_types_of_base(connection)
     finally:
@@ -212,12 +212,12 @@ class _Describer:
 
 class _Lasting(_CONNECTION):  # type: ignore[misc]  # It is sqlite3's class.
     def __del__(self) -> None:
-        """It lives as long as the process, which Python 3.13 would otherwise warn about."""
+        """It lives as long as the process, which Python would otherwise warn about."""
 
 
 @lru_cache(maxsize=1000)
 def _query_for(names: tuple[str, ...]) -> str:
-    columns = ", ".join('NULL AS "{}"'.format(name.replace('"', '""')) for name in names)
+    columns = ", ".join(f"NULL AS {quoted(name)}" for name in names)
     return f"SELECT {columns} WHERE 0"
 
 

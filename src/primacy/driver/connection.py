@@ -30,7 +30,7 @@ from primacy.driver.attributes import (
 )
 from primacy.driver.blob import Blob
 from primacy.driver.callbacks import NestedUse
-from primacy.driver.dump import dumped, quoted_name
+from primacy.driver.dump import dumped
 from primacy.driver.effects import Steps
 from primacy.driver.options import Options
 from primacy.driver.parameters import Given
@@ -44,6 +44,7 @@ from primacy.driver.target import Target, target_of
 from primacy.net.names import wait_for_first
 from primacy.net.tunnels import routed
 from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Description, Row, frame_of
+from primacy.sqlwire.quoting import quoted
 
 _ERROR_CLASSES = (
     *("Warning", "Error", "InterfaceError", "DatabaseError", "DataError", "OperationalError"),
@@ -274,8 +275,8 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
     ) -> Blob:
         """Open the BLOB in the row with this rowid."""
         self._check_usable()
-        table = f"{quoted_name(name)}.{quoted_name(table)}"
-        column = quoted_name(column)
+        table = f"{quoted(name)}.{quoted(table)}"
+        column = quoted(column)
         value = f"CAST({table}.{column} AS BLOB)"
         where = f"WHERE _rowid_ = {row:d}"
         (content,) = next(self._plain_rows(f"SELECT {value} FROM {table} {where}"), (None,))

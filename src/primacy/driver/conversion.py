@@ -43,8 +43,7 @@ def adapter_for(kind: type) -> Callable[[Any], Any] | None:
     """The adapter that the application has registered for exactly this type, here or in sqlite3."""
     key = kind, stdlib.PROTOCOL
     adapter = adapters.get(key) or stdlib.sqlite3.adapters.get(key)
-    # Ignore sqlite3's default adapters for dates. They do what the driver does anyway, but warn
-    # from Python 3.12 on.
+    # Ignore sqlite3's default adapters for dates. They do what the driver does anyway, but warn.
     return None if getattr(adapter, "__module__", "") == "sqlite3.dbapi2" else adapter
 
 

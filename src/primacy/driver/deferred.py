@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from primacy.driver.channel import Clock
 from primacy.driver.core import FROM_THE_BEGINNING, Core, RunRequest, is_refusal
-from primacy.driver.dump import quoted_name
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import (
     NOT_APPLIED,
@@ -48,6 +47,7 @@ from primacy.sqlwire.protocol import (
     Statement,
     raised_limit_s,
 )
+from primacy.sqlwire.quoting import quoted
 
 ATTEMPTS_MAX = 4
 """How often a statement is tried if the server's transaction keeps getting lost."""
@@ -214,7 +214,7 @@ class DeferredTransaction:
         if self._held is not Access.WRITE and not (yield from self._acquire(Access.WRITE)):
             raise self._locked()
         for name in self._savepoints:
-            savepoint = Statement(f"SAVEPOINT {quoted_name(name.decode())}", [[]])
+            savepoint = Statement(f"SAVEPOINT {quoted(name.decode())}", [[]])
             yield from core.run(RunRequest([savepoint]))
         return (yield from core.run(request))
 

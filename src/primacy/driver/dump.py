@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from primacy.driver.exceptions import StatementRefused
 from primacy.driver.scripts import is_complete
 from primacy.sqlwire.protocol import Row, Value
+from primacy.sqlwire.quoting import quoted
 
 Ask = Callable[[str], Iterable[Row]]
 """Runs a query. Its rows are read to the end before the next query."""
@@ -93,9 +94,9 @@ def _statements(
 
 
 def _rows(ask: Ask, name: str, *, has_rowid: bool) -> Iterator[str]:
-    table = quoted_name(name)
+    table = quoted(name)
     info = list(ask(f"PRAGMA main.table_xinfo({table})"))
-    columns = [quoted_name(str(column)) for _, column, *_, hidden in info if not hidden]
+    columns = [quoted(str(column)) for _, column, *_, hidden in info if not hidden]
     rowid = _hidden_rowid(ask, table, info) if has_rowid else ""
     # Rowids from 1 without gaps come back by themselves if the rows are inserted in order.
     if rowid:
@@ -160,10 +161,6 @@ def _folded(name: Value) -> bytes:
 
 def _string(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
-
-
-def quoted_name(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def literal(value: Value) -> str:

@@ -28,7 +28,6 @@ from msgspec.structs import replace
 from primacy.driver.callbacks import ClientFunction
 from primacy.driver.channel import Clock
 from primacy.driver.core import Core, RunRequest
-from primacy.driver.dump import quoted_name
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import DataError, NotSupportedError, StatementRefused
 from primacy.sqlwire.function_calls import FunctionCall, calls_in, uses_function
@@ -49,6 +48,7 @@ from primacy.sqlwire.protocol import (
     Row,
     Statement,
 )
+from primacy.sqlwire.quoting import quoted
 
 Kind = Literal["function", "collation"]
 
@@ -233,7 +233,7 @@ class ClientFunctions:
             )
             columns = described.description.columns if described.description else []
             if any(ALIAS_PREFIX in each for each in columns):
-                names = ", ".join(quoted_name(each.replace(ALIAS_PREFIX, "")) for each in columns)
+                names = ", ".join(quoted(each.replace(ALIAS_PREFIX, "")) for each in columns)
                 named = f"WITH {ALIAS_PREFIX}({names}) AS ({query}) SELECT * FROM {ALIAS_PREFIX}"
                 statements[index] = Statement(f"{sql[:start]} {named}", statement.rows)
         return replace(request, statements=statements)

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, cast, overload
 
+from primacy.clock import doubling
 from primacy.driver.connection import Connection, monotonic_s
 from primacy.driver.exceptions import (
     OutcomeUnknown,
@@ -48,7 +49,7 @@ class Attempts:
         self.result: Any = None
         """What the transaction's function last returned."""
         self._deadline_s = monotonic_s() + timeout_s
-        self._pause_s = PAUSE_MIN_S
+        self._pauses = doubling(2 * PAUSE_MIN_S, PAUSE_MAX_S)
         # The error of the latest attempt whose outcome is unknown, if there was one.
         self._unknown: Exception | None = None
 
@@ -74,8 +75,7 @@ class Attempts:
         if isinstance(cause, OutcomeUnknown):
             self._unknown = error
         if isinstance(cause, RETRYABLE) and monotonic_s() < self._deadline_s:
-            self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
-            return self._pause_s
+            return next(self._pauses)
         # If an earlier commit's outcome is still unknown, raise that error. The failure to look its
         # receipt up must not be mistaken for "nothing was applied".
         raise (self._unknown or error) if isinstance(cause, Connection.OperationalError) else error

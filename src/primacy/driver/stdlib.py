@@ -8,6 +8,8 @@ from contextlib import closing
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
+from primacy.sqlwire.quoting import quoted
+
 if TYPE_CHECKING:
     import sqlite3 as sqlite3
 
@@ -38,7 +40,7 @@ PROTOCOL = sqlite3.PrepareProtocol
 @lru_cache(maxsize=1000)
 def cursor_with(names: tuple[str, ...]) -> object:
     """A cursor with these columns for `sqlite3.Row`, which accepts only sqlite3's own cursors."""
-    columns = ", ".join('NULL AS "{}"'.format(name.replace('"', '""')) for name in names)
+    columns = ", ".join(f"NULL AS {quoted(name)}" for name in names)
     with closing(sqlite3.connect(":memory:")) as connection:
         return connection.execute(f"SELECT {columns} WHERE 0")
 

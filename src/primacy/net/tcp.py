@@ -16,7 +16,7 @@ from typing import cast
 import msgspec
 
 from primacy import telemetry
-from primacy.clock import Clock
+from primacy.clock import Clock, doubling
 from primacy.errors import Corrupt, Rejected
 from primacy.model import Address, NodeId
 from primacy.net.keepalive import Keepalive, set_keepalive
@@ -178,7 +178,7 @@ class TcpTransport:
     # ---- outgoing -----------------------------------------------------------------------
 
     async def _keep_connected(self, peer: NodeId, address: Address) -> None:
-        backoff_s = BACKOFF_MIN_S
+        pauses = doubling(BACKOFF_MIN_S, BACKOFF_MAX_S)
         was_reported = False
         while True:
             link = _Outgoing(self.counts)
@@ -194,9 +194,8 @@ class TcpTransport:
                 began_s = self._clock.now_s()
                 await self._use(peer, address, link)
                 if self._clock.now_s() - began_s >= BACKOFF_MAX_S:  # A short one may be a refusal.
-                    backoff_s = BACKOFF_MIN_S
-            await self._clock.sleep(backoff_s * (0.5 + self._rng.random()))
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+                    pauses = doubling(BACKOFF_MIN_S, BACKOFF_MAX_S)
+            await self._clock.sleep(next(pauses) * (0.5 + self._rng.random()))
 
     async def _use(self, peer: NodeId, address: Address, link: _Outgoing) -> None:
         """Send `Hello`, and then use the connection until it is lost."""

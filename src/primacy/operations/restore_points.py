@@ -12,7 +12,7 @@ import msgspec
 
 from primacy.backup.archive import Archive
 from primacy.backup.location import beside
-from primacy.clock import SystemClock
+from primacy.clock import SystemClock, doubling
 from primacy.config import Config
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.guarantees import DeclaredStore
@@ -60,7 +60,7 @@ async def _record_points(parts: Components, store: DeclaredStore, url: ShardedUr
     """Record a point in each round, and publish the outcome. A failed round is retried sooner."""
     clock = parts.clock
     state = await read_point_state(store) or PointState(since_s=clock.wall_s())
-    retry_s = RETRY_S
+    retries = doubling(RETRY_S, RETRY_MAX_S)
     pruned_s = -PRUNE_EVERY_S
     while True:
         began_s = clock.now_s()
@@ -73,12 +73,12 @@ async def _record_points(parts: Components, store: DeclaredStore, url: ShardedUr
             if (reason := reason_of(error)) != state.error:
                 parts.events(Event("restore-point-failed", {"why": reason}))
             state = msgspec.structs.replace(state, error=reason)
-            pause_s, retry_s = retry_s, min(2 * retry_s, RETRY_MAX_S)
+            pause_s = next(retries)
         else:
             at_s = point.time_s
             state = PointState(since_s=at_s, time_s=at_s, revision=revision, warning=warning)
             pruned_s = began_s if is_pruning else pruned_s
-            pause_s, retry_s = began_s + EVERY_S - clock.now_s(), RETRY_S
+            pause_s, retries = began_s + EVERY_S - clock.now_s(), doubling(RETRY_S, RETRY_MAX_S)
         await store.txn(Txn(then=(Put(STATE_KEY, msgspec.json.encode(state)),)))
         await wait_for_change(store, REQUEST_KEY, revision, pause_s)
 

@@ -21,7 +21,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
-from primacy.clock import Clock
+from primacy.clock import Clock, doubling
 from primacy.model import Address, Epoch, NodeId
 from primacy.net.keepalive import SILENT_S
 from primacy.net.network import PLAIN, Network
@@ -217,7 +217,7 @@ class BaseSession[ClientT: Side](ABC):
         """Find a server. Return None once one answers or the client leaves, or else an error."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._context.hold_s
-        pause_s = RETRY_FIRST_S
+        pauses = doubling(RETRY_FIRST_S, RETRY_MAX_S)
         while not self._client.is_gone:
             self._woken.clear()
             deadline_s = self._hold_until_s(deadline_s)
@@ -237,8 +237,8 @@ class BaseSession[ClientT: Side](ABC):
                     if await self._try(found, deadline_s):
                         return None
                     changed = self._context.view() is not view
+                    pause_s = next(pauses)
                     wait_until_s = loop.time() + (0.0 if changed else pause_s)
-                    pause_s = min(pause_s * 2, RETRY_MAX_S)
                 case _:
                     assert_never(found)
             deadline_s = self._hold_until_s(deadline_s)  # An attempt can be held beyond it.

@@ -47,9 +47,7 @@ def start_task(events: Sink, work: Work) -> asyncio.Task[None]:
 async def watched(work: Coroutine[object, None, object], watch: Work) -> bool:
     """Run `work` until it or `watch` ends, and return whether it has finished.
 
-    An error of either is raised. This avoids `TaskGroup`, where a failing child leaves a
-    cancellation counted against this task. Before Python 3.11.3, the next `asyncio.timeout` to
-    expire would then end the task.
+    An error of either is raised as it is, not in a group.
     """
     loop = asyncio.get_running_loop()
     tasks = (loop.create_task(work), loop.create_task(watch))

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from primacy.sqlwire.lexer import Token
+from primacy.sqlwire.quoting import backquoted
 
 _MODIFIERS = frozenset(("IF", "NOT", "EXISTS", "COLUMN"))
 
@@ -18,7 +19,7 @@ class TableName(NamedTuple):
 
     @property
     def quoted(self) -> str:
-        return ".".join(f"`{part.replace('`', '``')}`" for part in self if part)
+        return backquoted(*filter(None, self))
 
     def within(self, schema: str) -> TableName:
         return TableName(self.schema or schema, self.name)

@@ -26,10 +26,10 @@ import msgspec
 
 from primacy.engines.sqlite.storage import position as position_row
 from primacy.engines.sqlite.storage.failures import is_damage
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import LOCAL, SEQUENCE
 from primacy.errors import Corrupt, PrimacyError, Unavailable
 from primacy.model import Epoch, Position
+from primacy.sqlwire.quoting import quoted
 from primacy.verification.model import (
     DEFINITIONS,
     KEY_BYTES_MAX,

@@ -16,11 +16,10 @@ from primacy.cli.commands.csv_values import Column, DecimalMark, Notation, needs
 from primacy.cli.format import complain, printable
 from primacy.cli.progress import progress_printer
 from primacy.driver.connection import Connection
-from primacy.driver.dump import quoted_name
 from primacy.driver.exceptions import Error, IntegrityError
 from primacy.errors import NotFound, Rejected
 from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S, Value
-from primacy.textfile import path_named
+from primacy.sqlwire.quoting import quoted
 
 BATCH_ROWS = 5000
 BATCH_CHARS = 1 << 20
@@ -73,7 +72,7 @@ def parse_import(words: list[str]) -> ImportRequest:
         or len(marks) > 1
     ):
         raise Rejected("the arguments of .import are invalid", hint=USAGE)
-    path, encoding = path_named(names[0]), options.get("encoding", "")
+    path, encoding = Path(names[0]).expanduser(), options.get("encoding", "")
     is_csv, keeps_spaces = "csv" in options, "keep-spaces" in options
     return ImportRequest(
         path, names[1], int(skip), encoding, is_csv, marks[0], empty_rows, keeps_spaces
@@ -294,8 +293,8 @@ class _Loader:
                     hint="Rename one, or create the table first and use --skip 1.",
                 )
             seen.add(name.lower())
-        columns = ", ".join(f"{quoted_name(each)} TEXT" for each in names)
-        self._connection.execute(f"CREATE TABLE {quoted_name(self._table)} ({columns})")
+        columns = ", ".join(f"{quoted(each)} TEXT" for each in names)
+        self._connection.execute(f"CREATE TABLE {quoted(self._table)} ({columns})")
 
     def _fitted(self, line: int, values: list[str]) -> list[Value]:
         """Return the row to insert, after checking its width.
@@ -320,9 +319,9 @@ class _Loader:
 
         A batch that breaks a constraint is undone, and its halves are then tried to find the line.
         """
-        columns = ", ".join(quoted_name(each.name) for each in self._columns)
+        columns = ", ".join(quoted(each.name) for each in self._columns)
         marks = ", ".join("?" * len(self._columns))
-        sql = f"INSERT INTO {quoted_name(self._table)} ({columns}) VALUES ({marks})"
+        sql = f"INSERT INTO {quoted(self._table)} ({columns}) VALUES ({marks})"
         try:
             self._connection.executemany(sql, (values for _, values in batch))
         except IntegrityError as error:

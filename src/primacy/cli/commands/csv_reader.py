@@ -6,8 +6,9 @@ import re
 from collections.abc import Iterator
 from itertools import chain, islice
 
+import webencodings
+
 from primacy.errors import Rejected
-from primacy.textfile import encoding_of
 
 RECORD_CHARS_MAX = 17 << 20
 """Enough for the server's largest row, of 8 MiB, written as a BLOB in hexadecimal."""
@@ -46,13 +47,14 @@ class CsvReader:
         for signature, what in _OTHER_FORMATS.items():
             if head.startswith(signature):
                 raise Rejected(f"{name} is {what}", hint="Save or export its data as CSV.")
-        byte_order_mark, detected_encoding = encoding_of(head)
-        file.read(len(byte_order_mark))
-        self._encoding = detected_encoding if byte_order_mark else encoding or detected_encoding
+        marked = webencodings.decode(head, "windows-1252")[1].name.upper()
+        has_mark = marked.startswith("UTF")
+        self._encoding = marked if has_mark else encoding or "UTF-8"
         try:
             self._text = io.TextIOWrapper(file, self._encoding, "surrogateescape", newline="")
         except LookupError:
             raise Rejected(f"unknown encoding {encoding}", hint="Try windows-1252.") from None
+        self._text.read(int(has_mark))
         self._lines: Iterator[str] = self._read_lines()
         self._skipped = 0
         """The lines before the first that the CSV parser sees, which line numbers must include."""

@@ -12,7 +12,7 @@ from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.errors import PrimacyError, Rejected
 from primacy.runtime.files import sync_directory
-from primacy.textfile import path_named, read_text
+from primacy.textfile import read_text
 
 SCRIPT_BYTES_MAX = 1 << 30
 READ_DEPTH_MAX = 16
@@ -45,10 +45,13 @@ class ScriptRunner:
             case [".once", name] | [".once", "--bom" | "-bom", name] as words if (
                 name[0] not in "|-"
             ):
-                self._next_output = path_named(name), "utf-8-sig" if len(words) == 3 else "utf-8"
+                self._next_output = (
+                    Path(name).expanduser(),
+                    "utf-8-sig" if len(words) == 3 else "utf-8",
+                )
             case [".read", name] if not name.startswith("|"):
                 with self._redirected_once():
-                    self._read(path_named(name))
+                    self._read(Path(name).expanduser())
             case [".headers" | ".header" | ".mode" | ".separator" | ".nullvalue" | ".json", *_]:
                 self._shell.run(part)  # These print nothing.
             case _:

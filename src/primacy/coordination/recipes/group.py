@@ -74,8 +74,7 @@ class Group:
         await self._wait_for_name(member)
         async with self.join(member, b"partitions=%d" % partitions) as own:
             try:
-                # In a task of its own: before Python 3.13, a failed TaskGroup breaks timeouts.
-                await asyncio.get_running_loop().create_task(self._run(own, partitions, worker))
+                await self._run(own, partitions, worker)
             except ExceptionGroup as group:
                 raise group.exceptions[0] from None
 

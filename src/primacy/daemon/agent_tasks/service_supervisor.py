@@ -19,6 +19,7 @@ import socket
 import sys
 from contextlib import closing, suppress
 
+from primacy.clock import doubling
 from primacy.config.changes import digest
 from primacy.config.loader import environment
 from primacy.coordination.api import Store
@@ -158,7 +159,7 @@ class _Supervisor:
     async def _keep_running(self, store: Store | None) -> None:
         """Start the service whenever it is needed and has exited, with growing pauses."""
         clock = self._parts.clock
-        delay_s = RESTART_MIN_S
+        pauses = doubling(RESTART_MIN_S, RESTART_MAX_S)
         reported = ""
         while self._is_enabled:
             if self._key:
@@ -175,9 +176,8 @@ class _Supervisor:
                     event = Event("service-failed", {"service": self._name, "reason": reported})
                     self._parts.events(event)
             if clock.now_s() - began_s > RESTART_MAX_S:
-                delay_s = RESTART_MIN_S
-            await clock.sleep(delay_s)
-            delay_s = min(2 * delay_s, RESTART_MAX_S)
+                pauses = doubling(RESTART_MIN_S, RESTART_MAX_S)
+            await clock.sleep(next(pauses))
 
     async def _wait_for_key(self, store: Store, key: str) -> None:
         while True:

@@ -153,11 +153,6 @@ def rows(connection: Connection, sql: str, *arguments: object) -> list[Row]:
         return cast(list[Row], list(cursor.fetchall()))  # The stubs do not know DictCursor's rows.
 
 
-def quoted(*parts: object) -> str:
-    """Quote a name, which may be qualified, for a statement without arguments."""
-    return ".".join("`" + str(part).replace("`", "``") + "`" for part in parts)
-
-
 def changed_count(connection: Connection, sql: str) -> int:
     """Run one statement and return the number of rows that it changed."""
     with connection.cursor() as cursor:

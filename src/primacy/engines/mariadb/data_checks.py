@@ -22,6 +22,7 @@ import msgspec
 
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import backquoted
 
 NAMES_SHOWN = 10
 SYSTEM_SCHEMAS = ("mysql", "sys", "information_schema", "performance_schema")
@@ -39,8 +40,7 @@ class Table(NamedTuple):
 
     def __str__(self) -> str:
         return ".".join(
-            each if re.fullmatch(r"[a-zA-Z_]\w*", each) else "`" + each.replace("`", "``") + "`"
-            for each in self
+            each if re.fullmatch(r"[a-zA-Z_]\w*", each) else backquoted(each) for each in self
         )
 
 

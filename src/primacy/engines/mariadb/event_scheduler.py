@@ -20,7 +20,6 @@ from primacy.engines.mariadb.connection import (
     Row,
     integer,
     is_mariadb,
-    quoted,
     rows,
     value,
 )
@@ -31,6 +30,7 @@ from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
+from primacy.sqlwire.quoting import backquoted
 
 LOADED_AFTER_S = 5.0
 """How long `mysql.proc` must be unchanged before it is converted to Aria.
@@ -185,7 +185,7 @@ def _restore_collations(connection: Connection) -> None:
 def _set_collation(connection: Connection, database: object, collation: object) -> None:
     if rows(connection, _OTHER_DEFAULT, database, collation):
         rows(connection, "SET SESSION lock_wait_timeout = 1")
-        rows(connection, f"ALTER DATABASE {quoted(database)} COLLATE {quoted(collation)}")
+        rows(connection, f"ALTER DATABASE {backquoted(database)} COLLATE {backquoted(collation)}")
 
 
 def _set_state(connection: Connection, event: ScheduledEvent, context: Row, state: str) -> None:
@@ -198,8 +198,8 @@ def _set_state(connection: Connection, event: ScheduledEvent, context: Row, stat
     user, _, host = event.definer.rpartition("@")
     # A role has no host.
     is_role = not host
-    definer = quoted(user) if is_role else f"{quoted(user)}@{quoted(host)}"
-    statement = f"ALTER DEFINER = {definer} EVENT {quoted(event.name)} {state}"
+    definer = backquoted(user) if is_role else f"{backquoted(user)}@{backquoted(host)}"
+    statement = f"ALTER DEFINER = {definer} EVENT {backquoted(event.name)} {state}"
     if context["own"] != context["inherited"] and not is_mariadb(connection):
         _lend_collation(connection, context)
     connection.select_db(event.schema)
@@ -217,7 +217,7 @@ def _run_in(connection: Connection, statement: str, charset: object, collation: 
 
     Returns False if the character set cannot spell the statement, or the server refuses it.
     """
-    converted = f"CONVERT(%s USING {quoted(charset)})"
+    converted = f"CONVERT(%s USING {backquoted(charset)})"
     if value(connection, f"SELECT CONVERT({converted} USING utf8mb4)", statement) != statement:
         return False
     encoded = cast(bytes, value(connection, f"SELECT CAST({converted} AS BINARY)", statement))

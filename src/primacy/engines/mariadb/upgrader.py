@@ -46,6 +46,7 @@ from primacy.engines.upgrading import Assessment
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.upgrade import Series, numbers_of, series_name, series_of
 from primacy.runtime.threads import to_its_end
+from primacy.sqlwire.quoting import backquoted
 
 CHECK_TABLE_S = 3600.0
 SWITCHOVER_S = 1.0
@@ -252,7 +253,7 @@ def _of_data(connection: Connection) -> list[str]:
     """Describe the tables and views that fail `CHECK TABLE ... FOR UPGRADE`."""
     blockers = []
     for table in rows(connection, _TABLES):
-        name = ".".join(f"`{str(each).replace('`', '``')}`" for each in table.values())
+        name = backquoted(*table.values())
         results = rows(connection, f"CHECK TABLE {name} FOR UPGRADE")
         if errors := [
             row["Msg_text"] for row in results if str(row["Msg_type"]).lower() == "error"

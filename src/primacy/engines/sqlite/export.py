@@ -18,7 +18,6 @@ from primacy.engines.sqlite.clone import EXPORTER
 from primacy.engines.sqlite.clone_download import Download, receive_copy
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage.connection import open_copy
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.engines.sqlite.storage.wal_sync import sync_in_steps
 from primacy.errors import Rejected, Unavailable
@@ -26,6 +25,7 @@ from primacy.model import NodeId
 from primacy.runtime.files import sync_directory
 from primacy.runtime.threads import to_its_end
 from primacy.sqlwire import shards
+from primacy.sqlwire.quoting import quoted
 
 
 async def export_database(

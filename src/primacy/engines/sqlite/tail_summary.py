@@ -8,10 +8,11 @@ of a rewind.
 from dataclasses import dataclass, field
 
 from primacy.engines.sqlite.storage.failures import NotInvertible
-from primacy.engines.sqlite.storage.images import DATA, Rows, Step, decode, quoted
+from primacy.engines.sqlite.storage.images import DATA, Rows, Step, decode
 from primacy.engines.sqlite.storage.inverse import inverse_of
 from primacy.errors import Corrupt
 from primacy.replication.log.record import PART_PREFIX, Header, Kind, run_of
+from primacy.sqlwire.quoting import quoted
 
 TRANSACTIONS_MAX = 10_000
 ROWS_MAX = 100_000

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from primacy import driver
 from primacy.driver.aio import AsyncConnection
-from primacy.driver.dump import quoted_name
 from primacy.driver.statements import sqlite_error
 from primacy.engines.sqlite.storage.merge.definitions import fold, items_of, tokens_of
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.sqlwire.keywords import first_word
 from primacy.sqlwire.protocol import FOREIGN_KEYS, TIME_LIMIT
+from primacy.sqlwire.quoting import quoted
 
 REBUILD_LIMIT_S = 3600
 
@@ -104,8 +104,8 @@ async def _rebuild(connection: AsyncConnection, change: AlterColumn, *, are_keys
     create = _with_definition(create, change)
     layout = "SELECT name, pk, hidden FROM pragma_table_xinfo(?)"
     before = await ask(layout, name)
-    table = quoted_name(name)
-    columns = [quoted_name(column) for column, _, hidden in before if not hidden]
+    table = quoted(name)
+    columns = [quoted(column) for column, _, hidden in before if not hidden]
     # Copy the rowid too, under the first of its names that no column has taken.
     if not is_without_rowid:
         taken = {fold(column) for column, *_ in before}

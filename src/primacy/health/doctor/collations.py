@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from primacy.health.doctor.results import critical
 from primacy.model import Finding, NodeId
 from primacy.replication.records import Collation, NodeStatus
+from primacy.sqlwire.quoting import quoted
 
 
 def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
@@ -35,16 +36,12 @@ def collation_findings(nodes: Mapping[NodeId, NodeStatus]) -> Iterator[Finding]:
             yield critical(
                 f"{what} has changed from version {collation.recorded} to {collation.actual} on"
                 f" {', '.join(changed)}, so its indexes can miss rows",
-                f"In that database, run REINDEX DATABASE {_quoted(database)}, and then"
+                f"In that database, run REINDEX DATABASE {quoted(database)}, and then"
                 f" {_refresh_statement(collation)}.",
             )
 
 
 def _refresh_statement(collation: Collation) -> str:
     if collation.name == "default":
-        return f"ALTER DATABASE {_quoted(collation.database)} REFRESH COLLATION VERSION"
-    return f"ALTER COLLATION {_quoted(collation.name)} REFRESH VERSION"
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+        return f"ALTER DATABASE {quoted(collation.database)} REFRESH COLLATION VERSION"
+    return f"ALTER COLLATION {quoted(collation.name)} REFRESH VERSION"

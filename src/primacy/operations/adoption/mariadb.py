@@ -14,7 +14,7 @@ from pathlib import Path
 from primacy.engines.clone_wire import PIECE_BYTES
 from primacy.engines.mariadb.clone import BINLOG_INFO, backup_place, backup_position, prepare_backup
 from primacy.engines.mariadb.config_file import ESCAPES
-from primacy.engines.mariadb.connection import Connection, quoted, rows, value
+from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import obstacles, refuse
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import advanced, parse_list
@@ -29,6 +29,7 @@ from primacy.operations.adoption.api import Finding
 from primacy.operations.adoption.binlog import CHECK_S, BinlogReplica, BinlogSource, connected
 from primacy.operations.adoption.binlog_checks import SYSTEM_USERS
 from primacy.runtime.threads import to_its_end
+from primacy.sqlwire.quoting import backquoted
 
 _UNLOCKED_ACCOUNTS = (
     "SELECT User, Host FROM mysql.global_priv WHERE User NOT RLIKE %s AND User <> %s"
@@ -51,7 +52,9 @@ class MariaDbSource(BinlogSource):
         with connected(self.url) as connection:
             own_user = str(value(connection, "SELECT CURRENT_USER()")).rpartition("@")[0]
             accounts = rows(connection, _UNLOCKED_ACCOUNTS, SYSTEM_USERS, own_user)
-        self._locked = ", ".join(f"{quoted(it['User'])}@{quoted(it['Host'])}" for it in accounts)
+        self._locked = ", ".join(
+            f"{backquoted(it['User'])}@{backquoted(it['Host'])}" for it in accounts
+        )
         self._alter_accounts("LOCK")
         return self._locked and (
             "a restart would make the source writable, so its accounts are locked. To undo that,"

@@ -36,7 +36,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from primacy.clock import Clock
+from primacy.clock import Clock, doubling
 from primacy.model import Epoch
 from primacy.routing.pipe import PauseReason, Side
 from primacy.routing.reply_gate.witness import Witness
@@ -187,7 +187,7 @@ class ReplyGate:
             self._barrier_wanted.set()
 
     async def _commit_barriers(self) -> None:
-        pause_s = RETRY_FIRST_S
+        pauses = doubling(RETRY_FIRST_S, RETRY_MAX_S)
         while True:
             await self._barrier_wanted.wait()
             self._barrier_wanted.clear()
@@ -201,14 +201,14 @@ class ReplyGate:
                 self._barrier_error = str(error)
                 if isinstance(error, WritesLocked):
                     self._disconnect_held()
-                await self._clock.sleep(pause_s)
-                pause_s = min(2 * pause_s, RETRY_MAX_S)
+                await self._clock.sleep(next(pauses))
             else:
                 if is_blind and not self._is_blind:
                     # Chunks that were read during this barrier have not counted as doubts.
                     self._blind_doubts += 1
                     self._held = [(self._doubts, chunk) for _, chunk in self._held]
-                self._is_blind, self._cleared_doubts, pause_s = is_blind, doubts, RETRY_FIRST_S
+                self._is_blind, self._cleared_doubts = is_blind, doubts
+                pauses = doubling(RETRY_FIRST_S, RETRY_MAX_S)
                 self._closed_since_s, self._barrier_error = None, ""
                 self._release()
             if ended is not None:

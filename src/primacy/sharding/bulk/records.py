@@ -42,11 +42,7 @@ def _hex(character: bytes) -> bytes:
 
 
 def _text_pattern(layout: Format, stop: bytes) -> bytes:
-    """Return a pattern that matches up to the row's end, or to an unquoted, unescaped `stop`.
-
-    It uses atomic groups, because before Python 3.11.5, `*+` after a group can keep part of a
-    failed repetition.
-    """
+    """Return a pattern that matches up to the row's end, or to an unquoted, unescaped `stop`."""
     stop = rb"\r\n" + (stop and _hex(stop))
     if not layout.is_csv:
         return rb"(?>(?:[^\\%b]++|\\[^.])*)" % stop

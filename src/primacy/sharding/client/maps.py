@@ -37,8 +37,7 @@ class _Loop(asyncio.SelectorEventLoop):
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 - asyncio's signature.
         """Leave this to `close`, which needs no further thread.
 
-        The watch often ends just as the program does, and before Python 3.11.6 a thread that
-        starts then can crash the interpreter.
+        The watch often ends just as the program does, when no thread can be started.
         """
 
 

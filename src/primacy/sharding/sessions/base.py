@@ -21,6 +21,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import partial
 from typing import ClassVar, NamedTuple, Self
 
+from primacy.clock import doubling
 from primacy.driver.connection import monotonic_s
 from primacy.driver.core import FROM_THE_BEGINNING
 from primacy.driver.exceptions import (
@@ -209,7 +210,8 @@ class ShardSession(ABC):
         if self._stream is not None or self.is_aborted:
             self._make_ready()
         # The deadline is set at the first failure, so that a success need not read the clock.
-        deadline_s, pause_s = 0.0, RETRY_PAUSE_S
+        deadline_s = 0.0
+        pauses = doubling(RETRY_PAUSE_S, RETRY_PAUSE_MAX_S)
         while True:
             had_begun = self.has_begun
             held_locks = self.holds_locks
@@ -234,8 +236,7 @@ class ShardSession(ABC):
                 may_wait = self._is_running and monotonic_s() < deadline_s
                 if not (may_wait and isinstance(error, Disconnected)):
                     raise error from (cause.__cause__ if error is cause else cause)
-                pause(pause_s)
-                pause_s = min(2 * pause_s, RETRY_PAUSE_MAX_S)
+                pause(next(pauses))
                 # After an interrupt during the pause, the next attempt is the last.
                 deadline_s = deadline_s if self._is_running else -1.0
             finally:

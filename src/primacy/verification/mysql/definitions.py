@@ -26,6 +26,7 @@ from typing import Any
 
 from primacy.errors import Corrupt, Unavailable
 from primacy.sqlwire.column_literals import probe_of
+from primacy.sqlwire.quoting import backquoted
 from primacy.verification.model import (
     DEFINITIONS,
     EXACT_OBJECTS,
@@ -36,7 +37,7 @@ from primacy.verification.model import (
     key_of,
     values_of,
 )
-from primacy.verification.mysql.session import Session, qualified, quoted
+from primacy.verification.mysql.session import Session, qualified
 
 Name = tuple[str, str, str]
 """The kind of an object, its schema or host, and its name."""
@@ -329,7 +330,7 @@ def _complete(session: Session, table: TableName, parts: Parts) -> None:
         with suppress(TableGone), session.holding(table):
             text = _text(session.rows(f"SHOW CREATE TABLE {qualified(table)}")[0][1])
             for column in computed:
-                name = re.escape(quoted(_text(column[_COLUMN_NAME])))
+                name = re.escape(backquoted(_text(column[_COLUMN_NAME])))
                 if default := re.search(rf"(?m)^  {name} .*? DEFAULT (\(.*\))", text):
                     column[_DEFAULT] = _CONVERSIONS.sub("", default[1])
 
@@ -349,7 +350,7 @@ def _literals(session: Session, table: TableName, columns: Sequence[Sequence[Any
             is_literal and is_string and _INEXACT_DEFAULT[session.is_mariadb].fullmatch(default)
         )
         if has_default or "?" in _text(declared):
-            names = quoted(table.schema), quoted(table.name), quoted(_text(name))
+            names = backquoted(table.schema), backquoted(table.name), backquoted(_text(name))
             probe = probe_of(*names, _text(declared), has_default=bool(has_default))
             literals.append([name, session.probed(table, probe)])
     return literals

@@ -15,8 +15,9 @@ from itertools import groupby
 from pymysql.converters import escape_item
 
 from primacy.errors import Unavailable
+from primacy.sqlwire.quoting import backquoted
 from primacy.verification.model import Key, Range, TableGone, TableName, key_of, values_of
-from primacy.verification.mysql.session import Session, qualified, quoted
+from primacy.verification.mysql.session import Session, qualified
 
 _COLUMNS = """
 SELECT COLUMN_NAME, DATA_TYPE, EXTRA, COLUMN_TYPE FROM information_schema.COLUMNS
@@ -170,14 +171,14 @@ def _layout_of(session: Session, table: TableName) -> Layout:
                 or kinds.get(name) not in _KEY_TYPES
             ):
                 break
-            key.append((quoted(name), kinds[name]))
+            key.append((backquoted(name), kinds[name]))
         if key:
             break
     return Layout(
         table=qualified(table),
         index=index,
         key=tuple(key),
-        columns=tuple((quoted(name), kind) for name, kind in kinds.items()),
+        columns=tuple((backquoted(name), kind) for name, kind in kinds.items()),
         declarations=str(described),
     )
 

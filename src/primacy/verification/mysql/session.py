@@ -20,6 +20,7 @@ import pymysql.cursors
 from primacy.engines.mariadb.base_tables import frozen_name, held_table, lock_names
 from primacy.errors import Corrupt, Unavailable
 from primacy.sqlwire.column_literals import Probe
+from primacy.sqlwire.quoting import backquoted
 from primacy.verification.model import TableGone, TableName
 
 Connect = Callable[[], "pymysql.connections.Connection[Any]"]
@@ -180,9 +181,4 @@ class Session:
 
 
 def qualified(table: TableName) -> str:
-    return f"{quoted(table.schema)}.{quoted(table.name)}"
-
-
-def quoted(name: str) -> str:
-    """Quote an identifier."""
-    return "`" + name.replace("`", "``") + "`"
+    return f"{backquoted(table.schema)}.{backquoted(table.name)}"

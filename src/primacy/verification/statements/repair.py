@@ -6,8 +6,9 @@ each copy whose own check has found a difference. The primary's table is therefo
 copy changes atomically, and a replica that is down or a restore is repaired when it gets there.
 """
 
+from primacy.sqlwire.quoting import backquoted
 from primacy.verification.model import TableName
-from primacy.verification.mysql.session import qualified, quoted
+from primacy.verification.mysql.session import qualified
 from primacy.verification.statements.checker import STAGE, Checker
 from primacy.verification.statements.pending import Entry
 
@@ -30,7 +31,7 @@ def repair(checker: Checker, entry: Entry) -> bool:
     session.rows(f"LOCK TABLES {name} WRITE, {STAGE} WRITE, primacy.checks WRITE")
     is_unchanged = watch.is_current(entry) and alteration_count == watch.pending.alteration_count
     if is_unchanged and checker.kind_of(table)[1]:
-        columns = [quoted(each) for (each,) in session.rows(_COLUMNS, table.schema, table.name)]
+        columns = [backquoted(each) for (each,) in session.rows(_COLUMNS, table.schema, table.name)]
         listed, staged = ", ".join(columns), ", ".join(f"{STAGE}.{each}" for each in columns)
         if_differing = (
             f"JOIN primacy.checks ON primacy.checks.id = '{entry.ident}' AND primacy.checks.differs"

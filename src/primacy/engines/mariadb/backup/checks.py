@@ -17,10 +17,11 @@ import pymysql
 
 from primacy.engines.archiving import Checked, Fault, Presence
 from primacy.engines.mariadb.base_tables import frozen_name, held_table
-from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, quoted, rows
+from primacy.engines.mariadb.connection import Connection, integer, is_mariadb, rows
 from primacy.engines.programs import is_lack_of_host
 from primacy.engines.seed import Report
 from primacy.errors import Corrupt, Unavailable
+from primacy.sqlwire.quoting import backquoted
 
 NEEDS_PLUGIN = re.compile(
     r"plugin|shared library|Unknown storage engine|is not loaded|is not defined|keyring", re.I
@@ -64,7 +65,7 @@ def check_tables(sql: Connection, report: Report) -> Checked:
             raise Corrupt(message, hint="Check the node from which the backup was taken.")
         repair = f"Rebuild it with ALTER TABLE {name} FORCE, load it again, or drop it."
         if index_match := _WRONG_INDEX.search("\n".join(complaints)):
-            faults.append(Fault((name, quoted(index_match[1])), message, repair))
+            faults.append(Fault((name, backquoted(index_match[1])), message, repair))
         elif NEEDS_PLUGIN.search(reasons) or _LOCKED in reasons:
             skipped.append(f"{name}: {complaints[0]}")
         else:
@@ -76,7 +77,7 @@ def check_tables(sql: Connection, report: Report) -> Checked:
 
 
 def _table_names(sql: Connection) -> list[str]:
-    return [quoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
+    return [backquoted(table["db"], table["name"]) for table in rows(sql, _TABLES)]
 
 
 def look_up(sql: Connection, faults: Sequence[Fault]) -> list[Presence]:

@@ -32,9 +32,10 @@ import pymysql
 
 from primacy.clock import Clock
 from primacy.engines.mariadb.base_tables import held_table
-from primacy.engines.mariadb.connection import Connection, quoted, rows, value
+from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.sequences.catalog import Catalog, Column, State, read_states
 from primacy.engines.mariadb.sequences.record import Reservation, read_record
+from primacy.sqlwire.quoting import backquoted
 from primacy.sqlwire.table_names import TableName
 
 PROMOTION_S = 0.8
@@ -130,7 +131,7 @@ def _pass_rows(connection: Connection, column: Column, state: State, within_s: f
     if steps < 0:
         return True
     low, high = sorted((state.reserved, state.reserved + steps * state.stride))
-    number, furthest = quoted(column.name), "MAX" if state.stride > 0 else "MIN"
+    number, furthest = backquoted(column.name), "MAX" if state.stride > 0 else "MIN"
     if not column.is_number:
         number = f"IF({number} RLIKE '^-?[0-9]+$', CAST({number} AS DECIMAL(30)), NULL)"
     limit_s = 0 if math.isinf(within_s) else max(within_s, 0.001)

@@ -24,11 +24,12 @@ from typing import NamedTuple
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.base_tables import held_table
 from primacy.engines.mariadb.blockers import kill
-from primacy.engines.mariadb.connection import Connection, Row, quoted, rows, value
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.gtid import DOMAIN, parse_list
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.sites.identity import SITES_MAX, Identity
 from primacy.errors import Rejected, Unavailable
+from primacy.sqlwire.quoting import backquoted
 
 DATABASE = "primacy_site"
 ACCOUNT = "primacy_link"
@@ -216,4 +217,4 @@ def _read(sql: Connection, statement: str, table: str) -> list[Row]:
 def _tables(sql: Connection) -> dict[str, str]:
     """The applications' tables, each with its quoted name."""
     names = [(str(row["db"]), str(row["name"])) for row in rows(sql, _TABLES)]
-    return {".".join(each): quoted(*each) for each in names}
+    return {".".join(each): backquoted(*each) for each in names}

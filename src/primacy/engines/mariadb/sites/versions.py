@@ -22,9 +22,10 @@ from primacy.engines.mariadb.binlog.row_events import (
     Table,
     length_prefixes,
 )
-from primacy.engines.mariadb.connection import Connection, Row, quoted, rows, value
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.sites.catalog import DATABASE
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
+from primacy.sqlwire.quoting import backquoted
 
 _COLUMNS = (
     "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual,"
@@ -190,7 +191,7 @@ class Versions:
         sql, writer = self._session
         if self._scratch_of != table:
             self._scratch_of = None
-            original = quoted(table.database, table.name)
+            original = backquoted(table.database, table.name)
             rows(sql, f"CREATE OR REPLACE TABLE {DATABASE}.scratch LIKE {original}")
             self._scratch_of = table
         sql.begin()
@@ -212,7 +213,7 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
     kind = value(sql, _KIND, *names)
     if table.database == DATABASE or kind not in ("BASE TABLE", _VERSIONED):
         return None
-    with held_table(sql, quoted(*names)) as is_table:
+    with held_table(sql, backquoted(*names)) as is_table:
         columns = [*rows(sql, _COLUMNS, *names)] if is_table else []
     if kind == _VERSIONED and not any(each["is_row_end"] for each in columns):
         columns += _PERIOD

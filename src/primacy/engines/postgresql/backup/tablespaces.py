@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, Record, WalRange
+from primacy.sqlwire import quoting
 
 # The resource manager and the operation of the record for CREATE TABLESPACE.
 _TABLESPACE = 5
@@ -99,4 +100,4 @@ def dissolve(query: Query, names: list[str]) -> None:
 
 def quoted(name: str) -> str:
     """Quote an identifier for single-user mode, in which a line break needs a backslash."""
-    return '"' + name.replace('"', '""').replace("\n", "\\\n") + '"'
+    return quoting.quoted(name).replace("\n", "\\\n")

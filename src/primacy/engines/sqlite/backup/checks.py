@@ -14,8 +14,8 @@ import apsw
 from primacy.engines.archiving import Fault, Presence
 from primacy.engines.sqlite.check import STRUCTURE, ordinary_indexes
 from primacy.engines.sqlite.storage.connection import check_constraints
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.errors import Corrupt
+from primacy.sqlwire.quoting import quoted
 
 _ALL_MESSAGES = (1 << 31) - 1
 """No limit on the messages. One outdated index gives one for each row, and would hide the next."""

@@ -109,7 +109,7 @@ class SessionContext:
 
 
 _NONE, _WRITE, _READ = Access.NONE, Access.WRITE, Access.READ
-"""Looking up an enum member takes as long as several other operations in Python 3.11."""
+"""Looking up an enum member is slower than looking up a global."""
 
 
 class Session:

@@ -14,10 +14,10 @@ import msgspec
 
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_own_reader
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import Table, load
 from primacy.errors import Conflict
 from primacy.replication.log.record import Point
+from primacy.sqlwire.quoting import quoted
 
 SUMMED_BYTES_MAX = 256 << 20
 """The limit for all tables together. Above it, cloning the node is as fast."""

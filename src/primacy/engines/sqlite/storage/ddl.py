@@ -12,7 +12,7 @@ import apsw
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller, is_reserved
 from primacy.engines.sqlite.storage.capture import Capture
-from primacy.engines.sqlite.storage.images import INSERT, Ddl, quoted
+from primacy.engines.sqlite.storage.images import INSERT, Ddl
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN, Schema
 from primacy.engines.sqlite.storage.spool import SizeLimit, no_space
@@ -20,6 +20,7 @@ from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import Rejected
 from primacy.runtime.files import free_bytes
 from primacy.sqlwire import receipts
+from primacy.sqlwire.quoting import quoted
 
 FILE_GROWTH_FACTOR = 3
 """CREATE TABLE ... AS may grow the file by this multiple of a transaction's size limit.

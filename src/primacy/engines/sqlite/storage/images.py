@@ -235,11 +235,6 @@ def _unreadable(data: bytes | msgspec.Raw, error: Exception) -> Corrupt:
     )
 
 
-def quoted(name: str) -> str:
-    """Quote a name as a SQL identifier."""
-    return '"' + name.replace('"', '""') + '"'
-
-
 def digest(rows: Iterable[RowTuple], names: Mapping[int, str]) -> int:
     """A digest of row changes that is independent of their order and of local table numbers.
 

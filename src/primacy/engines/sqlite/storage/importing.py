@@ -31,12 +31,12 @@ from primacy.engines.sqlite.storage.connection import (
     open_writer,
     set_flag,
 )
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.prepare import check_program
 from primacy.engines.sqlite.storage.recorder import AUTOMERGE_ROWID
 from primacy.errors import Rejected
 from primacy.runtime.files import sync_file
 from primacy.sqlwire import shards
+from primacy.sqlwire.quoting import quoted
 
 STEP_PAGES = 4096
 NAMES_MAX = 20

@@ -19,12 +19,12 @@ from contextlib import closing, contextmanager
 import apsw
 
 from primacy.engines.sqlite.storage import temporary_notes
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.engines.sqlite.storage.temporary import Image, TemporaryDatabase
 from primacy.errors import Rejected
 from primacy.sqlwire.keywords import code_tokens, first_word, name_of
 from primacy.sqlwire.protocol import TEMPORARY_LOST
+from primacy.sqlwire.quoting import quoted
 
 _MISSING = f"{OWN}lost_"
 # SQLite's error for the use of a placeholder, which has the lost name in hexadecimal.

@@ -10,12 +10,12 @@ from pathlib import Path
 import apsw
 
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import SEQUENCE, Schema
 from primacy.engines.sqlite.storage.wal_sync import checkpoint_in_steps
 from primacy.errors import Rejected
 from primacy.runtime.files import free_bytes
+from primacy.sqlwire.quoting import quoted
 
 
 def vacuum(

@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import Value, quoted
+from primacy.engines.sqlite.storage.images import Value
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import QUERY_FLAGS, TIME_LIMIT, TIME_LIMIT_MAX_S
+from primacy.sqlwire.quoting import quoted
 from primacy.sqlwire.shards import ONE_SHARD
 
 FLAGS = (

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN, Schema, Table
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 ROWS_COMPARED_MAX = 100
 

@@ -34,6 +34,7 @@ from primacy.engines.sqlite.storage.schema import Schema, load
 from primacy.engines.sqlite.storage.spool import PAYLOAD_BYTES_MAX, SizeLimit, Spool
 from primacy.errors import Rejected
 from primacy.replication.log.record import Kind
+from primacy.sqlwire.quoting import quoted
 
 ROWID_MAX = (1 << 63) - 1
 AUTOMERGE_ROWID = 2
@@ -219,8 +220,8 @@ class ChangeRecorder:
                 continue
             if table.number in at_end:
                 return True
-            name = images.quoted(table.name)
-            rowid = images.quoted(table.rowid_name)
+            name = quoted(table.name)
+            rowid = quoted(table.rowid_name)
             last = f"SELECT 1 FROM main.{name} WHERE {rowid} = {ROWID_MAX}"
             if self._connection.execute(last).fetchall():
                 return True
@@ -238,8 +239,8 @@ class ChangeRecorder:
         table = self.schema.tables[self.names[row[1]]]  # type: ignore[index]  # A number.
         if table.is_keyed:
             return row  # It has no rowid by which to look it up.
-        name = images.quoted(table.name)
-        rowid = images.quoted(table.rowid_name)
+        name = quoted(table.name)
+        rowid = quoted(table.rowid_name)
         query = f"SELECT * FROM main.{name} WHERE {rowid} = ?"
         found = self._connection.execute(query, (cast("int", row[3]),))
         return (*row, found.fetchall())

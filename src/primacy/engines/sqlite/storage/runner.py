@@ -42,7 +42,6 @@ from primacy.engines.sqlite.storage.images import (
     Statement,
     StatementWithPragmas,
     Value,
-    quoted,
 )
 from primacy.engines.sqlite.storage.lost_tables import (
     asks_for_reported_loss,
@@ -62,6 +61,7 @@ from primacy.engines.sqlite.storage.temporary import too_large
 from primacy.errors import Rejected
 from primacy.sqlwire.commands import pragma_of
 from primacy.sqlwire.keywords import first_word
+from primacy.sqlwire.quoting import quoted
 
 _REPLAYED_FLAGS = ("foreign_keys", "defer_foreign_keys", "recursive_triggers")
 

@@ -30,9 +30,9 @@ from primacy.engines.sqlite.storage.images import (
     TableMap,
     Update,
     decode,
-    quoted,
 )
 from primacy.replication.log.record import DATA, PART_PREFIX, Header, Kind, run_of
+from primacy.sqlwire.quoting import quoted
 
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 

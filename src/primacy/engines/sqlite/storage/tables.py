@@ -17,8 +17,9 @@ except in a keyed table, where nothing else identifies the row.
 from collections.abc import Callable
 from typing import assert_never
 
-from primacy.engines.sqlite.storage.images import Delete, Insert, Row, Update, Value, quoted
+from primacy.engines.sqlite.storage.images import Delete, Insert, Row, Update, Value
 from primacy.engines.sqlite.storage.schema import Table
+from primacy.sqlwire.quoting import quoted
 
 Binding = tuple[Value, ...]
 

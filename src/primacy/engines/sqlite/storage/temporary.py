@@ -12,12 +12,12 @@ import apsw
 
 from primacy.engines.sqlite.storage import temporary_notes
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Rejected
 from primacy.sqlwire.function_calls import uses_function
 from primacy.sqlwire.keywords import PRAGMAS_WRITTEN, code_tokens, folded, name_of
 from primacy.sqlwire.protocol import NAME_CHARS_MAX, TEMPORARY_NAMES_MAX
+from primacy.sqlwire.quoting import quoted
 
 CONNECTION_BYTES_MAX = 32 << 20
 SERVER_BYTES_MAX = 512 << 20

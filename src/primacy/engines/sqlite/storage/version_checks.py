@@ -24,9 +24,10 @@ from typing import NamedTuple
 import apsw
 
 from primacy.engines.seed import Report
-from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.images import Cell
 from primacy.engines.sqlite.storage.merge.definitions import fold, parse_table, tokens_of
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 VIEW_LIMIT_S = 10.0
 """A view that takes longer is not compared. The server's SQLite gets three times as long."""

@@ -137,7 +137,6 @@ def reader_for(
     more_values = rf"(?:[ \n,()]++(?:-?[0-9.]++(?=[,)])|{string}|NULL(?=[,)]))){{0,200}}"
     data = rf"{string}|{comment}|{number}|(?:/\*|{rules.opening}).*+"
     block = rf"{rules.block_comment}|{rules.line_comment}(?=\n)|/\*M?!"
-    # In Python 3.11, a possessive repeat matches wrongly if it contains a look-ahead.
     patterns = (
         rf"({plain}*+(?:(?:{ordinary}|(?!{data}).){plain}*+)*)(?:(?:{data}){more_values}|\Z)",
         rf"(?:(@(?!@))((?:{_WORD}|\.)++|{name}|{string})|(@@|\.|)\s*+({_WORD}++|{name}))"

@@ -11,7 +11,6 @@ new one. `note_copy` sees the copying statement, and `rows` is called at the ren
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.definitions import fold, items_of
 from primacy.engines.sqlite.storage.merge.keys import parts_of_insert
@@ -19,6 +18,7 @@ from primacy.engines.sqlite.storage.merge.messages import Key, Values
 from primacy.engines.sqlite.storage.merge.metadata import Metadata
 from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS
 from primacy.engines.sqlite.storage.merge.withheld import WithheldRows, dropped_name
+from primacy.sqlwire.quoting import quoted
 
 
 class _Copy(NamedTuple):

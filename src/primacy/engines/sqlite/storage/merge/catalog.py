@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.images import Cell
 from primacy.engines.sqlite.storage.merge import rules
 from primacy.engines.sqlite.storage.merge.definitions import (
     default_of,
@@ -29,6 +29,7 @@ from primacy.engines.sqlite.storage.merge.definitions import (
 from primacy.engines.sqlite.storage.merge.messages import Key, Values
 from primacy.engines.sqlite.storage.schema import OWN, Schema, Table
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 Query = Callable[[str, tuple[Cell, ...]], Iterable[Cell]]
 """The `execute` method of a SQLite connection or of a client's."""

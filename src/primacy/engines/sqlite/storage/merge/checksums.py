@@ -8,10 +8,11 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import groupby
 
-from primacy.engines.sqlite.storage.images import encode, quoted
+from primacy.engines.sqlite.storage.images import encode
 from primacy.engines.sqlite.storage.merge.catalog import KEY_COLUMNS, Query, objects_of
 from primacy.engines.sqlite.storage.merge.definitions import fold, normalized
 from primacy.engines.sqlite.storage.schema import OWN
+from primacy.sqlwire.quoting import quoted
 
 _TABLES = f"""
 SELECT name FROM sqlite_schema

@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.images import Cell
 from primacy.sqlwire.keywords import SQLITE
 from primacy.sqlwire.lexer import WORD_CHARACTER
+from primacy.sqlwire.quoting import quoted
 
 _TOKEN = re.compile(
     rf"(?P<blank>{SQLITE.comment}|\ufeff)|{SQLITE.not_code}|[:@]?{WORD_CHARACTER}+|\S", re.S

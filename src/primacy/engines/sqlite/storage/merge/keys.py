@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
-from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.images import Cell
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.definitions import Token, fold, items_of, tokens_of
 from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
@@ -33,6 +33,7 @@ from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.sql_text import literal
 from primacy.engines.sqlite.storage.temporary import drop_temporary_triggers
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 RANGE_BITS = 40
 """With 12 bits of origin, keys stay below 2**53 and are exact as JSON numbers."""

@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable, SchemaObject, objects_of
 from primacy.engines.sqlite.storage.merge.definitions import (
     check_definition,
@@ -31,6 +30,7 @@ from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, Metadata
 from primacy.engines.sqlite.storage.merge.stamps import has_seen
 from primacy.engines.sqlite.storage.merge.translation import Renaming, translated
 from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, Visibility
+from primacy.sqlwire.quoting import quoted
 
 _RIVALS = {"index": "view", "view": "index"}
 """These kinds share their names with each other, and with tables."""

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import KEY_COLUMNS, LinkedTable
 from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.messages import Key, Values
+from primacy.sqlwire.quoting import quoted
 
 _REFERENCES = """
 SELECT s.name, f.id, f."table", f."from", f."to"

@@ -15,13 +15,13 @@ messages of those who know the new `a`.
 
 from collections.abc import Callable
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.definitions import normalized, referenced_names
 from primacy.engines.sqlite.storage.merge.messages import MergeStopped, Message
 from primacy.engines.sqlite.storage.merge.metadata import Metadata, PastRename
 from primacy.engines.sqlite.storage.merge.stamps import has_seen
 from primacy.engines.sqlite.storage.merge.translation import Renaming
+from primacy.sqlwire.quoting import quoted
 
 COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
 

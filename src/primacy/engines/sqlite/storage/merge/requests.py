@@ -20,7 +20,7 @@ from typing import assert_never
 
 import msgspec
 
-from primacy.engines.sqlite.storage.images import Params, encode, quoted
+from primacy.engines.sqlite.storage.images import Params, encode
 from primacy.engines.sqlite.storage.merge import review, rules
 from primacy.engines.sqlite.storage.merge.batch import Batch
 from primacy.engines.sqlite.storage.merge.catalog import (
@@ -53,6 +53,7 @@ from primacy.engines.sqlite.storage.merge.metadata import (
 from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 COMPARED_BYTES_MAX = 64 << 20
 """A larger database gets a random baseline, because reading all of it would block writes."""

@@ -33,7 +33,6 @@ writer's later messages.
 from collections.abc import Callable
 from typing import assert_never
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable, SchemaObject
 from primacy.engines.sqlite.storage.merge.definitions import (
     TableDefinition,
@@ -64,6 +63,7 @@ from primacy.engines.sqlite.storage.merge.translation import Renaming, translate
 from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import OWN, Schema
 from primacy.errors import Rejected
+from primacy.sqlwire.quoting import quoted
 
 _DROPPED = "its table, or a column that it needs, was dropped or rebuilt"
 

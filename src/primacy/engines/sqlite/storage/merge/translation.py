@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.definitions import (
     check_definition,
     fold,
@@ -24,6 +23,7 @@ from primacy.engines.sqlite.storage.merge.definitions import (
     tokens_of,
 )
 from primacy.engines.sqlite.storage.schema import OWN
+from primacy.sqlwire.quoting import quoted
 
 _DROPPED = f"{OWN}dropped"
 _INTERIM = f"{OWN}interim"
