@@ -5,7 +5,6 @@ otherwise from Git. `python -m tests.releases DIR` writes these archives.
 """
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -24,12 +23,6 @@ COMMITS = {
 }
 PREVIOUS = list(COMMITS)[-1]
 REPOSITORY = Path(__file__).parents[1]
-PIDFD = """
-import os, signal
-from primacy._pidfd import _SYS_PIDFD_OPEN, _SYS_PIDFD_SEND_SIGNAL, _call
-os.pidfd_open = lambda pid: _call(_SYS_PIDFD_OPEN, pid, 0)
-signal.pidfd_send_signal = lambda fd, number: _call(_SYS_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
-"""
 
 
 def since(first):
@@ -68,11 +61,6 @@ def unpack(version, directory):
     directory.mkdir(exist_ok=True)
     command = ["tar", "-xz", "--strip-components=1", "-C", directory]
     subprocess.run(command, input=archive, check=True)
-    if version == "0.1.0":  # It needs two functions that some builds of Python lack.
-        package = directory / "src/primacy"
-        shutil.copy(REPOSITORY / "src/primacy/runtime/pidfd.py", package / "_pidfd.py")
-        with (package / "__init__.py").open("a") as file:
-            file.write(PIDFD)
     return directory
 
 

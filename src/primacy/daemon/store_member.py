@@ -21,7 +21,6 @@ from primacy.node.components import Components
 from primacy.node.lifecycle import Halt
 from primacy.replication.records import DivergedRecord
 from primacy.runtime.files import DiskFull, sync_directory
-from primacy.runtime.tasks import in_own_task
 from primacy.telemetry import Event
 
 RESTART_DELAY_S = 1.0
@@ -34,7 +33,7 @@ async def run_member(server: StoreServer, parts: Components, store: Store) -> No
     while True:
         damage: BaseException | None = None
         try:
-            await in_own_task(server.run(), "store-life")
+            await server.run()
         except* DiskFull as full:
             reason = str(first_error(full))
             parts.events(Event("store-stopped", {"node": parts.node, "reason": reason}))

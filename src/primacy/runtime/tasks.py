@@ -63,23 +63,6 @@ async def watched(work: Coroutine[object, None, object], watch: Work) -> bool:
     return not tasks[0].cancelled()
 
 
-async def in_own_task(work: Work, name: str | None = None) -> None:
-    """Run work that has a task group, for a caller that goes on after the work has failed.
-
-    A failed group leaves a cancellation on its task, so the work needs a task of its own. A group
-    that fails while it is being cancelled raises only the failure. The caller gets the
-    cancellation instead, because it would otherwise start the work again and never end.
-    """
-    caller = asyncio.current_task()
-    cancellations = caller.cancelling() if caller else 0
-    try:
-        await asyncio.get_running_loop().create_task(work, name=name)
-    except Exception as error:
-        if caller and caller.cancelling() > cancellations:
-            raise asyncio.CancelledError from error
-        raise
-
-
 def task_failed(name: str, error: BaseException) -> Event:
     """Describe an unexpected error in background work, with the line that raised it."""
     while isinstance(error, BaseExceptionGroup):

@@ -76,9 +76,16 @@ def test_archive_of_an_earlier_release(engine, release, released):
         cluster = SimpleNamespace(
             **json.loads(released("up", *place, *options, "--backup", archive, "--json"))
         )
-        sql(cluster, "CREATE TABLE t (x int)", "INSERT INTO t VALUES (1)")
+
+        def old_sql(*statements):  # Only its own release's driver can use an old SQLite server.
+            if engine == "sqlite":
+                released("sql", *config, "-c", ";".join(statements))
+            else:
+                sql(cluster, *statements)
+
+        old_sql("CREATE TABLE t (x int)", "INSERT INTO t VALUES (1)")
         released("backup", "create", *config)
-        sql(cluster, "INSERT INTO t VALUES (2)", "CREATE TABLE later (x int)")
+        old_sql("INSERT INTO t VALUES (2)", "CREATE TABLE later (x int)")
         released("down", *place)
         assert bool(list(archive.glob("base/*.000000"))) == (release == "0.2.0")
         lacks_settings = is_binlog and release in ("0.2.0", "0.3.0")

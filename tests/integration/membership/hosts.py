@@ -170,7 +170,9 @@ class Ledger:
         self._connect = connect
         self._numbers = itertools.count()
         with closing(connect()) as connection:
-            connection.cursor().execute("CREATE TABLE ledger (id INTEGER PRIMARY KEY)")
+            connection.cursor().execute(
+                "CREATE TABLE IF NOT EXISTS ledger (id INTEGER PRIMARY KEY)"
+            )
             connection.commit()
 
     @contextmanager

@@ -57,6 +57,7 @@ class Machine:
             capture_output=True,
             timeout=WITHIN_S,
         )
+        self.last_errors = done.stderr
         assert code in (None, done.returncode), done.stdout + done.stderr
         return json.loads(done.stdout or "null")
 

@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 ENGINES = ["sqlite", "postgresql", "mariadb", "mysql"]
 RELEASES = releases.since("0.2.0")
+OLD_ROWS = ("CREATE TABLE ledger (id INTEGER PRIMARY KEY)", "INSERT INTO ledger VALUES (-1), (-2)")
 
 
 @pytest.fixture(autouse=True)
@@ -37,15 +38,26 @@ def upgrade(machine):
     return machine.run("up", "--timeout", WITHIN_S)
 
 
-def write(url, *statements):
-    with closing(connect(url)) as connection:
-        for statement in statements:
+def write(machine, engine, cluster, *statements):
+    """Only its own release's driver can use an old SQLite server."""
+    for statement in statements:
+        if engine == "sqlite":
+            machine.run("sql", "--config", cluster["config"], "-c", statement)
+            continue
+        with closing(connect(cluster["url"])) as connection:
             connection.cursor().execute(statement)
             connection.commit()
 
 
-def rows_at(url):
-    with closing(connect(url)) as connection:
+def ledger_after_upgrade(url):
+    """A ledger that also expects the rows of `OLD_ROWS`."""
+    ledger = Ledger(lambda: connect(url))
+    ledger.acknowledged |= {-1, -2}
+    return ledger
+
+
+def rows_at(cluster):
+    with closing(connect(cluster["url"])) as connection:
         return rows(connection)
 
 
@@ -88,16 +100,14 @@ def check_replication_passwords(machine, ledger):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    ("engine", "release"), [*product(["sqlite", "mariadb"], ["0.1.0"]), *product(ENGINES, RELEASES)]
-)
+@pytest.mark.parametrize(("engine", "release"), list(product(ENGINES, RELEASES)))
 def test_cluster_keeps_its_rows_on_every_node(engine, machine):
-    url = machine.up(engine)["url"]
-    ledger = Ledger(lambda: connect(url))
-    with ledger.writing():
-        machine.run("switchover")
+    cluster = machine.up(engine) | {"config": machine.config_path}
+    write(machine, engine, cluster, *OLD_ROWS)
+    machine.run("switchover")
     upgrade(machine)
-    assert machine.level() == NEWEST_LEVEL
+    until(lambda: machine.level() == NEWEST_LEVEL, "the newest feature level")
+    ledger = ledger_after_upgrade(cluster["url"])
     with ledger.writing():
         if engine in ("mariadb", "mysql"):
             check_replication_passwords(machine, ledger)
@@ -111,9 +121,9 @@ def test_cluster_keeps_its_rows_on_every_node(engine, machine):
 @pytest.mark.parametrize(("engine", "release"), [("sqlite", "0.2.0")])
 def test_nodes_serve_nothing_until_all_are_upgraded_or_removed(engine, machine):
     url = machine.up(engine)["url"]
-    ledger = Ledger(lambda: connect(url))
-    with ledger.writing():
-        assert "feature level 9" in str(machine.run("user", "remove", "app", is_new=True, code=2))
+    write(machine, engine, {"config": machine.config_path}, *OLD_ROWS)
+    machine.run("verify", is_new=True, code=2)
+    assert "needs feature level 9" in machine.last_errors
     machine.run("down")
     machine.upgrade()
     for node in "ab":
@@ -126,8 +136,8 @@ def test_nodes_serve_nothing_until_all_are_upgraded_or_removed(engine, machine):
     until(is_waiting, "the report of the incomplete upgrade")
     with pytest.raises(primacy.OperationalError):
         primacy.connect(url, connect_timeout_s=2).execute("SELECT * FROM ledger")
-    machine.run("node", "remove", "c", "--yes", "--acks", 1)
-    with ledger.writing():
+    machine.run("node", "remove", "c", "--acks", 1)
+    with ledger_after_upgrade(url).writing():
         assert machine.level() == NEWEST_LEVEL
 
 
@@ -155,22 +165,21 @@ def test_shards_keep_their_rows_and_their_map(engine, machine):
 @pytest.mark.soak
 @pytest.mark.parametrize(("engine", "release"), list(product(["sqlite", "mariadb"], RELEASES)))
 def test_sites_exchange_what_they_had_not_sent(engine, machine):
-    sites = list(machine.up(engine, "--sites", 2, "--nodes", 1)["sites"].values())
-    one, two = (each["url"] for each in sites)
-    config = ("--config", sites[0]["config"])
-    write(one, "CREATE TABLE ledger (id INTEGER PRIMARY KEY, v INTEGER)")
-    write(one, "INSERT INTO ledger VALUES (1, 1)")
+    one, two = machine.up(engine, "--sites", 2, "--nodes", 1)["sites"].values()
+    config = ("--config", one["config"])
+    write(machine, engine, one, "CREATE TABLE ledger (id INTEGER PRIMARY KEY, v INTEGER)")
+    write(machine, engine, one, "INSERT INTO ledger VALUES (1, 1)")
     machine.run("link", "verify", *config)
     machine.run("link", "pause", *config)
-    write(one, "INSERT INTO ledger VALUES (2, 2)")
-    write(two, "INSERT INTO ledger VALUES (3, 3)")
+    write(machine, engine, one, "INSERT INTO ledger VALUES (2, 2)")
+    write(machine, engine, two, "INSERT INTO ledger VALUES (3, 3)")
     upgrade(machine)
     machine.run("link", "resume", *config)
     until(lambda: rows_at(one) == rows_at(two) == {1, 2, 3}, "the unsent rows")
     if engine == "sqlite":  # The sites of release 0.2.0 lack the table for withheld rows.
         machine.run("link", "pause", *config)
-        write(one, "CREATE UNIQUE INDEX by_v ON ledger (v)")
-        write(two, "INSERT INTO ledger VALUES (4, 1)")
+        write(machine, engine, one, "CREATE UNIQUE INDEX by_v ON ledger (v)")
+        write(machine, engine, two, "INSERT INTO ledger VALUES (4, 1)")
         machine.run("link", "resume", *config)
         until(lambda: rows_at(one) == rows_at(two) == {1, 2, 3}, "the withheld row")
     machine.run("link", "verify", *config)

@@ -43,7 +43,10 @@ from primacy.replication.records import (
     PrimaryRecord,
 )
 from primacy.runtime.features import Level
+from primacy.runtime.wait import wait_until
 from primacy.textfile import read_text
+
+START_WITHIN_S = 120.0
 
 
 async def change_nodes(
@@ -170,12 +173,22 @@ async def _move_or_check_primary(
         await check_switchover(store, context.roster, context.clock, [best])
 
 
+async def _finish_upgrade(store: Store, config: Config, change: NodeChange) -> None:
+    """Raise the feature level without the nodes that leave, so that the others begin to serve."""
+    if await raise_level(store, set(config.members) - set(change.nodes)) >= Level.V9:
+        clock, nodes = SystemClock(), [n for n in config.active_nodes if n not in change.nodes]
+
+        async def are_healthy() -> bool:
+            return await records.healthy_nodes(store, nodes, clock) == nodes
+
+        await wait_until(are_healthy, clock, within_s=START_WITHIN_S, every_s=records.POLL_S)
+
+
 async def _check(store: Store, config: Config, change: NodeChange, *, force: bool) -> None:
     """Raise unless the files agree, and the cluster keeps its majority and its durability."""
     after = checks.check_request(config, change)
     if change.action in ("remove", "replace") and await cluster_level(store) < Level.V9:
-        # The other nodes serve nothing until the level has risen, which a lost node prevents.
-        await raise_level(store, set(config.members) - set(change.nodes))
+        await _finish_upgrade(store, config, change)
     await require_current(store)
     if change.action in ("remove", "replace") and not force:
         # The data of a replaced node, and so its slots, is gone already.
