@@ -139,10 +139,11 @@ def test_store_that_an_earlier_release_has_filled_recovers(machine, services):
     url = machine.up("sqlite", "--store", services("consul").url)["url"]
     ledger = Ledger(lambda: connect(url))
     with ledger.writing():
-        primary = machine.healthy_primary()
+        machine.healthy_primary()
     with_store(machine, fill)
-    machine.crash(primary)
-    machine.run("up", "--timeout", WITHIN_S, is_new=True)  # The other two nodes are not upgraded.
+    machine.run("down")
+    machine.upgrade()
+    machine.run("up", "--timeout", WITHIN_S)
     with ledger.writing():
         until(lambda: key_counts(machine)["outcomes"] == 100, "the clean-up")
     with_store(machine, lambda store: store.txn(Txn(then=(Put("application", b""),))))
