@@ -6,6 +6,7 @@ execution. It first asks the plan whether one shard can run the statement unchan
 common case, and only otherwise lets the plan execute.
 """
 
+import re
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
@@ -29,9 +30,19 @@ from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import name_key, quote, words
 from primacy.sharding.query.sql.parameters import Values, marker, render
 from primacy.sharding.sessions.errors import explain, is_denied
+from primacy.sharding.sessions.results import FOR_WRITE
+from primacy.sqlwire.lexer import first_word
 
 CACHED_CHARS_MAX = 200_000
 
+_STRICT_WRITES = {
+    engine: re.compile(rf"(?is)\s*(?:WITH\b.*\)\s*)?(?:{verbs})\b(?!.{{,20}}\bIGNORE\b)")
+    for engine, verbs in (
+        ("mariadb", "INSERT|REPLACE|UPDATE"),
+        ("mysql", "INSERT|REPLACE|UPDATE|DELETE"),
+    )
+}
+"""The statements that strict mode fails where a query only warns."""
 _VIEW_REASON = "Across shards, reading a view also needs the privilege to read its tables."
 
 
@@ -168,6 +179,8 @@ class Run:
         self.coordinator = context.map.first_shard
         """The shard that describes intermediate results and combines them."""
         self._bytes_left = context.memory_bytes
+        self._is_strict = False
+        """Whether a warning of one of its queries would have failed the statement on one server."""
 
     def bind(self, value: Any) -> str:
         """Return a new marker for the value."""
@@ -175,6 +188,8 @@ class Run:
         return marker(name)
 
     def request(self, shard: str, text: str) -> Request:
+        if self._is_strict and first_word(text, self.context.engine) in ("SELECT", "WITH"):
+            text += FOR_WRITE
         return Request(shard, *render(text, self.values, self.context.engine))
 
     def on_coordinator(self, text: str, *, stream: bool = False) -> Result:
@@ -193,6 +208,8 @@ class Run:
         """
         plan = plan or self.context.plan(text)
         if (shard := plan.single_shard(self.values)) is None:
+            if strict := _STRICT_WRITES.get(self.context.engine):
+                self._is_strict |= bool(strict.match(text))
             if plan.secured_views:
                 self._check_owner(plan.secured_views)
             if plan.is_checked:

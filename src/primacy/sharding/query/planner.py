@@ -74,7 +74,7 @@ _INSTEAD = {
     "it writes": "Send each write as a statement of its own, to a table.",
     "it changes a shard key": "Send the UPDATE as a statement of its own.",
     "WHERE CURRENT OF": "Select the row's primary key with the cursor, and name that instead.",
-    "ORDER BY ... USING": "Use ASC or DESC.",
+    "ORDER BY ... USING": "Use ASC, DESC, USING < or USING >.",
 }
 """What to do about a valid statement, by the beginning of the reason for refusing it."""
 _SESSION_FUNCTIONS = {
@@ -230,6 +230,11 @@ def _plan_postgresql_command(context: Context, text: str, found: list[Token]) ->
 def _plan_data_access(context: Context, text: str, found: list[Token], verb: str) -> Plan:
     """Plan a query or a write, and note what its routines and views require when it runs."""
     catalog = context.catalog
+    if catalog.foreign_syntax and len(context.map.shards) > 1:
+        raise refused(
+            f"statements cannot be routed under {catalog.foreign_syntax}",
+            "Remove it from the settings of the session, the role or the server.",
+        )
     uses = scan(catalog, text)
     if used := uses.calls & _SESSION_FUNCTIONS:
         raise refused(
@@ -303,7 +308,7 @@ def _unknown_clause(text: str, engine: str) -> str:
     if re.search(r"(?i)\bWHERE\s+CURRENT\s+OF\b", code):
         return "WHERE CURRENT OF is not supported"
     is_sorted = re.search(r"(?i)\bUSING\s*(?:[<>~]|OPERATOR\b)", code)
-    return "ORDER BY ... USING is not supported" if is_sorted else ""
+    return "ORDER BY ... USING is not supported with this operator" if is_sorted else ""
 
 
 def _missing_tables(names: Names | None) -> list[tuple[str, str]]:

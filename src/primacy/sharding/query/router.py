@@ -24,8 +24,9 @@ from typing import Any
 from primacy.driver.exceptions import Unavailable
 from primacy.sharding.map.keys import InvalidKey
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.query.api import Description, Parameters, Request, Result, Shards
+from primacy.sharding.query.api import Description, Parameters, Request, Result, Row, Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
+from primacy.sharding.query.catalog.settings import foreign_syntax
 from primacy.sharding.query.catalog.sqlite import result_names
 from primacy.sharding.query.context import Cache, Context, Plan, Run, Step
 from primacy.sharding.query.ids import IdAllocator
@@ -195,9 +196,12 @@ class Router:
         """Read the catalog from the first shard, or from the second if that is down."""
 
         def load(shard: str) -> Catalog:
-            return load_catalog(
-                self._engine, lambda sql: list(shards.read([Request(shard, sql)])[0].rows)
-            )
+            def fetch(sql: str) -> list[Row]:
+                return list(shards.read([Request(shard, sql)])[0].rows)
+
+            catalog = load_catalog(self._engine, fetch)
+            catalog.foreign_syntax = foreign_syntax(self._engine, fetch)
+            return catalog
 
         try:
             return load(shard_map.first_shard)

@@ -52,7 +52,14 @@ from primacy.sharding.sessions.errors import (
     TransactionConflict,
     rejection,
 )
-from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Result, Row
+from primacy.sharding.sessions.results import (
+    BATCH_ROWS,
+    FOR_WRITE,
+    Description,
+    Parameters,
+    Result,
+    Row,
+)
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import tokens
 from primacy.sqlwire.shards import DECISIONS_TABLE, ONE_SHARD_VARIABLE
@@ -71,6 +78,19 @@ _ROUTER_LOCK = "primacy_router_"
 """The prefix of the user locks by which eviction and the resolver find a client's connection."""
 _SCHEMA_LOCK = "primacy_schema_"
 SCHEMA_LOCK_WAIT_S = 15
+
+
+class Field(tuple[Any, ...]):
+    """An item of a PEP 249 description, with the protocol's flags such as UNSIGNED and ENUM."""
+
+    flags = 0
+
+
+def _described(fields: Sequence[Any]) -> Description | None:
+    items = tuple(Field(each.description()) for each in fields)
+    for item, each in zip(items, fields, strict=True):
+        item.flags = each.flags
+    return items or None
 
 
 class MySqlSession(ServerSession):
@@ -95,6 +115,7 @@ class MySqlSession(ServerSession):
         """The cursor of a result that is being streamed."""
         self._ahead: tuple[Sequence[str], list[Sequence[Row]]] = (), []
         """The queries of `send_ahead`, and the list for their results."""
+        self._is_for_write = False
 
     def change_login(self, url: str) -> None:
         self._options = _parse(url)[1]
@@ -195,6 +216,9 @@ class MySqlSession(ServerSession):
         cursor = self._connection.cursor(SSCursor if stream else Cursor)
         accept_any_text(self._connection, is_on=sql.startswith("SHOW CREATE "))
         text = without_terminator(cursor.mogrify(sql, parameters))
+        self._is_for_write = sql.endswith(FOR_WRITE)
+        if self._is_for_write:
+            text += "\n;SHOW WARNINGS"
         is_wrapped = bool(version) and (write or stream) and not self.in_transaction
         before = self._preamble(version, begins=is_wrapped or self.in_transaction)
         if version and not self.in_transaction:
@@ -202,14 +226,14 @@ class MySqlSession(ServerSession):
             text += f"\n;{commit if is_wrapped else self._check(version)}"
         try:
             self._send(cursor, before, text)
-            description = cursor.description
+            fields = cursor._result.fields if cursor.description else ()  # noqa: SLF001 - no accessor.
             count = cursor.rowcount
             rowid = cursor.lastrowid
             rows = cursor.fetchmany(BATCH_ROWS) if stream else cursor.fetchall()
             if stream and len(rows) == BATCH_ROWS:
                 self._arriving = cursor
-                return Result(self._streamed(rows, self._fetch), lambda: description)
-            self._skip(cursor)
+                return Result(self._streamed(rows, self._fetch), lambda: _described(fields))
+            self._finish(cursor)
         except pymysql.Error, StaleMap:
             if is_wrapped:
                 self._end_wrapper()
@@ -217,7 +241,7 @@ class MySqlSession(ServerSession):
                 self._run("DO 0", self._check(version))  # An outdated map may be the cause.
             raise
         return Result(
-            iter(rows), lambda: description, -1 if stream and description else count, rowid
+            iter(rows), lambda: _described(fields), -1 if stream and fields else count, rowid
         )
 
     def _fetch(self) -> Sequence[Row]:
@@ -228,8 +252,21 @@ class MySqlSession(ServerSession):
                 self._end_wrapper()
             raise
         if not rows:
-            self._skip(self._arriving)
+            self._finish(self._arriving)
         return rows
+
+    def _finish(self, cursor: Any) -> None:
+        """Read what follows a statement's rows, and fail a query `FOR_WRITE` that has warnings."""
+        warnings: Sequence[Row] = ()
+        if self._is_for_write and cursor.nextset():
+            warnings = cursor.fetchall()
+        self._skip(cursor)
+        for level, code, message in warnings:
+            if level == "Warning" and "deprecated" not in message:
+                cursor.execute("SELECT @@sql_mode LIKE '%STRICT%'")
+                if cursor.fetchall()[0][0]:
+                    raise pymysql.DataError(code, message)
+                return
 
     def _end_wrapper(self) -> None:
         """Roll back the transaction around a failed statement, whose COMMIT was not run."""

@@ -25,6 +25,12 @@ Description = Sequence[Sequence[Any]]
 
 BATCH_ROWS = 1000
 SPOOL_MEMORY_BYTES = 1 << 20
+FOR_WRITE = "\n/* for a write */"
+"""Ends a query that is part of a write on MariaDB or MySQL.
+
+In strict mode, a write fails where a query only warns, as after a division by zero. The session
+therefore raises such a query's warnings as errors.
+"""
 
 
 def size_bytes(value: object) -> int:

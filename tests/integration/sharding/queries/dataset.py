@@ -27,41 +27,6 @@ KEYSPACES = {
 }
 FILLED = ("customers", "orders", "events", "regions", "notes")
 WORDS = ["ann", "Ann", "bob", "BOB", "Zoe", "émile", "_x", "", "o'hara", '100% "a\\b"', "NULL", "7"]
-SAMPLES = {
-    "sqlite": {
-        "": ["1", "'1'", "x'01'", "1.5"],
-        "text COLLATE RTRIM": ["'a '", "'a!'", "'B'"],
-        "real": ["1", "1e300"],
-    },
-    "postgresql": {
-        "numeric": ["'NaN'", "1e-30", "123456789012345678901234567890123.50"],
-        "real": ["0.1", "'Infinity'", "'NaN'"],
-        "char(4)": ["'a'", "'a!'"],
-        "interval": ["'1 month'", "'29 days 1 second'"],
-        "timestamptz": ["'2024-01-01 10:00+02'", "'2024-01-01 09:00+00'"],
-        "jsonb": ["'null'", "'{\"a\": [1]}'"],
-        "int[]": ["'{1,NULL}'", "'{}'"],
-        "bytea": ["'\\x00ff'", "''"],
-        "mood": ["'sad'", "'glad'"],
-        "boolean": ["true", "false"],
-    },
-    "mysql": {
-        "enum('sad','glad')": ["'sad'", "'glad'"],
-        "bigint unsigned": ["18446744073709551615", "0"],
-        "time(3)": ["'-30:00:00.5'", "'01:02:03'"],
-        "datetime(6)": ["'2024-01-01 10:00:00.000001'", "'2024-01-01 10:00:00'"],
-        "blob": ["x'00'", "repeat(x'ff', 700)"],
-        "varbinary(9)": ["x'00ff'", "''"],
-        "text": ["'😀'", "repeat('x', 700)"],
-        "varchar(9) CHARACTER SET latin1": ["'å'", "'z'"],
-        "float": ["1234567", "1234568"],
-        "double": ["0.1", "1e300"],
-        "json": ["'[1]'", "'3'"],
-    },
-}
-SAMPLES["mariadb"] = SAMPLES["mysql"] | {
-    "uuid": ["'00000002-0000-1000-8000-000000000001'", "'00000001-0000-1000-8000-000000000002'"]
-}
 
 
 def schema(engine):
@@ -73,9 +38,7 @@ def schema(engine):
     rest = (
         f"n int, amount decimal(10,2), name varchar(20) COLLATE {collation}, tag {plain}, day date"
     )
-    samples = ", ".join(f"v{n} {each}" for n, each in enumerate(SAMPLES[engine]))
     return [
-        *["CREATE TYPE mood AS ENUM ('sad', 'glad')"] * (engine == "postgresql"),
         *(
             f"CREATE TABLE {each} (id int PRIMARY KEY, customer int, {rest})"
             for each in FILLED
@@ -86,7 +49,7 @@ def schema(engine):
         f"CREATE TABLE tokens (id {serial}, n int, "
         f"secret varchar(40) DEFAULT ({random}), seen varchar(40), day date)",
         *["CREATE TABLE readings (value real)"] * (engine == "sqlite"),
-        f"CREATE TABLE samples (id int PRIMARY KEY, {samples})",
+        f"CREATE TABLE samples (id int PRIMARY KEY, data json{'b' * (engine == 'postgresql')})",
         "CREATE TABLE projects (org int, id int, name varchar(9), PRIMARY KEY (org, id))",
         "CREATE TABLE tasks (org int, project int,"
         " FOREIGN KEY (org, project) REFERENCES projects (org, id))",

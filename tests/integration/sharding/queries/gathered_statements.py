@@ -5,6 +5,10 @@ p: SELECT t.id, x.k FROM (orders a JOIN orders b USING (id, customer)) t LEFT JO
   (SELECT count(*) k FROM events e WHERE e.id = t.id) x ON true;
 p: SELECT t.id, x.k FROM (regions a JOIN regions b USING (id, n)) t LEFT JOIN LATERAL
   (SELECT t.n + e.n k FROM events e) x ON true;
+p: SELECT n, id FROM orders ORDER BY n USING >, id USING < LIMIT 20;
+p: SELECT name, id FROM orders ORDER BY name USING < NULLS FIRST, id USING >;
+p: SELECT n, count(*) FROM orders GROUP BY n ORDER BY n USING > NULLS LAST;
+p: SELECT id, rank() OVER (ORDER BY n USING >) FROM orders ORDER BY id USING >;
 p: SELECT o, e FROM orders o LEFT JOIN events e ON e.id = o.id;
 p: SELECT id, (SELECT e FROM events e WHERE e.id = o.id) FROM orders o;
 p: SELECT (SELECT (SELECT o) FROM events e WHERE e.id = o.id) FROM orders o;

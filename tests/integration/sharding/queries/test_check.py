@@ -33,7 +33,7 @@ p: UPDATE orders SET n = (SELECT max(id) FROM events WHERE random() > 0)
 p: WITH d AS (DELETE FROM events WHERE id IN (1, 20) RETURNING id) SELECT * FROM d;
 p: SELECT count(*) OVER (), r FROM (SELECT ROW(n, id) r FROM orders LIMIT 3) q;
 p: UPDATE orders SET n = 1 WHERE CURRENT OF c;
-p: SELECT id FROM orders ORDER BY id USING >;
+p: SELECT id FROM orders ORDER BY tag USING ~>~;
 a: SELECT DISTINCT count(*) FROM orders JOIN events USING (n) GROUP BY n;
 """
 OUTCOMES = """

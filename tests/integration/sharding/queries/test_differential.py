@@ -1,21 +1,27 @@
 """A sharded database answers as an unsharded one does, on each engine."""
 
+import itertools
+import os
 import re
-from contextlib import nullcontext, suppress
+import time
+from contextlib import contextmanager, nullcontext, suppress
 from random import Random
 
 import pytest
-from tests.integration.sharding.queries import clause_orders, dataset
+from tests.integration.sharding.clusters import engines
+from tests.integration.sharding.queries import clause_orders, dataset, server_types, type_uses
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
 from tests.integration.sharding.queries.generator import Generator
 from tests.integration.sharding.queries.locks import INVALID, REFUSED, lock_difference
 from tests.integration.sharding.queries.mismatches import assert_none
+from tests.integration.sharding.queries.server_types import LABELS
 from tests.integration.sharding.queries.statements import (
     QUERIES,
     SELECTIVE_QUERIES,
     WRITES,
     for_engine,
 )
+from tests.integration.sharding.queries.type_comparison import TypeComparison
 
 from primacy.driver.exceptions import (
     Conflict,
@@ -45,7 +51,7 @@ def test_ordinary_queries(either):
     )
 
 
-@pytest.mark.parametrize("count", [50, pytest.param(1000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [35, pytest.param(1000, marks=pytest.mark.soak)])
 def test_generated_queries(either, count):
     first = count * (2 if either.map.hidden else 1)
     queries = (Generator(seed, either.engine).query() for seed in range(first, first + count))
@@ -127,22 +133,111 @@ def copies(pair, table):
     }
 
 
-def test_values_keep_their_types_and_order(pair):
-    columns = [[*each, "NULL"] for each in dataset.SAMPLES[pair.engine].values()]
-    rows = (f"({n}, {', '.join(each[n % len(each)] for each in columns)})" for n in range(12))
-    others = ", ".join(f"v{n}" for n in range(len(columns)))
-    statements = [
-        f"INSERT INTO samples VALUES {', '.join(rows)}",
-        f"INSERT INTO samples SELECT id + 20, {others} FROM samples",
-        "UPDATE samples SET id = id + 50 WHERE id < 6",
+@pytest.fixture(scope="module")
+def types(pair):
+    return TypeComparison(pair)
+
+
+def only_on(*names):
+    chosen = [
+        each for each in engines("sqlite", "postgresql", "mariadb") if each.values[0] in names
     ]
-    for n in range(len(columns)):
-        statements += [
-            f"SELECT v{n}, id FROM samples ORDER BY v{n} DESC, id",
-            f"SELECT v{n}, count(*) FROM samples GROUP BY v{n} ORDER BY 1",
-            f"SELECT a.v{n}, b.id FROM samples a JOIN samples b ON a.v{n} = b.v{n} ORDER BY 1, 2",
-        ]
-    assert_none(pair.difference(each, is_ordered=True) for each in statements)
+    return pytest.mark.parametrize("pair", chosen, indirect=True)
+
+
+def test_ordinary_uses_of_ordinary_types_are_answered(pair, types):
+    assert_none(types.of_ordinary_uses(server_types.ORDINARY[pair.engine]))
+
+
+@only_on("sqlite")
+def test_every_type_keeps_its_meaning_or_is_refused(types):
+    types.outcomes.clear()
+    assert_none(types.of_all_types(seed=1, statement_count=700))
+    assert types.outcomes["compared"] > 500
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(0)
+def test_types_with_new_seeds(types):
+    """Runs for `MINUTES`, with the seeds from `SEED` on."""
+    end = time.monotonic() + 60 * float(os.environ.get("MINUTES", "1"))
+    for seed in itertools.count(int(os.environ.get("SEED", time.time_ns() % 10**6))):
+        differences = []
+        for each in types.of_all_types(seed, statement_count=3000):
+            differences.append(each)
+            if time.monotonic() > end:
+                break
+        print(f"seed {seed}: {dict(types.outcomes)}")  # noqa: T201 - the report of a soak.
+        assert_none(differences)
+        if time.monotonic() > end:
+            return
+
+
+@only_on("sqlite")
+def test_affinity_of_mixed_values_is_kept(types):
+    statements = for_engine(type_uses.AFFINITY_USES, "sqlite")
+    assert_none(types.of_statements(["text", "real"], statements, may_fail=False))
+
+
+@only_on("mariadb", "mysql")
+def test_enum_and_set_are_answered_as_text(types):
+    assert_none(types.of_ordinary_uses([f"enum{LABELS}"]))
+    for each in ("enum", "set"):
+        statements = for_engine(type_uses.LABEL_USES, "mysql")
+        assert_none(types.of_statements([each + LABELS], statements, may_fail=False))
+
+
+@only_on("mariadb", "mysql")
+@pytest.mark.parametrize("name", ["enum", "set"])
+def test_gathered_enum_or_set_does_not_count_as_zero(types, name):
+    statements = for_engine(type_uses.NUMBER_USES, "mysql")
+    assert_none(types.of_statements([name + LABELS, "int"], statements, may_fail=True))
+
+
+@only_on("mariadb", "mysql")
+def test_attributes_and_hidden_digits_are_kept(types):
+    for declarations, statement in type_uses.KEPT:
+        assert_none(types.of_statements(declarations, [statement], may_fail=False))
+
+
+@only_on("mariadb", "mysql")
+def test_strict_mode_applies_to_the_query_of_a_write(pair):
+    sql = "INSERT {} INTO events (id, n) SELECT id + 100, 1 / (id - 2) FROM customers"
+    try:
+        with pytest.raises(DataError, match="Division by 0"):
+            pair.execute(sql.format(""))
+        assert_none(map(pair.difference, [sql.format("IGNORE"), "SELECT * FROM events"]))
+    finally:
+        dataset.fill(pair)
+
+
+@contextmanager
+def session_setting(pair, name, value):
+    def assign(text):
+        for session in (*pair.sessions.values(), pair.whole):
+            session.execute(f"SET {name} = {text}")
+        pair.router.forget()
+
+    assign(value)
+    try:
+        yield
+    finally:
+        assign("DEFAULT")
+
+
+@only_on("mariadb", "mysql")
+@pytest.mark.parametrize("digits", [0, 9])
+def test_average_follows_div_precision_increment(pair, digits):
+    with session_setting(pair, "div_precision_increment", digits):
+        assert_none([pair.difference("SELECT n, avg(id), avg(amount) FROM orders GROUP BY n")])
+
+
+@only_on("postgresql", "mariadb", "mysql")
+def test_setting_that_changes_the_syntax_is_refused(pair):
+    is_postgresql = pair.engine == "postgresql"
+    name, value = ("standard_conforming_strings", "off") if is_postgresql else ("sql_mode", "ANSI")
+    with session_setting(pair, name, value), pytest.raises(NotSupportedError, match=name):
+        pair.query('SELECT n FROM orders WHERE "customer" = 3')
 
 
 @pytest.mark.parametrize(

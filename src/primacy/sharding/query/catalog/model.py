@@ -146,6 +146,8 @@ class Catalog:
     """The views of those other databases, by database and name."""
     sees_triggers: bool = True
     """Whether the user has the privilege to see all triggers."""
+    foreign_syntax: str = field(default="", compare=False)
+    """A setting of the session under which the server reads statements unlike the planner."""
     _paths: dict[tuple[str, str], Relation] = field(default_factory=dict)
     """The relations by schema and name, as a statement may write them."""
 

@@ -29,11 +29,20 @@ class ColumnType:
     is_number: bool = False
     lossy_setting: str = ""
     """The session's setting under which the text of a value may not give that value back."""
+    declaration: str = ""
+    """On MariaDB and MySQL, the type with those attributes that expressions can observe."""
+    is_enumerated: bool = False
+    """Whether it is an ENUM or SET of MariaDB or MySQL, of which only the text can be gathered."""
 
     @property
     def is_exact(self) -> bool:
         """Whether values that DISTINCT takes as equal are so under any other collation too."""
         return self.sort_key is not None and self.collation not in ("NOCASE", "RTRIM")
+
+    @property
+    def character_set(self) -> str:
+        """On MariaDB and MySQL, the character set of the collation."""
+        return self.collation.partition("_")[0]
 
     @property
     def is_anonymous(self) -> bool:
@@ -71,7 +80,12 @@ class Transport(ABC):
         """A select list and FROM clause that produce the rows from bound parameters."""
 
     @abstractmethod
-    def average(self, total: Any, count: int) -> Any: ...
+    def average(self, total: Any, count: int, scale: int | None, /) -> Any:
+        """Divide as `avg()` does. `scale` is what the driver's description gives for the result."""
+
+    def described(self, _description: Sequence[Any], /) -> ColumnType | None:
+        """As much of a column's type as a constant needs, from the driver's description of it."""
+        return None
 
     def exported(self, query: str, _types: list[ColumnType]) -> str:
         """The query, changed so that the driver returns its values without loss."""
@@ -94,6 +108,11 @@ def column_names(width: int) -> list[str]:
 
 def unchanged(value: Any) -> Any:
     return value
+
+
+def with_all_digits(sql: str) -> str:
+    """MariaDB and MySQL send only six digits of a FLOAT, unless it is widened to a DOUBLE."""
+    return f"({sql}) + 0e0"
 
 
 def scale_of(value: Decimal) -> int:

@@ -10,8 +10,11 @@ One shard finishes a query over the rows of all, which must behave there as the 
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
+
+from pymysql.constants import FIELD_TYPE, FLAG
 
 from primacy.sharding.query.context import Run
 from primacy.sharding.query.intermediate.base import (
@@ -20,29 +23,22 @@ from primacy.sharding.query.intermediate.base import (
     Transport,
     column_names,
     divide,
-    scale_of,
     unchanged,
+    with_all_digits,
 )
 from primacy.sharding.query.refusal import refused
 
 GATHERED_BYTES_MAX = 15 << 20
 """MariaDB's default max_allowed_packet is 16 MB."""
 _VARCHAR_MAX = 500
-_AVERAGE_DIGITS = 4
-"""The fractional digits that `avg()` adds, by the default of `div_precision_increment`."""
 _NUMERIC_COERCIBILITY = 5
+_FLOATING_SCALE = 31
+"""The scale of a FLOAT or DOUBLE that has no fixed number of fractional digits."""
+_FIXED_DOUBLE_MAX = 1e200
 
-# By the type codes of the client protocol.
-FLOAT = 4
-_NUMBERS = {
-    **dict.fromkeys((1, 2, 3, 8, 9, 13), "BIGINT"),
-    5: "DOUBLE",
-    246: "DECIMAL(65,{})",
-}
-_DATES = {7: "DATETIME({})", 12: "DATETIME({})", 10: "DATE"}
-_OTHERS = {FLOAT: "FLOAT", 16: "BIT", 245: "JSON", 255: "GEOMETRY"}
-_TIME = 11
-_CHAR = 254
+_INTEGERS = (FIELD_TYPE.TINY, FIELD_TYPE.SHORT, FIELD_TYPE.INT24, FIELD_TYPE.LONG)
+_STRINGS = (FIELD_TYPE.VARCHAR, *range(FIELD_TYPE.TINY_BLOB, FIELD_TYPE.STRING + 1))
+_OTHERS = {FIELD_TYPE.BIT: "BIT", FIELD_TYPE.JSON: "JSON", FIELD_TYPE.GEOMETRY: "GEOMETRY"}
 
 
 class MysqlTransport(Transport):
@@ -72,6 +68,11 @@ class MysqlTransport(Transport):
 
     def inline(self, run: Run, gathered: Gathered) -> str:
         rows = list(gathered.rows)
+        if years := {n for n, each in enumerate(gathered.types) if each.name == "YEAR"}:
+            # JSON_TABLE converts text, in which 0 is the year 2000.
+            rows = [
+                tuple("0000" if n in years and v == 0 else v for n, v in enumerate(r)) for r in rows
+            ]
         document = json.dumps(rows, default=_as_text, ensure_ascii=False, separators=(",", ":"))
         bound = run.bind(document)
         # Measure all texts of the statement, with the backslashes that the driver will add.
@@ -94,48 +95,68 @@ class MysqlTransport(Transport):
         # The LIMIT makes the server store the rows once and index them for joins.
         return f"{', '.join(items)} FROM {table} LIMIT {len(rows) + 1}"
 
-    def average(self, total: Any, count: int) -> Any:
-        """Divide the combined sum by the count, with the digits that the server would give."""
-        if isinstance(total, float):
-            return total / count
-        return divide(total, count, scale_of(total) + _AVERAGE_DIGITS)
+    def described(self, description: Sequence[Any]) -> ColumnType:
+        return _column_type(description, "", 0)
+
+    def average(self, total: Any, count: int, scale: int | None) -> Any:
+        return total / count if isinstance(total, float) else divide(total, count, scale or 0)
 
 
-def with_all_digits(sql: str) -> str:
-    """The server sends only six digits of a FLOAT, unless it is widened to a DOUBLE."""
-    return f"({sql}) + 0e0"
-
-
-def temporal_type(described: Sequence[Any]) -> ColumnType | None:
-    """Return the type of a column of dates or times from the driver's description, or else None."""
-    is_temporal = described[1] in (*_DATES, _TIME)
-    return _column_type(described, "", _NUMERIC_COERCIBILITY) if is_temporal else None
-
-
-def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
+def _column_type(described: Any, collation: str, coercibility: int) -> ColumnType:
     """Choose a column's type from the driver's description, its collation and coercibility."""
-    code = described[1]
-    # The fields are those of PEP 249, in which 1 is the type code and 5 the scale.
-    scale = described[5]
-    # `is_number` lets Python add and average the values. Code 5 is DOUBLE. A decimal with more than
-    # 26 fractional digits is left to the server, whose averages may stop at 30.
-    if code in _NUMBERS:
-        return ColumnType(
-            _NUMBERS[code].format(scale), "", unchanged, is_number=code == 5 or scale <= 26
-        )
+    _, code, _, length, _, scale, _ = described
     # The third argument of `ColumnType` is the sort key. Without one, only a server can sort.
-    if code in _DATES:  # The driver returns a zero date as a string.
-        return ColumnType(_DATES[code].format(min(scale, 6)), "", str)
-    if code == _TIME:
-        return ColumnType(f"TIME({min(scale, 6)})", "", unchanged)
-    if code in _OTHERS:
-        return ColumnType(_OTHERS[code])
-    if collation == "binary":
-        return ColumnType("BINARY", "", unchanged)
-    # MariaDB describes UUID and INET values as CHAR, but with the coercibility of a number.
-    if code == _CHAR and coercibility >= _NUMERIC_COERCIBILITY:
-        return ColumnType("UUID or INET")
-    return ColumnType("TEXT", collation)
+    match code:
+        case FIELD_TYPE.DATE:  # The driver returns a zero date as a string.
+            kind = ColumnType("DATE", "", str)
+        case FIELD_TYPE.DATETIME | FIELD_TYPE.TIMESTAMP:
+            kind = ColumnType(f"DATETIME({min(scale, 6)})", "", str)
+        case FIELD_TYPE.TIME:
+            kind = ColumnType(f"TIME({min(scale, 6)})", "", unchanged)
+        case FIELD_TYPE.YEAR:
+            return ColumnType("YEAR", "", unchanged, declaration=f"YEAR({length})")
+        case _ if code in (*_STRINGS, FIELD_TYPE.NULL) and collation == "binary":
+            kind = ColumnType("BINARY", "", unchanged)
+        # MariaDB describes UUID and INET values as CHAR, but with the coercibility of a number.
+        case FIELD_TYPE.STRING if coercibility >= _NUMERIC_COERCIBILITY:
+            kind = ColumnType("UUID or INET")
+        case _ if code in _STRINGS:
+            is_enumerated = bool(described.flags & (FLAG.ENUM | FLAG.SET))
+            kind = ColumnType("TEXT", collation, is_enumerated=is_enumerated)
+        case _:
+            kind = _number_type(code, length, scale, described.flags)
+    return replace(kind, declaration=kind.declaration or kind.name)
+
+
+def _number_type(code: int, length: int, scale: int, flags: int) -> ColumnType:
+    """Return a numeric type, or else one that only has a name.
+
+    A declaration is as wide as possible, because a query's types are probed once for parameters of
+    many sizes. Only ZEROFILL makes the width visible.
+    """
+    is_padded = bool(flags & FLAG.ZEROFILL)
+    if code == FIELD_TYPE.LONGLONG or code in _INTEGERS:
+        declared = "INT" if code in _INTEGERS else "BIGINT"
+        declared += f"({length}) ZEROFILL" if is_padded else " UNSIGNED"
+        return ColumnType(
+            "BIGINT",
+            "",
+            unchanged,
+            is_number=True,
+            declaration=declared if flags & FLAG.UNSIGNED else "",
+        )
+    if code == FIELD_TYPE.NEWDECIMAL:
+        declared = f"DECIMAL({length - bool(scale)},{scale}) ZEROFILL" if is_padded else ""
+        # `is_number` lets Python add and average the values. With more than 26 fractional digits,
+        # that is left to the server, whose averages may stop at 30.
+        return ColumnType(f"DECIMAL(65,{scale})", "", unchanged, scale <= 26, declaration=declared)
+    if code in (FIELD_TYPE.FLOAT, FIELD_TYPE.DOUBLE):
+        name = "FLOAT" if code == FIELD_TYPE.FLOAT else "DOUBLE"
+        size = f"({length if is_padded else 255},{scale})" if scale < _FLOATING_SCALE else ""
+        declared = f"{name}{size} ZEROFILL" if is_padded else name + size
+        sort_key = unchanged if name == "DOUBLE" else None
+        return ColumnType(name, "", sort_key, declared == "DOUBLE", declaration=declared)
+    return ColumnType(_OTHERS.get(code, f"type {code}"))
 
 
 def _declaration(kind: ColumnType, values: list[Any]) -> tuple[str, str]:
@@ -145,30 +166,42 @@ def _declaration(kind: ColumnType, values: list[Any]) -> tuple[str, str]:
             length = max(map(len, values), default=1)
             is_short = kind.name == "TEXT" and length <= _VARCHAR_MAX
             name = f"VARCHAR({length})" if is_short else "LONGTEXT"
-            return (
-                f"{name} CHARACTER SET {kind.collation.partition('_')[0]} COLLATE {kind.collation}",
-                "{}",
-            )
-        case "BINARY" if (length := max(map(len, values), default=1)) <= _VARCHAR_MAX:
-            return f"VARCHAR({2 * length}) CHARACTER SET ascii", "UNHEX({})"  # It can be indexed.
+            return f"{name} CHARACTER SET {kind.character_set} COLLATE {kind.collation}", "{}"
         case "BINARY":
-            # MariaDB stores UNHEX of a LONGTEXT in a column of length zero.
-            return "MEDIUMTEXT CHARACTER SET ascii", "UNHEX({})"
+            # A short value can be indexed. MariaDB stores UNHEX of a LONGTEXT with length zero.
+            length = max(map(len, values), default=1)
+            name = f"VARCHAR({2 * length})" if length <= _VARCHAR_MAX else "MEDIUMTEXT"
+            # Without the cast, it would take the collation of any text that it meets.
+            return f"{name} CHARACTER SET ascii", "CAST(UNHEX({}) AS BINARY)"
         case "JSON":
             return "LONGTEXT CHARACTER SET utf8mb4", "CAST({} AS JSON)"
         case "UUID or INET":
             sample = values[0] if values else "-"
             name = "UUID" if "-" in sample else "INET6" if ":" in sample else "INET4"
             return "VARCHAR(64)", f"CAST({{}} AS {name})"
-        case "BIT" | "GEOMETRY":
+        case "BIGINT":
+            return _integer_declaration(kind.declaration, values), "{}"
+        case "FLOAT" | "DOUBLE" if "(" not in kind.declaration or all(
+            abs(each) < _FIXED_DOUBLE_MAX for each in values
+        ):
+            return kind.declaration, "{}"
+        case "YEAR" if kind.declaration == "YEAR(4)":
+            return "YEAR", "{}"
+        case name if name.startswith(("DECIMAL", "DATE", "TIME")):
+            return kind.declaration, "{}"
+        case _:
             raise refused(
-                f"{kind.name} values cannot be sent between shards",
+                f"{kind.declaration} values cannot be sent between shards",
                 "Cast the column in a subquery.",
             )
-        case "BIGINT" if max(values, default=0) >= 2**63:
-            return "BIGINT UNSIGNED", "{}"
-        case _:
-            return kind.name, "{}"
+
+
+def _integer_declaration(probed: str, values: list[int]) -> str:
+    """Keep the probed type, unless other parameters have led to values that it cannot hold."""
+    if min(values, default=0) < 0:
+        return "BIGINT"
+    limit = 2**32 if probed.startswith("INT") else 2**63 if probed == "BIGINT" else 2**64
+    return probed if max(values, default=0) < limit else "BIGINT UNSIGNED"
 
 
 def _as_text(value: object) -> str:

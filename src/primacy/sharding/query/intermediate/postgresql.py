@@ -118,7 +118,7 @@ class PostgresTransport(Transport):
         rows = f"SELECT {', '.join(items)} FROM ROWS FROM ({source}) _u({', '.join(names)})"
         return f"* FROM (WITH _rows AS MATERIALIZED ({rows}) SELECT * FROM _rows) _rows"
 
-    def average(self, total: Any, count: int) -> Any:
+    def average(self, total: Any, count: int, _scale: int | None) -> Any:
         """Divide with as many fractional digits as PostgreSQL's own `avg()` returns.
 
         Its numeric quotient has at least 16 significant digits, estimated in base 10000.

@@ -83,6 +83,9 @@ class SqliteTransport(Transport):
             stored = {type(row[index]) for row in rows if row[index] is not None}
             if kind.name in _UNCHANGED_BY_CAST and stored <= _UNCHANGED_BY_CAST[kind.name]:
                 column = f"CAST({column} AS {kind.name})"  # Restores the affinity.
+            elif kind.name in _UNCHANGED_BY_CAST:
+                # A subquery has the value of its first row, and the affinity of its last SELECT.
+                column = f"(SELECT {column} UNION ALL SELECT CAST(NULL AS {kind.name}))"
             items.append(f"{column} COLLATE {kind.collation} AS {name}")
         tuples = (
             f"({', '.join(str(each) if type(each) is int else run.bind(each) for each in row)})"
@@ -97,7 +100,7 @@ class SqliteTransport(Transport):
         next(rows)  # Errors are raised now, and the description is set.
         return result
 
-    def average(self, total: Any, count: int) -> Any:
+    def average(self, total: Any, count: int, _scale: int | None) -> Any:
         return total / count
 
 

@@ -123,7 +123,7 @@ class AggregateSplit(ProjectionSplit):
             "" if call is node else f" FILTER (WHERE {select.standalone(node.expression.this)})"
         )
         if prefix and not self._counts_keys:
-            if condition:
+            if condition or _is_tiny_blob_expression(select, arguments[0]):
                 raise CannotSplit
             return _Call(
                 function, self.add(select.signature(arguments[0]), argument), is_distinct=True
@@ -219,7 +219,12 @@ class AggregateSplit(ProjectionSplit):
         ):
             raise CannotSplit
         select.account_for()
-        reducers = [self._reducer(each.node) for each in outputs]
+        # The original query, run for no rows, gives the names and types of the result.
+        end = span(clauses(select.node, "from_", "joins", "where", "group")[-1])[1]
+        original = select.names.text[span(select.node)[0] : end]
+        description = select.run.on_coordinator(f"{original} LIMIT 0").description or ()
+        scales = [each[5] if select.names.context.is_mysql else None for each in description]
+        reducers = [self._reducer(e.node, scale) for e, scale in zip(outputs, scales, strict=True)]
         terms = []
         for ordered in select.order:
             position = select.position(ordered.this)
@@ -231,19 +236,15 @@ class AggregateSplit(ProjectionSplit):
         terms = completed(terms, len(self._groups), select.engine)
         page = Page.of(select.names, select.node)
         text = self._query(self.columns) + order_by(terms, select.engine) + page.pushed
-        merge = Merge(select.input(text, self._types, page), terms, reducers=reducers)
-        # The original query, run for no rows, gives the names and types of the result.
-        end = span(clauses(select.node, "from_", "joins", "where", "group")[-1])[1]
-        original = select.names.text[span(select.node)[0] : end]
-        merge.description = select.run.on_coordinator(f"{original} LIMIT 0").description
-        return merge
+        source = select.input(text, self._types, page)
+        return Merge(source, terms, reducers=reducers, description=description)
 
     def _group_of(self, node: Node | None) -> int:
         if node is None or (column := self._groups.get(self.select.signature(node))) is None:
             raise CannotSplit
         return column
 
-    def _reducer(self, item: Node | None) -> Reducer:
+    def _reducer(self, item: Node | None, scale: int | None) -> Reducer:
         """Return the function that computes a result column from one group's partial rows."""
         if item is None or (call := self._calls.get(id(unwrapped(item)))) is None:
             column = self._group_of(item)
@@ -255,9 +256,19 @@ class AggregateSplit(ProjectionSplit):
             return lambda rows: choose(_present(column, rows), key=key, default=None)
         if call.function in ("count", "sum", "total") and kind.is_number:
             return partial(_sum, column)
-        if call.function == "avg" and kind.is_number:
-            return partial(_average, self.select.transport, call)
+        # MySQL divides in words of nine digits, and does not round if it shows all of them.
+        is_truncated = scale is not None and scale % 9 == 0
+        if call.function == "avg" and kind.is_number and not is_truncated:
+            return partial(_average, self.select.transport, call, scale)
         raise CannotSplit
+
+
+def _is_tiny_blob_expression(select: SelectParts, node: Node) -> bool:
+    """MariaDB's GROUP BY can take all values of such an expression for equal."""
+    names = select.names
+    columns = (names.stored_column(names.resolve(each)) for each in node.find_all(exp.Column))
+    is_tiny = any(each and each.type in ("tinyblob", "tinytext") for each in columns)
+    return select.engine == "mariadb" and is_tiny and not isinstance(node, exp.Column)
 
 
 def _present(column: int, rows: list[Row]) -> list[Any]:
@@ -273,6 +284,6 @@ def _sum(column: int, rows: list[Row]) -> Any:
     return total
 
 
-def _average(transport: Transport, call: _Call, rows: list[Row]) -> Any:
+def _average(transport: Transport, call: _Call, scale: int | None, rows: list[Row]) -> Any:
     count = _sum(call.count_column, rows)
-    return transport.average(_sum(call.column, rows), count) if count else None
+    return transport.average(_sum(call.column, rows), count, scale) if count else None

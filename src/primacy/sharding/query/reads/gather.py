@@ -21,6 +21,7 @@ of a statement's tables are, a `Run` is one execution with its parameter values,
 collects replacements in the statement's text.
 """
 
+import re
 from contextlib import suppress
 from dataclasses import replace
 
@@ -38,6 +39,7 @@ from primacy.sharding.query.intermediate import transport_of
 from primacy.sharding.query.reads.aggregates import AggregateSplit
 from primacy.sharding.query.reads.conditions import filter_sql, is_filter
 from primacy.sharding.query.reads.correlation import HashTables, correlated_first, index_columns
+from primacy.sharding.query.reads.enumerations import check_enumerations
 from primacy.sharding.query.reads.inputs import NO_LIMIT, CannotSplit, Input
 from primacy.sharding.query.reads.present import PresentKeys
 from primacy.sharding.query.reads.projection import ProjectionSplit
@@ -162,9 +164,11 @@ class Rewriter:
         is_sqlite = select.engine == "sqlite"
         if is_sqlite and usage.is_matched_by_order(self._names, node):
             return None
-        if not (is_sqlite and usage.nests_json(node)) and not _has_coercible_text(select):
+        needs_last_step = is_sqlite and (usage.nests_json(node) or _casts_to_numeric(select))
+        if not needs_last_step and not _has_coercible_text(select):
             with suppress(CannotSplit):
-                return RowSplit(select).gather()
+                if not _passes_on_quotient(select):
+                    return RowSplit(select).gather()
             with suppress(CannotSplit):
                 return AggregateSplit(select).gather(self.rewrite)
         with suppress(CannotSplit):
@@ -265,6 +269,26 @@ class Rewriter:
         return needed
 
 
+def _casts_to_numeric(select: SelectParts) -> bool:
+    """Whether SQLite's CAST gives a result NUMERIC affinity, under which 2.0 is gathered as 2."""
+    items = map(unwrapped, select.node.expressions)
+    types = (select.names.text_of(each) for each in items if isinstance(each, exp.Cast))
+    other = r"(?i)(INT|CHAR|CLOB|TEXT|BLOB|REAL|FLOA|DOUB)(?!.*\bAS\b)"
+    return any(not re.search(other, each) for each in types)
+
+
+def _passes_on_quotient(select: SelectParts) -> bool:
+    """Whether MySQL would hand an outer query more digits of a quotient than a shard returns.
+
+    It does so unless it has to store the subquery's rows first.
+    """
+    node = select.node
+    if not select.names.context.is_mysql or node.parent is None:
+        return False
+    is_stored = clauses(node, "distinct", "group", "limit")
+    return not is_stored and any(each.find(exp.Div) for each in node.expressions)
+
+
 def _has_coercible_text(select: SelectParts) -> bool:
     """Whether an operand returns text that takes its collation from the other side.
 
@@ -333,6 +357,7 @@ class SubqueriesFirst:
         if not self._inputs:
             raise CannotSplit
         self._text = str(editor)
+        check_enumerations(run, self._text, self._inputs)
 
     def execute(self, run: Run) -> Result:
         for each in self._inputs:
@@ -358,6 +383,7 @@ class Gather:
         rewriter.rewrite(names.tree, editor := Editor(names.text))
         self._joins = rewriter.semi_joins(editor)
         self._text = str(editor)
+        check_enumerations(run, self._text, rewriter.inputs)
 
     def execute(self, run: Run) -> Result:
         gathered = self._joins.gather(run)

@@ -26,6 +26,7 @@ from primacy.sharding.query.reads.inputs import CannotSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.syntax import (
+    QUERIES,
     Editor,
     Node,
     clauses,
@@ -132,13 +133,13 @@ def _sort_outside_union(run: Run, placement: Placement, editor: Editor) -> None:
     outputs = [each.name.lower() for each in names.outputs(tree) or ()]
     if not outputs or len(set(outputs)) < len(outputs) or not is_sorted_by_outputs(names, tree):
         return
-    if names.engine == "sqlite":  # A derived table would take the collations of its first SELECT.
+    if names.engine == "sqlite":  # A derived table has one affinity and collation for each column.
         if tree.find(exp.With):
             return
         arms = tree.dfs(prune=lambda each: not isinstance(each, exp.Union))
         texts = (names.text_of(each) for each in arms if isinstance(each, exp.Select))
         probed = (transport_of(names.engine).probe(run, each, len(outputs)) for each in texts)
-        if len({tuple(kind.collation for kind in each) for each in probed}) > 1:
+        if len({tuple((kind.name, kind.collation) for kind in each) for each in probed}) > 1:
             return
     end = min(map(span, filter(has_span, tail)))[0]
     editor.edits[0, end] = f"SELECT * FROM ({names.text[:end]}) AS _union "
@@ -192,19 +193,42 @@ def with_explicit_types(names: Names) -> Names:
 
 
 def _sort_enums_by_position(names: Names, editor: Editor) -> None:
+    """`enumerations.py` refuses any order that is left out here, such as that of a SET."""
     for ordered in names.tree.find_all(exp.Ordered):
-        term = unwrapped(ordered.this)
-        reference = names.resolve(names.alias_target(term) or term)
-        if term.is_int and ordered.parent_select:
-            outputs = dict(enumerate(names.outputs(ordered.parent_select) or (), 1))
-            reference = output.reference if (output := outputs.get(int(term.to_py()))) else None
-        if reference and (column := names.stored_column(reference)):
-            kind, _, labels = column.type.partition("(")
-            if kind == "set":
-                raise refused("a SET column cannot be sorted across shards", "Cast it to CHAR.")
-            if kind == "enum":
-                # `labels` is the rest of `enum('a','b')`, and so has the closing parenthesis.
-                editor.replace(ordered.this, f"FIELD({names.sql_of(reference)}, {labels}")
+        if position := _enum_position(names, ordered.this):
+            editor.replace(ordered.this, position)
+    # Without ORDER BY, MariaDB sorts by the groups.
+    for group in names.tree.find_all(exp.Group) if names.engine == "mariadb" else ():
+        if not group.args.get("rollup") and group.parent and not clauses(group.parent, "order"):
+            for term in group.expressions:
+                if position := _enum_position(names, term):
+                    editor.replace(term, f"{position}, {names.text_of(term)}")
+                elif clauses(group.parent, "limit") and _is_set(names, term):
+                    raise refused("a SET cannot be sorted across shards", "Add an ORDER BY.")
+
+
+def _is_set(names: Names, term: Node) -> bool:
+    column = names.stored_column(names.resolve(unwrapped(names.alias_target(term) or term)))
+    return bool(column and column.type.startswith("set("))
+
+
+def _enum_position(names: Names, term: Node) -> str:
+    """Return the SQL for the position of an ENUM that a sort term denotes, or else ""."""
+    term = unwrapped(term)
+    reference = names.resolve(unwrapped(names.alias_target(term) or term))
+    if term.is_int and term.parent_select and not _is_in_set_order(term):
+        outputs = dict(enumerate(names.outputs(term.parent_select) or (), 1))
+        reference = output.reference if (output := outputs.get(int(term.to_py()))) else None
+    column = names.stored_column(reference)
+    # The catalog shows a question mark for each character that takes four bytes.
+    if not (reference and column and column.type.startswith("enum(")) or "?" in column.type:
+        return ""
+    sql = names.sql_of(reference)
+    return f"FIELD({sql}, {column.type.removeprefix('enum(')} - ({sql} IS NULL)"
+
+
+def _is_in_set_order(term: Node) -> bool:
+    return isinstance(term.find_ancestor(*QUERIES), exp.SetOperation)
 
 
 def _mark_json_arguments(names: Names, editor: Editor) -> None:

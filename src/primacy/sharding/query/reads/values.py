@@ -13,7 +13,6 @@ from primacy.sharding.query.api import Result
 from primacy.sharding.query.context import Run, close_all
 from primacy.sharding.query.intermediate import transport_of
 from primacy.sharding.query.intermediate.base import ColumnType
-from primacy.sharding.query.intermediate.mysql import FLOAT, temporal_type
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error
 
@@ -32,6 +31,11 @@ class Value(NamedTuple):
         # The driver would send it as a string, which compares and converts by other rules.
         if run.context.is_mysql and isinstance(self.value, date | timedelta):
             return f"CAST({bound} AS {self.type.name})"
+        # It would send bytes as a hexadecimal literal, which is also a number.
+        if run.context.is_mysql and isinstance(self.value, bytes):
+            return f"CAST({bound} AS BINARY)"
+        if run.context.is_mysql and self.type.collation:
+            return f"CONVERT({bound} USING {self.type.character_set})"
         return transport_of(run.context.engine).typed(bound, self.type)
 
 
@@ -80,24 +84,32 @@ def fetch_values(
     described = (result.description or ()) if result else run.describe(query)
     if len(described) != width:
         raise syntax_error(f"{len(described)} values for {width} columns")
-    if result and run.context.is_mysql and any(each[1] == FLOAT for each in described):
-        close_all([result])
-        result = None
-    elif run.context.is_mysql:
-        types[:] = map(temporal_type, described)
+    if result:
+        types[:] = map(transport.described, described)
+        if any(each and each.name == "FLOAT" for each in types):
+            close_all([result])
+            result = None
     if result is None:  # The driver's own conversion would change the values.
-        types[:] = probed = transport.probe(run, query, width)
+        probed = transport.probe(run, query, width)
+        types[:] = types if run.context.is_mysql else probed
         result = execute(transport.exported(query, probed))
     rows = run.collect([result]) if is_kept else result.rows
     return (list(map(Value, row, types, strict=False)) for row in rows)
 
 
-def evaluate(run: Run, expressions: list[str]) -> list[Value]:
-    """Evaluate each expression once."""
+def evaluate(
+    run: Run,
+    expressions: list[str],
+    fetch: Callable[[str, slice], Iterator[list[Value]]] | None = None,
+) -> list[Value]:
+    """Evaluate each expression once. `fetch`, if given, runs the query for a part of them."""
     values = []
     for start in range(0, len(expressions), EXPRESSIONS_PER_QUERY):
-        part = expressions[start : start + EXPRESSIONS_PER_QUERY]
-        rows = list(fetch_values(run, f"SELECT {', '.join(part)}", len(part)))
+        part = slice(start, start + EXPRESSIONS_PER_QUERY)
+        query = f"SELECT {', '.join(expressions[part])}"
+        rows = list(
+            fetch(query, part) if fetch else fetch_values(run, query, len(expressions[part]))
+        )
         if len(rows) != 1:
             raise refused("a function in VALUES returns a set", "Use INSERT ... SELECT.")
         values += rows[0]

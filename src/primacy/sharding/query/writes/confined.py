@@ -28,6 +28,7 @@ from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Sql, Values, marker
 from primacy.sharding.query.sql.syntax import Editor, Unparsable, function_name, has_span, span
 from primacy.sharding.query.writes.checks import check_writable
+from primacy.sharding.query.writes.conversions import check_constants
 from primacy.sharding.query.writes.kept_key import assigned_value, is_own_key
 from primacy.sharding.query.writes.modify import ModifyPlan
 from primacy.sqlwire.lexer import tokens
@@ -85,7 +86,9 @@ class LockThenWrite(Plan):
 
     def execute(self, run: Run) -> Result:
         with run.shards.atomic():
-            rows = list(run.collect([run.execute(self._text)]))
+            result = run.execute(self._text)
+            rows = list(run.collect([result]))
+            check_constants(run, result.description or (), rows)
             if len(rows) > LOCKED_ROWS_MAX:
                 raise refused(
                     f"a subquery of a write to several shards can lock {LOCKED_ROWS_MAX} rows",

@@ -32,7 +32,7 @@ from primacy.sharding.query.analysis.side_reads import side_reads_of
 from primacy.sharding.query.api import Result, SideReads
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Plan, Run, Step
-from primacy.sharding.query.reads.values import EXPRESSIONS_PER_QUERY, Value, evaluate, fetch_values
+from primacy.sharding.query.reads.values import EXPRESSIONS_PER_QUERY, Value, evaluate
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error, words
 from primacy.sharding.query.sql.parameters import MARKER, Values
@@ -43,6 +43,7 @@ from primacy.sharding.query.writes.checks import (
     check_writable,
 )
 from primacy.sharding.query.writes.clock_names import upsert_with_named_clock_reads
+from primacy.sharding.query.writes.conversions import evaluate_for_columns, fetch_for_columns
 from primacy.sharding.query.writes.determinism import (
     Hoisted,
     clock_reads,
@@ -355,7 +356,10 @@ class InsertPlan(Plan):
             try:
                 if not insert.query:
                     return self._store(run, [list(row) for row in self._rows], self._computed)
-                rows = fetch_values(run, insert.query, self._width, is_kept=False)
+                given = self._columns[: self._width]
+                rows = fetch_for_columns(
+                    run, insert.query, given, table=insert.table, is_kept=False
+                )
                 result = self.insert_values(run, rows)
                 if uses_sequence(self._context, insert.query):
                     make_durable(run)
@@ -400,7 +404,8 @@ class InsertPlan(Plan):
         ]
         uses_a_sequence = any(uses_sequence(self._context, each) for each in set(expressions))
         with run.shards.atomic() if uses_a_sequence else nullcontext():
-            for (number, index), value in zip(computed, evaluate(run, expressions), strict=True):
+            values = evaluate_for_columns(run, expressions, [self._columns[n] for _, n in computed])
+            for (number, index), value in zip(computed, values, strict=True):
                 rows[number][index] = value
             if uses_a_sequence:
                 make_durable(run)

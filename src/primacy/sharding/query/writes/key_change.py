@@ -40,13 +40,14 @@ from primacy.sharding.query.api import Result
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run, Step
 from primacy.sharding.query.copies import table_sql
-from primacy.sharding.query.intermediate.mysql import with_all_digits
+from primacy.sharding.query.intermediate.base import with_all_digits
 from primacy.sharding.query.key_locks import key_locks, lock_keys, obstacle_to_moving
-from primacy.sharding.query.reads.values import Value, fetch_values
+from primacy.sharding.query.reads.values import Value
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.accounting import account_for
 from primacy.sharding.query.sql.lexer import syntax_error, top_level, words
 from primacy.sharding.query.sql.syntax import clauses, span, subqueries
+from primacy.sharding.query.writes.conversions import fetch_for_columns
 from primacy.sharding.query.writes.determinism import is_nondeterministic
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert import InsertPlan
@@ -104,7 +105,7 @@ class KeyChange:
             *(_new_value(context, relation, each, assigned) for each in columns),
             *(context.quote(each.name) for each in self._key_columns),
         ]
-        self._width = len(columns)
+        self._columns = columns
         self._select = f"SELECT {', '.join(selected)} FROM {table} {where}"
         self._table = table
         self._delete = f"DELETE {alias if context.is_mysql else ''} FROM {table} {where}"
@@ -167,9 +168,10 @@ class KeyChange:
             return replace(total(results), lastrowid=None)
 
     def _fetch_rows(self, run: Run) -> list[_Row]:
-        width = self._width + len(self._key_columns)
-        selected = fetch_values(run, self._select, width, are_locked=True)
-        return [_Row(each[: self._width], each[self._width :]) for each in selected]
+        width = len(self._columns)
+        columns = self._columns + self._key_columns
+        selected = fetch_for_columns(run, self._select, columns, are_locked=True)
+        return [_Row(each[:width], each[width:]) for each in selected]
 
     def _leaving(self, run: Run, rows: list[_Row]) -> list[_Row]:
         """The rows to delete and insert, which are normally those whose shard changes.

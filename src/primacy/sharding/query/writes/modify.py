@@ -30,6 +30,7 @@ from primacy.sharding.query.api import NO_TABLES, Result, SideReads
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Plan, Run, Step
 from primacy.sharding.query.key_locks import key_locks, lock_keys
+from primacy.sharding.query.reads.enumerations import check_enumerations
 from primacy.sharding.query.reads.gather import Rewriter, explain_inputs
 from primacy.sharding.query.reads.inputs import Input
 from primacy.sharding.query.reads.preparation import check_distributable
@@ -324,6 +325,7 @@ class ModifyPlan(Plan):
             )
         editor = Editor(self._names.text)
         inputs = self._gather_other_tables(run, editor)
+        check_enumerations(run, str(editor), inputs)
         if keeps_rows:
             self._guard_key(run, editor)
         text = str(editor)

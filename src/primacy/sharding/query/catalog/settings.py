@@ -1,0 +1,27 @@
+"""Finds the settings under which a server reads a statement differently from the planner.
+
+`SET` cannot choose most of them, but a server or a role can have them as defaults.
+"""
+
+from primacy.sharding.query.catalog.model import Fetch
+
+_KNOWN_MODES = """
+ALLOW_INVALID_DATES ERROR_FOR_DIVISION_BY_ZERO IGNORE_BAD_TABLE_OPTIONS IGNORE_SPACE
+NO_AUTO_CREATE_USER NO_AUTO_VALUE_ON_ZERO NO_DIR_IN_CREATE NO_ENGINE_SUBSTITUTION NO_FIELD_OPTIONS
+NO_KEY_OPTIONS NO_TABLE_OPTIONS NO_UNSIGNED_SUBTRACTION NO_ZERO_DATE NO_ZERO_IN_DATE
+ONLY_FULL_GROUP_BY REAL_AS_FLOAT SIMULTANEOUS_ASSIGNMENT STRICT_ALL_TABLES STRICT_TRANS_TABLES
+TIME_ROUND_FRACTIONAL TIME_TRUNCATE_FRACTIONAL TRADITIONAL
+"""
+"""The parts of `sql_mode` that change no quoting, no precedence and no constant's meaning."""
+
+
+def foreign_syntax(engine: str, fetch: Fetch) -> str:
+    """Return such a setting of the session, or "" if it has none."""
+    if engine == "sqlite":
+        return ""
+    if engine == "postgresql":
+        [(value,)] = fetch("SELECT pg_catalog.current_setting('standard_conforming_strings')")
+        return "" if value == "on" else "standard_conforming_strings = off"
+    [(modes,)] = fetch("SELECT @@sql_mode")
+    unknown = sorted(set(modes.split(",")) - {"", *_KNOWN_MODES.split()})
+    return f"the sql_mode {', '.join(unknown)}" if unknown else ""
