@@ -51,7 +51,7 @@ class Database:
             contextlib.redirect_stdout(io.StringIO()) as out,
             contextlib.redirect_stderr(io.StringIO()) as errors,
         ):
-            assert exit_code_of(arguments) == code, errors.getvalue()
+            assert exit_code_of(arguments) == code, errors.getvalue() or out.getvalue()
         return errors.getvalue() if code else json.loads(out.getvalue())
 
     def with_store(self, work):

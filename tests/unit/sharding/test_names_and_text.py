@@ -116,6 +116,7 @@ def test_valid_syntax_that_cannot_be_routed_has_its_own_hint(sql, hint):
     "marked",
     [
         "SELECT 1",
+        "SELECT * FROM (SELECT a FROM JSON_TABLE(%s, '$' COLUMNS (a int PATH '$')) j) q!",
         "SELECT extract(year FROM d), ')' FROM t WHERE a IN (1, 2) ORDER BY 1 LIMIT %s!; -- x",
         "WITH q AS (SELECT a FROM t!) SELECT (SELECT max(b) FROM u!) FROM q!",
         "{SELECT a FROM t!} UNION ALL SELECT 2 UNION {SELECT b FROM u!} EXCEPT SELECT c FROM v!",
@@ -126,4 +127,4 @@ def test_every_select_of_a_write_gets_a_shared_lock(marked):
     """`!` marks the places of the clause, and braces those of added parentheses."""
     sql = marked.translate(str.maketrans("", "", "!{}"))
     added = str.maketrans({"!": " LOCK IN SHARE MODE", "{": "(", "}": ")"})
-    assert with_shared_locks(sql, "mariadb") == marked.translate(added)
+    assert with_shared_locks(sql, "mysql") == marked.translate(added)

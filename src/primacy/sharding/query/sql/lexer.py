@@ -66,6 +66,8 @@ def with_shared_locks(sql: str, engine: str) -> str:
             start, has_from = len(parts), False
         elif token.keyword == "FROM":
             has_from = start is not None
+        elif token.keyword == "JSON_TABLE" and engine == "mysql":
+            has_from = False  # It carries gathered rows, and MySQL refuses to lock it.
         elif token.keyword in ("UNION", "INTERSECT", "EXCEPT") and start is not None and has_from:
             copy_until(last_end)
             parts[start:] = ["(", *parts[start:], " LOCK IN SHARE MODE)"]
