@@ -62,6 +62,7 @@ class Executor:
     def __init__(self, options: Options, maps: MapWatcher) -> None:
         self.sessions = SessionGroup(options.url, maps.current, options.timeout_s)
         self.sessions.counts_matched_rows = options.found_rows
+        self.sessions.feature_level = lambda: maps.feature_level
         self.transaction = Coordinator(self.sessions, options.deadlock_timeout_s)
         self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
         self.begins_at_write = True

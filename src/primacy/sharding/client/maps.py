@@ -26,11 +26,13 @@ from primacy import errors
 from primacy.clock import SystemClock
 from primacy.coordination.connect import open_cluster_store
 from primacy.driver import exceptions
+from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.map.storage import read_map, reopen, watch_map
+from primacy.sharding.map.storage import level_of_store, read_map, reopen, watch_map
 
 REOPEN_AFTER_S = 2.0
 """How long a client waits for the mover's map before it reopens a closed shard."""
+LEVEL_POLL_S = 5.0
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -45,6 +47,8 @@ class MapWatcher:
     """Follows the map in an event loop of its own. Any thread may call its methods."""
 
     current: ShardMap
+    feature_level = 0
+    """That of the store's cluster. It is read before the first map."""
 
     def __init__(self, store_url: str) -> None:
         self._changed = threading.Condition()
@@ -62,15 +66,24 @@ class MapWatcher:
         try:
             async with open_cluster_store(store_url) as store:
                 self._store.set_result(store)
-                while True:
-                    with suppress(errors.PrimacyError):
-                        async for shard_map in watch_map(store):
-                            self._offer(shard_map)
-                    await SystemClock().sleep(0.5)
+                await asyncio.gather(self._follow_map(store), self._follow_level(store))
         except Exception as error:
             if self._store.done():
                 raise
             self._store.set_exception(error)
+
+    async def _follow_map(self, store: Any) -> None:
+        while True:
+            with suppress(errors.PrimacyError):
+                async for shard_map in watch_map(store):
+                    self._offer(shard_map)
+            await SystemClock().sleep(0.5)
+
+    async def _follow_level(self, store: Any) -> None:
+        while self.feature_level < NEWEST_LEVEL:
+            await SystemClock().sleep(LEVEL_POLL_S)
+            with suppress(errors.PrimacyError):
+                self.feature_level = await level_of_store(store)
 
     def _offer(self, shard_map: ShardMap) -> None:
         """Make a map the current one if it is newer, or if the database has been replaced."""
@@ -109,6 +122,7 @@ class MapWatcher:
             nonlocal reason
             while True:
                 try:
+                    self.feature_level = self.feature_level or await level_of_store(store)
                     return await read_map(store)
                 except errors.Unavailable as error:
                     reason = error.what

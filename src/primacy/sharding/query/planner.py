@@ -247,7 +247,7 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
     if keyed:
         plan = KeyedCalls(context, text, plan, names, keyed)
     plan.names_unknown_table |= any(_may_be_new(context, *each) for each in _missing_tables(names))
-    if not plan.writes and (keyed or uses.calls & catalog.routines.keys()):
+    if not plan.writes and (keyed or named(catalog, text).calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
     # `is_checked` makes a server first judge the statement as it was sent. That is done for INSERT

@@ -29,6 +29,7 @@ from primacy.driver.exceptions import (
     Error,
     TransactionAborted,
 )
+from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sharding.sessions.errors import (
     Disconnected,
     LocksLost,
@@ -100,6 +101,8 @@ class ShardSession(ABC):
         """On SQLite, the `lastrowid` of a write that inserts no row."""
         self.counts_matched_rows = True
         """On MySQL, whether `rowcount` includes rows that an UPDATE has left as they were."""
+        self.feature_level: Callable[[], int] = lambda: NEWEST_LEVEL
+        """That of the cluster which holds the map, and whose agents resolve transactions."""
         self.holds_locks = False
         """The connection has the application's advisory locks, which end with it."""
         self.is_aborted = False
@@ -365,6 +368,10 @@ class ShardSession(ABC):
         """
         gate = self._pass_gate if is_gated else ""
         self._end(partial(self._commit, self._commit_row(decision) if decision else gate))
+
+    def end_reading(self) -> None:
+        """End a transaction that has written nothing. An error says that it had lost its locks."""
+        self.commit()
 
     def insert_commit_row(self, decision: str) -> None:
         self.execute(self._commit_row(decision))

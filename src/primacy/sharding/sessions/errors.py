@@ -118,6 +118,12 @@ def consequence(error: BaseException, *, had_begun: bool, commits: bool) -> Base
     return transaction_lost(error.what) if had_begun else error
 
 
+def resolver_came_first() -> TransactionConflict:
+    return TransactionConflict(
+        "the resolver rolled the transaction back, because its commit took too long"
+    )
+
+
 def transaction_lost(why: str) -> exceptions.Unavailable:
     return exceptions.Unavailable(
         f"the transaction was rolled back: {why}", hint=FROM_THE_BEGINNING

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 
 from primacy.errors import OutcomeUnknown, PrimacyError, Unavailable
+from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.sessions import ShardSession, open_session
@@ -25,6 +26,7 @@ class SessionGroup(dict[str, ShardSession]):
         """The statements that set up a connection. All sessions share it, so edit it in place."""
         self.counts_matched_rows = True
         """On MariaDB and MySQL, whether `rowcount` includes matched rows that did not change."""
+        self.feature_level: Callable[[], int] = lambda: NEWEST_LEVEL
         self.opener: Callable[[str, str], ShardSession] = lambda _, shard_url: open_session(
             shard_url, timeout_s=timeout_s
         )
@@ -40,6 +42,7 @@ class SessionGroup(dict[str, ShardSession]):
         session = self.opener(name, self.url.shard_url(self.map.shard(name)))
         session.settings = self.settings
         session.counts_matched_rows = self.counts_matched_rows
+        session.feature_level = self.feature_level
         return session
 
     def adopt(self, shard_map: ShardMap) -> None:

@@ -13,7 +13,8 @@ The *fence* (row 1) is the lowest map version that the shard serves, and raising
 transactions. Raising the *schema fence* (row 2) waits for nothing. A `version` argument is the map
 version by which a statement was routed, or 0 for no check.
 
-A `Branch` is this shard's part of a two-phase commit, and runs as an XA transaction.
+A `Branch` is this shard's part of a two-phase commit, and runs as an XA transaction. The servers'
+crash recovery mishandles ONE PHASE and IDs with different format numbers, so neither is used.
 `in_transaction` means that the caller has opened a transaction, and `has_begun` that the server has
 been told, which happens with the first statement.
 """
@@ -37,6 +38,7 @@ from primacy.engines.mariadb.server_text import accept_any_text
 from primacy.model import Address
 from primacy.net import names
 from primacy.net.keepalive import Keepalive, set_keepalive
+from primacy.runtime.features import Level
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
     EVICT_AFTER_S,
@@ -51,6 +53,7 @@ from primacy.sharding.sessions.errors import (
     StaleMap,
     TransactionConflict,
     rejection,
+    resolver_came_first,
 )
 from primacy.sharding.sessions.results import (
     BATCH_ROWS,
@@ -78,6 +81,7 @@ _ROUTER_LOCK = "primacy_router_"
 """The prefix of the user locks by which eviction and the resolver find a client's connection."""
 _SCHEMA_LOCK = "primacy_schema_"
 SCHEMA_LOCK_WAIT_S = 15
+_XID_PART_BYTES = 64
 
 
 class Field(tuple[Any, ...]):
@@ -105,8 +109,10 @@ class MySqlSession(ServerSession):
     def __init__(self, url: str, timeout_s: float) -> None:
         super().__init__(timeout_s)
         self._hosts, self._options = _parse(url)
-        self._format = zlib.crc32(self._options["database"].encode()) >> 1
-        """XA ids are shared by the whole server, so their format number names the database."""
+        self._database_hash = zlib.crc32(self._options["database"].encode()) >> 1
+        """Part of XA ids and the names of user locks, which are shared by the whole server."""
+        self._xid = ""
+        """The SQL for the XA id of the latest branch."""
         self._locks: set[str] = set()
         """The SQL for the names of the user locks that this connection has taken."""
         # The lock timeout that the server has been given, where 0 is its default.
@@ -289,14 +295,15 @@ class MySqlSession(ServerSession):
         # In session mode, the ID in the greeting is the router's and not the server's.
         names = {f"CONCAT('{_ROUTER_LOCK}', CONNECTION_ID())"} if version else set()
         if self._branch is not None:
-            names.add(f"'{_ROUTER_LOCK}{self._branch.coordinator}_{self._format}'")
+            names.add(f"'{_ROUTER_LOCK}{self._branch.coordinator}_{self._database_hash}'")
+            self._xid = self._new_xid(self._branch)
         statements += [f"DO GET_LOCK({name}, 0)" for name in names - self._locks]
         self._locks |= names
         if version:  # Inside the transaction, a read without a lock would fix its snapshot.
             statements.append(self._check(version))
         if self._modes:
             statements.append(f"SET TRANSACTION {self._modes}")
-        statements.append(f"XA START {self._xid(self._branch)}" if self._branch else "BEGIN")
+        statements.append(f"XA START {self._xid}" if self._branch else "BEGIN")
         if version:
             statements.append(f"{self._check(version, 'version')} WHERE id=1 LOCK IN SHARE MODE")
         return statements
@@ -356,26 +363,46 @@ class MySqlSession(ServerSession):
         self._skip(cursor)
         return Result(iter(()))
 
-    def _xid(self, branch: Branch) -> str:
-        return f"'primacy:{branch.id}:', '{branch.decider}', {self._format}"
+    def _new_xid(self, branch: Branch) -> str:
+        if self.feature_level() < Level.V10:  # The resolver may still be one that finds only these.
+            return f"'primacy:{branch.id}:', '{branch.decider}', {self._database_hash}"
+        text = f"primacy:{branch.id}:{branch.decider}:{self._database_hash}"
+        return f"'{text[:_XID_PART_BYTES]}', '{text[_XID_PART_BYTES:]}', 1"
 
     def _commit(self, last_statement: str) -> Result:
-        """Commit in one phase, after running `last_statement` unless that is empty."""
+        """Commit, after running `last_statement` unless that is empty.
+
+        A branch gets here if no other shard has written. It needs no decision: if it is left
+        prepared, the client has had no confirmation, and the resolver rolls it back.
+        """
         if self._branch is None:
             return self._run(last_statement, "COMMIT")
-        xid = self._xid(self._branch)
-        return self._run(last_statement, f"XA END {xid}", f"XA COMMIT {xid} ONE PHASE")
+        xid = self._xid
+        try:
+            return self._run(
+                last_statement, f"XA END {xid}", f"XA PREPARE {xid}", f"XA COMMIT {xid}"
+            )
+        except pymysql.Error as error:
+            if _code(error) == _UNKNOWN_XID:
+                raise resolver_came_first() from error
+            raise
 
-    def _prepare(self, branch: Branch) -> Result:
-        return self._run(f"XA END {self._xid(branch)}", f"XA PREPARE {self._xid(branch)}")
+    def end_reading(self) -> None:
+        if self._branch is None:
+            self.commit()
+        else:  # It has nothing to commit, and a PREPARE would wait for the disk and the replicas.
+            self._end(lambda: self._run(f"XA END {self._xid}", f"XA ROLLBACK {self._xid}"))
+
+    def _prepare(self, branch: Branch) -> Result:  # noqa: ARG002 - XA START has named it.
+        return self._run(f"XA END {self._xid}", f"XA PREPARE {self._xid}")
 
     def _rollback(self) -> None:
         if self._branch is None:
             self._connection.rollback()
             return
         with suppress(pymysql.OperationalError):  # A deadlock has ended it already.
-            self._run(f"XA END {self._xid(self._branch)}")
-        self._run(f"XA ROLLBACK {self._xid(self._branch)}")
+            self._run(f"XA END {self._xid}")
+        self._run(f"XA ROLLBACK {self._xid}")
 
     @contextmanager
     def changing_schema(self) -> Iterator[None]:
@@ -383,7 +410,7 @@ class MySqlSession(ServerSession):
 
         A connection keeps the lock until its statement has ended, even if its client is dead.
         """
-        name = f"'{_SCHEMA_LOCK}{self._format}'"
+        name = f"'{_SCHEMA_LOCK}{self._database_hash}'"
         if not self.query(f"SELECT GET_LOCK({name}, {SCHEMA_LOCK_WAIT_S})")[0][0]:
             [(thread,)] = self.query(f"SELECT IS_USED_LOCK({name})")
             raise Conflict(
@@ -482,11 +509,17 @@ class MySqlSession(ServerSession):
         return any(value == "ON" for _, value in rows)
 
     def prepared(self) -> list[Branch]:
-        # A row has the format number, two lengths and the text of the id.
-        names = [row[3] for row in self.query("XA RECOVER") if row[0] == self._format]
-        texts = (each if isinstance(each, str) else each.decode("latin-1") for each in names)
-        matches = (re.fullmatch(rf"primacy:({ID_PATTERN}):([\w-]+)", each) for each in texts)
-        return [Branch(*each.groups()) for each in matches if each]
+        return list(self._prepared_xids())
+
+    def _prepared_xids(self) -> dict[Branch, str]:
+        """Before feature level 10, the database is in an id's format number and not in its text."""
+        xids = {}
+        for number, split, _, name in self.query("XA RECOVER"):
+            text = name if isinstance(name, str) else name.decode("latin-1")
+            match = re.fullmatch(rf"primacy:({ID_PATTERN}):([\w-]+)(?::([0-9]+))?", text)
+            if match and int(match[3] or number) == self._database_hash:
+                xids[Branch(match[1], match[2])] = f"'{text[:split]}', '{text[split:]}', {number}"
+        return xids
 
     def decide(self, transaction: str) -> bool:
         """Record an abort unless there is a decision. Returns True if the decision is to commit."""
@@ -502,7 +535,10 @@ class MySqlSession(ServerSession):
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
         """Commit or roll back a prepared branch. Does nothing if it is already finished."""
-        sql = f"XA {'COMMIT' if commit else 'ROLLBACK'} {self._xid(branch)}"
+        xid = self._xid if branch.id in self._xid else self._prepared_xids().get(branch)
+        if xid is None:
+            return
+        sql = f"XA {'COMMIT' if commit else 'ROLLBACK'} {xid}"
         try:
             self._call(lambda: self._run(sql), commits=False)
         except Error as error:
@@ -511,7 +547,7 @@ class MySqlSession(ServerSession):
                 raise
             if code == _UNKNOWN_XID and branch in self.prepared():
                 # MariaDB lets nobody else finish it while its coordinator is connected.
-                lock = f"{_ROUTER_LOCK}{branch.coordinator}_{self._format}"
+                lock = f"{_ROUTER_LOCK}{branch.coordinator}_{self._database_hash}"
                 if thread := self.query("SELECT IS_USED_LOCK(%s)", (lock,))[0][0]:
                     self._kill(thread)
                 raise Unavailable("its client is being disconnected", hint="Try again.") from error

@@ -29,7 +29,7 @@ from primacy.driver.exceptions import (
 from primacy.errors import MAY_STILL_APPLY, Rejected
 from primacy.sharding.sessions import Branch
 from primacy.sharding.sessions.base import RETRY_PAUSE_S, pause
-from primacy.sharding.sessions.errors import TransactionConflict, needs_decisions
+from primacy.sharding.sessions.errors import needs_decisions, resolver_came_first
 from primacy.sharding.sessions.group import SessionGroup
 from primacy.sqlwire.shards import DECISIONS_TABLE
 
@@ -134,9 +134,7 @@ class Committer:
                 # Inserting the commit row failed, so COMMIT was not run.
                 # A duplicate key: the servers name the value, and SQLite names the column.
                 if branch.id in error.what or DECISIONS_TABLE + ".id" in error.what:
-                    raise TransactionConflict(
-                        "the resolver rolled the transaction back, because its commit took too long"
-                    ) from error
+                    raise resolver_came_first() from error
                 raise StatementRefused(
                     f"shard {branch.decider} could not record the commit: {error.what}",
                     hint=needs_decisions(decider.decisions_table),

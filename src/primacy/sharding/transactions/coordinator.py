@@ -149,9 +149,8 @@ class Coordinator:
             if not self.participants:
                 self.schema_version = self._sessions.map.schema_version
                 self._branch = self._new_branch(shard)
-            # Only a shard that is given the branch expects to be prepared, and the first will
-            # decide.
-            session.begin(self._branch if self.participants else None, self.modes)
+            # Only a shard that is given the branch expects to be prepared.
+            session.begin(None if shard == self._branch.decider else self._branch, self.modes)
             participant = self.participants[shard] = Participant(session)
         return participant
 
@@ -458,8 +457,8 @@ class Coordinator:
 
 
 def _end_reader(session: ShardSession) -> None:
-    """Commit on a shard that has not written. If its answer is lost, all is rolled back."""
+    """End the part on a shard that has not written. If its answer is lost, all is rolled back."""
     try:
-        session.commit()
+        session.end_reading()
     except OutcomeUnknown as error:
         raise TransactionConflict(f"the transaction was rolled back: {error.what}") from error
