@@ -44,6 +44,8 @@ class Dialect:
     """A condition that raises an error with `{message}`, but only for a row with `{column}`."""
     exact_form: str
     """A form of the value `{}` whose comparison depends on no collation and converts nothing."""
+    time_query: str
+    """Returns the transaction's time, and then the statement's if that can be another."""
     folds_unquoted_names: bool = False
     """Whether a name without quotes stands for its lower-case form."""
     ignores_table_name_case: bool = False
@@ -83,6 +85,7 @@ _SQLITE = Dialect(
     name_quote="`",  # SQLite would read an unknown name in double quotes as a string.
     failing_condition="json_extract('[]', '{message}' || typeof({column}))",
     exact_form="quote({})",
+    time_query="SELECT strftime('%Y-%m-%d %H:%M:%fZ')",
     ignores_table_name_case=True,
     uses_percent_placeholders=False,
     has_dynamic_types=True,
@@ -90,6 +93,7 @@ _SQLITE = Dialect(
     locks_whole_shard=True,
 )
 
+_IN_UTC = "pg_catalog.to_char(pg_catalog.{}() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US\"Z\"')"
 _POSTGRESQL = Dialect(
     url_schemes=("postgresql", "postgres"),
     session="primacy.sharding.sessions.postgresql:PostgresSession",
@@ -105,6 +109,7 @@ _POSTGRESQL = Dialect(
     name_quote='"',
     failing_condition="CAST('{message}' || pg_catalog.left(CAST({column} AS text), 0) AS int) = 0",
     exact_form="pg_catalog.textsend(CAST(({}) AS text))",
+    time_query=f"SELECT {_IN_UTC.format('now')}, {_IN_UTC.format('statement_timestamp')}",
     folds_unquoted_names=True,
     nulls_sort_last=True,
     castable_key_kinds=("number", "text", "date", "time", "instant"),
@@ -126,6 +131,7 @@ _MYSQL = Dialect(
     name_quote="`",
     failing_condition="~0 + LENGTH(CONCAT('{message}', CHAR_LENGTH({column})))",
     exact_form="CAST(({}) AS BINARY)",
+    time_query="SELECT CAST(@@timestamp AS DECIMAL(20, 6))",
     is_mysql=True,
     castable_key_kinds=("date", "time"),
 )

@@ -4,7 +4,7 @@ import asyncio
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 import sqlalchemy as sa
@@ -93,8 +93,10 @@ def test_statement_that_fails_on_one_shard_is_undone_on_all(db, pair, autocommit
     add(db, pair[1:], 999_999)
     with pytest.raises(primacy.DatabaseError):
         db.execute("UPDATE accounts SET balance = balance + 1")
-    db.commit()
-    assert balances(db, pair) == [0, 999_999]
+    is_aborted = db.engine == "postgresql" and not autocommit
+    with pytest.raises(TransactionAborted) if is_aborted else nullcontext():
+        db.commit()
+    assert balances(db, pair) == [0, 0 if is_aborted else 999_999]
 
 
 def test_postgresql_does_not_commit_the_rest_of_a_failed_transaction(db, pair):

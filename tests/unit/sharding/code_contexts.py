@@ -6,7 +6,7 @@ from primacy.sharding.map.tables import with_schema
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.ids import IdAllocator
-from primacy.sharding.query.planner import plan_statement
+from primacy.sharding.query.planner import CLOCK_RULES, plan_statement
 
 
 def context_of(engine="postgresql", shards=("s1", "s2")):
@@ -23,4 +23,4 @@ def context_of(engine="postgresql", shards=("s1", "s2")):
         keyspaces={"hash": even_keyspace(list(shards))},
     )
     shard_map = with_schema(declared, catalog.map_tables())
-    return Context(catalog, shard_map, 1 << 20, IdAllocator(), plan_statement)
+    return Context(catalog, shard_map, 1 << 20, IdAllocator(), plan_statement, CLOCK_RULES)

@@ -1,33 +1,105 @@
-"""Which parts of a write read the clock, and are therefore evaluated once for all shards."""
+"""Where a statement reads the clock, and what a shard gets in those places."""
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from primacy.sharding.query.writes.determinism import clock_reads
+from primacy.driver.exceptions import NotSupportedError, StatementRefused
+from primacy.sharding.map.model import Column
+from primacy.sharding.query.analysis.clock import reads_clock, with_time
+from primacy.sharding.query.catalog.model import Catalog, Relation
+from primacy.sharding.query.writes.clock_defaults import with_clock_defaults
+from primacy.sharding.sessions.clock import Times
+
+T = "CAST('T' AS pg_catalog.timestamptz)"
+
+
+def catalog_of(engine):
+    catalog = Catalog(engine)
+    columns = [Column("id", "integer"), Column("kind", "text"), Column("day", "date")]
+    default = "now()" if engine == "postgresql" else "CURRENT_TIMESTAMP"
+    columns.append(Column("at", "timestamp with time zone", default=default))
+    catalog.add(Relation("t", columns), "t", "")
+    return catalog
+
+
+def timed(engine, text):
+    return with_time(catalog_of(engine), text, {}, lambda: Times("T", "S"))
 
 
 @pytest.mark.parametrize(
     ("engine", "text", "expected"),
     [
-        ("postgresql", "SET a = now(), b = LOCALTIME(3), now = 1", ["now()", "LOCALTIME(3)"]),
-        ("postgresql", "SET a = pg_catalog.now(), b = shop.now(a)", ["pg_catalog.now()"]),
-        ("postgresql", "SET utc_date = 1 WHERE utc_time < t.localtime", []),
-        ("postgresql", "RETURNING current_date AS localtime", ["current_date"]),
-        ("mysql", "SET t.utc_date = utc_date, b = UNIX_TIMESTAMP(a)", ["utc_date"]),
-        (
-            "mariadb",
-            "SET a = UNIX_TIMESTAMP(), b = UTC_TIME(6)",
-            ["UNIX_TIMESTAMP()", "UTC_TIME(6)"],
-        ),
-        ("mariadb", "SET a = DATE('now'), date = 1", []),
-        ("sqlite", "SET localtime = CURRENT_TIME, b = date(a, 'now')", ["CURRENT_TIME"]),
-        (
-            "sqlite",
-            "SET a = strftime('%Y'), b = time('subsec')",
-            ["strftime('%Y')", "time('subsec')"],
-        ),
-        ("sqlite", "SET a = strftime('%Y' || '-%m', ('NOW'))", ["'NOW'"]),
-        ("sqlite", "SET a = timediff('now', b), c = timediff(b, 'Now')", ["'now'", "'Now'"]),
+        ("postgresql", "SET b = LOCALTIME(3)", True),
+        ("postgresql", 'SET a = "pg_catalog"."now"()', True),
+        ("postgresql", "SET now = shop.now(), b = now(a), c = age(xmin), d = age(a, b)", False),
+        ("postgresql", "SET utc_date = 1 WHERE utc_time < t.localtime", False),
+        ("postgresql", "RETURNING 1 AS localtime", False),
+        ("mysql", "SET a = utc_date", True),
+        ("mysql", "SET a = @@session.timestamp", True),
+        ("mariadb", "SET a = UNIX_TIMESTAMP()", True),
+        ("mariadb", "SET a = DATE('now'), date = UNIX_TIMESTAMP(a)", False),
+        ("sqlite", "SET localtime = date(a, 'now')", False),
     ],
 )
 def test_clock_reads_are_found_and_columns_are_left_alone(engine, text, expected):
-    assert [text[start:end] for start, end in clock_reads(text, engine)] == expected
+    assert reads_clock(text, engine) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("CURRENT_TIME, strftime('%Y')", "time('T'), strftime('%Y', 'T')"),
+        ("time('subsec'), date()", "time('T', 'subsec'), date('T')"),
+        ("strftime('%Y' || '-%m', ('NOW'))", "strftime('%Y' || '-%m', ('T'))"),
+        ("timediff('now', b), timediff(b, 'Now')", "timediff('T', b), timediff(b, 'T')"),
+    ],
+)
+def test_sqlite_gets_the_time_as_an_argument(text, expected):
+    assert timed("sqlite", text) == expected
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        ("at > now()", f"at > CAST({T} AS pg_catalog.timestamptz)"),
+        ("t.day = 'now'", f"t.day = CAST({T} AS date)"),
+        ("'NOW' > day", f"CAST({T} AS date) > day"),
+        ("at < timestamp 'now'", f"at < CAST({T} AS timestamp)"),
+        ("at < 'now'::date", f"at < {T}::date"),
+        ("kind IN ('a', 'now') AND at IS NULL", "kind IN ('a', 'now') AND at IS NULL"),
+        ("f(at, 'now'::text, 'today')", "f(at, 'now'::text, 'today')"),
+    ],
+)
+def test_postgresql_condition_gets_a_constant(condition, expected):
+    start = "DELETE FROM t WHERE "
+    assert timed("postgresql", start + condition) == start + expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "SELECT f(at, 'now') FROM t",
+        "UPDATE t SET (id, at) = (1, DEFAULT)",
+        "MERGE INTO t USING s ON false WHEN NOT MATCHED THEN INSERT (id) VALUES (1)",
+    ],
+)
+def test_form_that_cannot_be_given_the_time_is_refused(text):
+    with pytest.raises(NotSupportedError, match="on several shards"):
+        timed("postgresql", with_clock_defaults(catalog_of("postgresql"), text, {}))
+
+
+KEYWORDS = "INSERT INTO UPDATE SET WITH AS SELECT FROM VALUES DEFAULT CURRENT_TIME"
+WORDS = [*KEYWORDS.split(), *"(),=.", "::", "{}", "t", "at", "'now'", "now", "date", "strftime"]
+
+
+@settings(max_examples=300, derandomize=True, deadline=None)
+@given(st.sampled_from(["postgresql", "sqlite"]), st.lists(st.sampled_from(WORDS), max_size=12))
+def test_any_text_is_refused_or_needs_no_second_rewrite(engine, words):
+    for start in ("", "INSERT INTO t ", "UPDATE t SET "):
+        text = start + " ".join(words)
+        try:
+            rewritten = timed(engine, with_clock_defaults(catalog_of(engine), text, {}))
+        except NotSupportedError, StatementRefused:
+            continue
+        assert timed(engine, rewritten) == rewritten

@@ -99,13 +99,9 @@ class GatewayExecutor(ConsistentExecutor):
         return cast("WireSession", self.sessions[shard])
 
     def adopt_login(self, session: WireSession) -> None:
-        """Take the parameters of the first connection as those to report to the client.
-
-        Later connections get its time zone, even if their own default differs.
-        """
+        """Take the parameters of the first connection as those to report to the client."""
         self.reports.reporter = session
-        self._startup[b"timezone"] = zone = session.parameters[b"TimeZone"]
-        self.state.check_value("timezone", zone.decode().lower())
+        self.state.check_value("timezone", session.parameters[b"TimeZone"].decode().lower())
 
     def cancel(self) -> None:
         self.is_cancelled = True

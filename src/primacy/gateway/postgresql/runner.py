@@ -35,6 +35,7 @@ from primacy.routing.pgwire import queries
 from primacy.routing.pgwire.queries import Bind, Field
 from primacy.sharding.map.keys import InvalidKey
 from primacy.sharding.query import router
+from primacy.sharding.query.analysis.clock import names_time
 from primacy.sharding.query.context import Run
 from primacy.sharding.query.ddl.plan import Broadcast, Maintenance
 from primacy.sharding.query.planner import Explain
@@ -158,9 +159,13 @@ class Runner:
             except InvalidKey:
                 pass
             else:
-                # A statement that is used repeatedly is kept prepared on the shard.
-                statement.is_named |= statement.is_repeated
-                return self._relay(shard, statement, bind, writes=route.writes)
+                given = bind.values if bind else ()
+                if not executor.clock.overrides(shard) or not (
+                    route.reads_clock or any(map(names_time, given))
+                ):
+                    # A statement that is used repeatedly is kept prepared on the shard.
+                    statement.is_named |= statement.is_repeated
+                    return self._relay(shard, statement, bind, writes=route.writes)
         return self._plan(statement, bind, schema, key)
 
     def _plan(self, statement: Statement, bind: Bind | None, schema: Schema, key: str) -> Output:
@@ -170,11 +175,15 @@ class Runner:
         sql = statement.template if has_values else statement.sql
         parameters = self._parameters(statement, bind) if bind and has_values else None
         plan = executor.plan(sql, parameters)
-        if not executor.has_effects(plan) and (shard := plan.route(parameters)) is not None:
+        if (
+            not executor.has_effects(plan)
+            and (shard := executor.route(plan, parameters)) is not None
+        ):
             # The `pin` is the table and the parameter that alone decide the shard.
             if plan.plan.pin and key and (parameters or plan.template.text == sql):
                 table, name = plan.plan.pin
-                route = Route(table, str(plan.template.slots.get(name, name)), plan.writes)
+                slot = str(plan.template.slots.get(name, name))
+                route = Route(table, slot, plan.writes, plan.reads_clock(parameters))
                 with schema.lock:
                     schema.routes.put(key, route, len(key))
             if executor.is_serializable and not plan.writes:

@@ -13,7 +13,6 @@ from primacy.gateway.postgresql.text import decoded
 from primacy.sharding.client.interface import Connection
 from primacy.sharding.client.settings import Value
 from primacy.sharding.client.state import SessionState
-from primacy.sharding.map.keys import SESSION_IS_IN_UTC
 from primacy.sharding.query.refusal import refused
 
 STARTUP = {
@@ -32,7 +31,7 @@ _ACCEPTED_VALUES = {
     "extra_float_digits": (r"\+? ?[123]", "1"),
 }
 """For each setting, a pattern of its allowed values, and the value that an error suggests."""
-_ACCEPTED = ("SEARCH_PATH", "TIMEZONE", *map(str.upper, _ACCEPTED_VALUES))
+_ACCEPTED = ("SEARCH_PATH", *map(str.upper, _ACCEPTED_VALUES))
 """The settings that the driver would judge by their names, but whose values decide here."""
 _OPTION = re.compile(r"\s*(?:-c\s*|--)([\w.-]+)=((?:[^\s\\]|\\.)*)\s*")
 """One setting in the startup parameter `options`: `-c name=value` or `--name=value`."""
@@ -49,8 +48,6 @@ class Settings(SessionState):
         super().__init__(executor)
         self._on_change = on_change
         self._on_schemas = on_schemas
-        self._values.defaults.clear()  # The driver starts in UTC.
-        self._sessions.settings.clear()
 
     def check_setting(self, name: str, text: str) -> None:
         if name.startswith("TRANSACTION_"):
@@ -64,8 +61,7 @@ class Settings(SessionState):
         pattern, suggested = _ACCEPTED_VALUES.get(name, ("(?s:.*)", ""))
         if not re.fullmatch(f"{pattern}|default|from current", value):
             raise refused(f"{name} cannot be {value} on a sharded database", f"Use {suggested}.")
-        if name == "timezone" and value not in ("utc", "etc/utc", "gmt", "default", "local"):
-            SESSION_IS_IN_UTC.set(False)  # It stays so, since a rollback can bring a zone back.
+        super().check_value(name, value)
 
     def assign(self, name: str, value: Value | None, *, source: str = "") -> None:
         super().assign(name, value, source=source)

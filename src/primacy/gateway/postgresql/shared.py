@@ -38,6 +38,7 @@ class Route(NamedTuple):
     key: str
     """Where the value is: a parameter's number, or the name of a placeholder for a literal."""
     writes: bool
+    reads_clock: bool
 
 
 @dataclass

@@ -21,7 +21,8 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from functools import partial
 from itertools import islice, repeat, takewhile
 from tempfile import SpooledTemporaryFile
@@ -33,12 +34,14 @@ from primacy.sharding.bulk.routing import RELATIVE_TIME, KeyRouter
 from primacy.sharding.bulk.syntax import Copy, parse_copy
 from primacy.sharding.client.executor import Executor
 from primacy.sharding.map.model import Column
+from primacy.sharding.query.analysis.clock import TIME_TYPE
 from primacy.sharding.query.api import Request
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.copies import CopiedTable
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import top_level
+from primacy.sharding.query.writes.clock_defaults import clock_defaults
 from primacy.sharding.query.writes.copier import lock, triggers_of
 from primacy.sharding.query.writes.effects import effects_of
 from primacy.sharding.query.writes.insert import InsertPlan
@@ -95,7 +98,7 @@ def load(executor: Executor, sql: str, start: Callable[[int], Iterable[bytes]]) 
         executor.transaction.is_open |= executor.begins_at_write
         with ExitStack() as stack:
             loader = Loader(executor, context, copy, stack)
-            with executor.atomic():
+            with executor.atomic(), executor.clock.sharing() if loader.is_spread else nullcontext():
                 loader.begin()
                 try:
                     return loader.load(start(loader.width))
@@ -117,6 +120,7 @@ class Loader:
         self._relation = relation = context.catalog.find(copy.schema, copy.table) or Relation("")
         self._table = table = context.table_of(relation)
         self._shards = context.map.shards_of(table)
+        self.is_spread = len(self._shards) > 1
         stored = [each.name for each in relation.columns if not each.is_generated]
         self._names = list(copy.columns or stored)
         self.width = len(self._names)
@@ -155,6 +159,10 @@ class Loader:
         effects_of(context, text)
         insert = parse_insert(text, top_level(text, context.engine), context.engine)
         self._supplied = InsertPlan(context, insert, relation).supplied_columns
+        if self._executor.clock.overrides(self._shards[0]):
+            timed = clock_defaults(context.catalog, relation).keys() - self._names
+            others = (each for each in relation.columns if each not in self._supplied)
+            self._supplied += [each for each in others if each.name in timed]
 
     def load(self, chunks: Iterable[bytes]) -> int:
         if self._table.scheme == "reference":
@@ -188,12 +196,15 @@ class Loader:
         for column in self._supplied:
             if column.is_auto:
                 adopt_sequence(self._run(), relation, column)
+        timed = clock_defaults(self._context.catalog, relation)
+        self._supplied = [each for each in self._supplied if each.name in timed]
         rows = self._spool()
-        for block in Reader(self._copy.format, 0).blocks(_contents(spool)):
-            rows.writelines(each[0] for each in block)
+        for block in (reader := Reader(self._copy.format, 0)).blocks(_contents(spool)):
+            completed = self._with_defaults(block, reader) if self._supplied else block
+            rows.writelines(each[0] for each in completed)
         # The header has been removed, so a line's number in the input is one higher if it had one.
         data = CopyInput(partial(_contents, rows), self._copy.format.has_header.__add__)
-        write = Write(relation, self._statement(), data=data)
+        write = Write(relation, self._statement(self._supplied), data=data)
         self._count = write_reference(self._run(), write).rowcount
 
     def _load_blocks(self, chunks: Iterable[bytes]) -> None:
@@ -207,11 +218,14 @@ class Loader:
         needs_one_statement = bool(triggers_of(self._context, relation)) or any(
             each.parent == table.name for each in relation.foreign_keys
         )
+        has_other_time = self._executor.clock.overrides(self._shards[0])
         spools = defaultdict[str, IO[bytes]](self._spool)
         sent: Future[None] = Future()
         sent.set_result(None)
         with ThreadPoolExecutor(1, "primacy-copy") as sender:
             for block in reader.blocks(chunks):
+                if has_other_time:
+                    self._check_no_time_input(b"".join([each[0] for each in block]))
                 if self._supplied:
                     sent.result()
                     block = self._with_defaults(block, reader)
@@ -225,6 +239,22 @@ class Loader:
             sent.result()
         # The line in an error then counts the rows of one shard.
         self._send({s: CopyInput(partial(_contents, each)) for s, each in spools.items()})
+
+    def _check_no_time_input(self, rows: bytes) -> None:
+        """Refuse a time that is written as `now` or the like, since each shard has its own."""
+        lowered = rows.lower()
+        if not any(word in lowered for word in (b"now", b"today", b"tomorrow", b"yesterday")):
+            return
+        layout = replace(self._copy.format, has_header=False)
+        for index, name in enumerate(self._names):
+            column = self._context.catalog.column(self._relation, name)
+            if column and TIME_TYPE.fullmatch(column.type):
+                fields = (it[1] for block in Reader(layout, index).blocks([rows]) for it in block)
+                if RELATIVE_TIME.search(b" ".join(fields)):
+                    raise refused(
+                        f"on several shards, COPY cannot take a word such as now for {name}",
+                        "Write the time out, or leave the column to its default.",
+                    )
 
     def _divided(
         self, block: list[Record], router: KeyRouter | None, line: int, sent: Future[None]
@@ -280,7 +310,9 @@ class Loader:
         run = self._run()
         if column.is_auto:
             return [b"%d" % each for each in take_ids(run, self._relation, column, count)]
-        value = f"CAST(({column.default or 'NULL'}) AS {column.type})::text"
+        value = (
+            f"CAST(({self._context.catalog.default_of(column) or 'NULL'}) AS {column.type})::text"
+        )
         rows = run.on_coordinator(f"SELECT {value} FROM generate_series(1, {count})").rows
         if uses_sequence(self._context, value):
             make_durable(run)

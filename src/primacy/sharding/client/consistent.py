@@ -150,7 +150,7 @@ class ConsistentExecutor(Executor):
             return
         self.snapshots.interrupted.clear()
         if self.snapshots.starts_with_snapshot(self.transaction, shard):
-            self.snapshots.align(self.transaction)
+            self.snapshots.align(self.transaction, shard)
 
     def _note_level(self, shard: str) -> None:
         """Record whether the transaction needs tickets (`tickets.py`) to be serializable.

@@ -134,18 +134,20 @@ class Control:
         elif re.fullmatch(f"(?:ROLLBACK|ABORT){_NOISE}", text):
             transaction.rollback()
         elif re.fullmatch(r"SAVEPOINT \S+", text):
-            transaction.check_not_aborted()
+            transaction.check_not_failed()
             if not transaction.has_savepoints:
                 is_implicit = self._executor.begins_at_write
                 self._is_begun_by_savepoint = not (transaction.is_open or is_implicit)
             transaction.begin()
             transaction.savepoint(name)
         elif re.fullmatch(r"RELEASE(?: SAVEPOINT)? \S+", text):
+            transaction.check_not_failed()
             transaction.release(name)
             if self._is_begun_by_savepoint and not transaction.has_savepoints:
                 transaction.commit()
         elif re.fullmatch(rf"ROLLBACK{_NOISE} TO(?: SAVEPOINT)? \S+", text):
             transaction.roll_back_to(name)
+            transaction.is_failed = False
         else:
             raise NotSupportedError(
                 f"this {text.split()[0]} statement cannot be used on a sharded database",

@@ -33,18 +33,21 @@ from primacy.sharding.client.options import Options
 from primacy.sharding.client.state import SessionState
 from primacy.sharding.control import EVICT_AFTER_S, close_sessions
 from primacy.sharding.engines import DIALECTS
+from primacy.sharding.map.keys import SESSION_IS_IN_UTC
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.query import api
 from primacy.sharding.query.ddl.transaction import SchemaTransaction
 from primacy.sharding.query.router import Router, Statement
 from primacy.sharding.query.writes.effects import Effects, effects_of
 from primacy.sharding.sessions import Result, ShardSession, StaleMap
+from primacy.sharding.sessions.clock import SharedClock
 from primacy.sharding.sessions.errors import (
     Deadlock,
     NotSchemaOwner,
     PartlyApplied,
     TransactionConflict,
     explain,
+    fails_transaction,
 )
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters, Row
@@ -62,8 +65,11 @@ class Executor:
     def __init__(self, options: Options, maps: MapWatcher) -> None:
         self.sessions = SessionGroup(options.url, maps.current, options.timeout_s)
         self.sessions.counts_matched_rows = options.found_rows
+        self.sessions.first_login = {}
         self.sessions.feature_level = lambda: maps.feature_level
         self.transaction = Coordinator(self.sessions, options.deadlock_timeout_s)
+        self.clock = SharedClock(options.url.engine, self.transaction, self._ask_for_time)
+        self.sessions.fixed_time = self.clock.fixed_time
         self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
         self.begins_at_write = True
         """Whether a write opens a transaction, which is the opposite of autocommit mode."""
@@ -93,7 +99,7 @@ class Executor:
         deadline_s = 0.0
         was_open = transaction.is_open
         had_started = bool(transaction.participants)
-        transaction.check_not_aborted()
+        transaction.check_not_failed()
         if had_started and not transaction.is_broken:
             work = partial(transaction.reporting_losses, work)
         while True:
@@ -108,15 +114,15 @@ class Executor:
             except BaseException as error:
                 self.state.note_error(error)
                 deadline_s = deadline_s or monotonic_s() + sessions.timeout_s
-                if had_started and transaction.is_open:
-                    may_retry = self._continue_transaction(error)
-                else:
-                    may_retry = self._start_over(error, was_open=was_open)
+                may_retry = self._recover(error, had_started=had_started, was_open=was_open)
                 if not may_retry or monotonic_s() > deadline_s:
                     self.explain_eviction(error)
                     if (converted := as_database_error(error)) is error:
                         raise
                     raise converted from error
+            finally:
+                if not transaction.is_open:
+                    transaction.time = ""
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> Result:
         """Run a statement for each row, all or nothing. Each batch is retried as by `run`."""
@@ -165,6 +171,17 @@ class Executor:
         The safe answer is no. Subclasses that know the isolation level override it.
         """
         return False
+
+    def _recover(self, error: BaseException, *, had_started: bool, was_open: bool) -> bool:
+        """Handle the failure of a statement, and return whether to run it again."""
+        transaction = self.transaction
+        if had_started and transaction.is_open:
+            may_retry = self._continue_transaction(error)
+        else:
+            may_retry = self._start_over(error, was_open=was_open)
+        if transaction.is_open and self.sessions.url.engine == "postgresql":
+            transaction.is_failed |= fails_transaction(error)
+        return may_retry
 
     def _start_over(self, error: BaseException, *, was_open: bool) -> bool:
         """Handle the failure of a statement that had no work of its transaction before it.
@@ -225,11 +242,30 @@ class Executor:
             )
         if plan.writes and self.begins_at_write:
             self.transaction.is_open = True
-        if (shard := plan.route(parameters)) is None:
+        if (shard := self.route(plan, parameters)) is None:
             result = self.run_plan(plan, parameters)
         else:
             result = self.on_shard(shard, sql, parameters, write=plan.writes, stream=stream)
         return self._with_last_rowid(result)
+
+    def route(self, plan: Statement, parameters: Parameters) -> str | None:
+        """The shard that can run the statement unchanged, and with its own clock."""
+        shard = plan.route(parameters)
+        has_other_time = shard is not None and self.clock.overrides(shard)
+        return None if has_other_time and plan.reads_clock(parameters) else shard
+
+    def _ask_for_time(self, shard: str, sql: str) -> Row:
+        """Unlike `aside`, this takes no snapshot and is no use of the shard's rows."""
+        was_planning = self._is_planning
+        self._is_planning = shard not in self.transaction.participants
+        version = self.sessions.map.version
+        try:
+            result = self._call(
+                shard, lambda each: each.execute(sql, version=version, write=False), write=False
+            )
+            return next(result.rows)
+        finally:
+            self._is_planning = was_planning
 
     def run_plan(self, plan: Statement, parameters: Parameters) -> Result:
         """Run a statement that cannot be sent to one shard as it is."""
@@ -260,6 +296,7 @@ class Executor:
         finally:
             self._is_planning = False
             close_sessions(self._catalog_readers)
+        SESSION_IS_IN_UTC.set(self.state.is_in_utc)
         if shard_map.schema_version != self._schema_version:
             self._schema_version = shard_map.schema_version
             plan.context.ids.forget_columns()

@@ -66,7 +66,9 @@ class MapWatcher:
         try:
             async with open_cluster_store(store_url) as store:
                 self._store.set_result(store)
-                await asyncio.gather(self._follow_map(store), self._follow_level(store))
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(self._follow_level(store))
+                    await self._follow_map(store)
         except Exception as error:
             if self._store.done():
                 raise

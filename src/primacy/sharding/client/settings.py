@@ -122,9 +122,7 @@ def reset(name: str) -> str:
 class SettingValues:
     """The settings in which a connection differs from a new session."""
 
-    def __init__(self, defaults: dict[str, str]) -> None:
-        self.defaults = defaults
-        """The values to which RESET returns, where they are not the server's."""
+    def __init__(self) -> None:
         self.values: dict[str, Value] = {}
         self.custom_names: set[str] = set()
         """The settings with a dot in their name, such as `app.user`, that have ever been set.
@@ -146,7 +144,7 @@ class SettingValues:
 
     def statements(self) -> str:
         """Return SQL that gives any session these values, whatever it had before."""
-        values = {name: Value(text) for name, text in self.defaults.items()} | self.values
+        values = self.values
         statements = ["RESET SESSION AUTHORIZATION"] if self._has_changed_user else []
         statements += ["RESET ROLE", "RESET ALL"]
         if unset := sorted(self.custom_names - values.keys()):

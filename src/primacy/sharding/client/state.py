@@ -27,6 +27,7 @@ from primacy.driver.exceptions import NotSupportedError, StatementRefused
 from primacy.sharding.client import settings
 from primacy.sharding.client.interface import Connection
 from primacy.sharding.client.settings import ALL, IDENTITY, SettingValues, Value
+from primacy.sharding.map.keys import SESSION_IS_IN_UTC
 from primacy.sharding.query.key_locks import KEY_LOCK_CLASS
 from primacy.sharding.query.sql.lexer import quote
 from primacy.sharding.query.sql.parameters import Values
@@ -59,6 +60,7 @@ _HELD_LOCKS = qualified(
 )
 """The session's advisory locks, except those that primacy takes on shard keys."""
 _MYSQL_LOCKS_MAX = 100
+_UTC = ("utc", "etc/utc", "gmt")
 
 
 class SessionState:
@@ -73,9 +75,14 @@ class SessionState:
         """On MySQL, the locks that may be held. None stands for one whose name is unknown."""
         self.lock_holder: ShardSession | None = None
         """The session that has advisory locks which outlast transactions."""
-        self._values = SettingValues({"timezone": "UTC"})  # A key without an offset is in UTC.
-        if self._engine == "postgresql":
-            self._sessions.settings[:] = [(self._values.statements(), None)]
+        self._values = SettingValues()
+        self._has_left_utc = False
+
+    @property
+    def is_in_utc(self) -> bool:
+        """Whether the time zone has always been UTC. A rollback can bring another one back."""
+        defaults = (self._sessions.first_login or {}).get("defaults")
+        return not self._has_left_utc and (not defaults or defaults[0]["TimeZone"].lower() in _UTC)
 
     # Settings. Their names are in upper case.
 
@@ -95,12 +102,6 @@ class SessionState:
             )
         if name in ("DATESTYLE", "EXTRA_FLOAT_DIGITS"):  # Plans depend on them.
             self._executor.router.forget()
-        keys = (table.key_type for table in self._sessions.map.tables.values())
-        if name == "TIMEZONE" and any(key and key.kind == "instant" for key in keys):
-            raise NotSupportedError(
-                "the time zone must stay UTC, because a table is sharded by a timestamptz column",
-                hint="Use AT TIME ZONE in queries.",
-            )
 
     def check_room(self, name: str) -> None:
         """Refuse a further setting if the connection already keeps `SETTINGS_MAX`."""
@@ -149,13 +150,7 @@ class SessionState:
             self._take(rows, source, is_local=command.is_local)
             return
         for name in names:
-            defaults = self._values.defaults.items()
             self._change(name, None, settings.reset(name), "", is_local=False)
-            # RESET gives the server's default, so a transaction must set primacy's own again.
-            for key, text in defaults if transaction.is_open else ():
-                if name in (key, ALL):
-                    sql = settings.assignment(key, text, is_local=True)
-                    self._change(key, Value(text), sql, "", is_local=True)
 
     def _run_once(self, sql: str, names: tuple[str, ...]) -> tuple[str, list[Row]]:
         """Run SET or RESET on one shard, and read the values of `names` there.
@@ -240,10 +235,13 @@ class SessionState:
         self._reconfigure(source)
 
     def check_value(self, name: str, value: str) -> None:
-        """A hook in which a subclass can refuse a value that the server has accepted.
+        """Note a value that the server has accepted. A subclass can refuse it.
 
         The name and the value are in lower case.
         """
+        if name == "timezone" and value not in (*_UTC, "default", "local"):
+            self._has_left_utc = True
+            SESSION_IS_IN_UTC.set(False)
 
     def _note_schemas(self, schemas: str) -> None:
         """Called with the schemas in which names are now looked up, or "" if they are unknown."""

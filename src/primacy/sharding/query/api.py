@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from primacy.coordination.api import Store
 from primacy.sharding.map.model import Table
 from primacy.sharding.sessions.base import ShardSession
+from primacy.sharding.sessions.clock import SharedClock
 
 Row = tuple[Any, ...]
 Parameters = Sequence[Any] | Mapping[str, Any] | None
@@ -64,6 +65,8 @@ class SchemaChanges(Protocol):
 
 class Shards(Protocol):
     """The sessions of one connection. Every request is checked against the shard's fence."""
+
+    clock: SharedClock
 
     def read(self, requests: Sequence[Request], *, stream: bool = False) -> list[Result]:
         """Run queries in parallel, one per shard, inside the transaction if there is one.

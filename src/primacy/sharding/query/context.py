@@ -10,12 +10,12 @@ import re
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from sys import getsizeof
-from typing import Any
+from typing import Any, NamedTuple
 
 import apsw
 
@@ -29,6 +29,7 @@ from primacy.sharding.query.ids import IdAllocator
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import name_key, quote, words
 from primacy.sharding.query.sql.parameters import Values, marker, render
+from primacy.sharding.sessions.clock import Times
 from primacy.sharding.sessions.errors import explain, is_denied
 from primacy.sharding.sessions.results import FOR_WRITE
 from primacy.sqlwire.lexer import first_word
@@ -43,6 +44,9 @@ _STRICT_WRITES = {
     )
 }
 """The statements that strict mode fails where a query only warns."""
+_WRITES = ("INSERT", "REPLACE", "UPDATE", "DELETE", "MERGE")
+_DATA_ACCESS = (*_WRITES, "SELECT", "VALUES", "TABLE", "WITH", "CALL", "")
+"""The first words of statements that read or write rows. A parenthesis gives the empty one."""
 _VIEW_REASON = "Across shards, reading a view also needs the privilege to read its tables."
 
 
@@ -82,6 +86,17 @@ class Plan(ABC):
     secured_views: Sequence[Relation] = ()
     """The views whose owners decide which policies apply. Their tables cannot replace them."""
 
+    clock_views: Sequence[str] = ()
+    """The views that it uses and that read the clock."""
+    expands_views = False
+    """Whether `execute` replaces views with their queries, even if one shard has all the rows."""
+    reaches_clock: bool | None = None
+    """Filled by `Context.reads_clock`, which work on one shard never needs."""
+
+    def is_one_request(self, *_executions: Values) -> bool:
+        """Whether `execute` would evaluate all its expressions in a single request."""
+        return False
+
     @cached_property
     def side_reads(self) -> SideReads | None:
         """What `execute` lets the shards read in turn, without a common snapshot or locks."""
@@ -110,6 +125,14 @@ class Step:
     sql: str = ""
 
 
+class ClockRules(NamedTuple):
+    """The functions of the same names, from the packages that depend on this module."""
+
+    reaches_clock: Callable[[Catalog, str], bool]
+    names_time: Callable[[object], str]
+    with_shared_time: Callable[[Catalog, str, Values, Callable[[], Times]], str]
+
+
 @dataclass
 class Context:
     catalog: Catalog
@@ -118,6 +141,7 @@ class Context:
     ids: IdAllocator
     planner: Callable[[Context, str], Plan]
     """Makes the plan for a statement's text. `plan` caches the result."""
+    clock_rules: ClockRules
     is_outdated: bool = False
     """Set when the catalog is found to lack a table, so that it is read again."""
     checked: set[object] = field(default_factory=set)
@@ -143,6 +167,15 @@ class Context:
 
     def plan(self, text: str) -> Plan:
         return self._plans.get(text) or self._plans.put(text, self.planner(self, text), len(text))
+
+    def reads_clock(self, text: str, plan: Plan, *executions: Values) -> bool:
+        """Whether a statement that reads or writes rows may depend on the current time."""
+        reaches_clock, names_time, _ = self.clock_rules
+        if plan.reaches_clock is None:
+            is_data_access = first_word(text, self.engine) in _DATA_ACCESS
+            plan.reaches_clock = is_data_access and reaches_clock(self.catalog, text)
+        given = (value for each in executions for value in each.values())
+        return plan.reaches_clock or (not self.is_mysql and any(map(names_time, given)))
 
     def quote(self, name: str) -> str:
         return quote(name, self.engine)
@@ -190,7 +223,27 @@ class Run:
     def request(self, shard: str, text: str) -> Request:
         if self._is_strict and first_word(text, self.context.engine) in ("SELECT", "WITH"):
             text += FOR_WRITE
+        if self.shards.clock.overrides(shard):
+            text = self._with_shared_time(shard, text)
         return Request(shard, *render(text, self.values, self.context.engine))
+
+    def _with_shared_time(self, shard: str, text: str) -> str:
+        catalog, times = self.context.catalog, partial(self.shards.clock.times, shard)
+        if self.context.is_mysql:
+            times()  # The sessions send it from now on.
+        elif first_word(text, catalog.engine) in _DATA_ACCESS:
+            return self.context.clock_rules.with_shared_time(catalog, text, self.values, times)
+        return text
+
+    def with_one_time(
+        self, text: str, plan: Plan, *executions: Values
+    ) -> AbstractContextManager[None]:
+        """Enclose the work of a plan, so that its requests share a time if they need one."""
+        if plan.is_one_request(*executions) or not self.context.reads_clock(
+            text, plan, *executions
+        ):
+            return nullcontext()
+        return self.shards.clock.sharing()
 
     def on_coordinator(self, text: str, *, stream: bool = False) -> Result:
         return self.shards.read([self.request(self.coordinator, text)], stream=stream)[0]
@@ -207,22 +260,39 @@ class Run:
         checks of privileges that a single server would have made.
         """
         plan = plan or self.context.plan(text)
-        if (shard := plan.single_shard(self.values)) is None:
+        shard = plan.single_shard(self.values)
+        if shard is None or self._needs_views_expanded(plan, shard):
             if strict := _STRICT_WRITES.get(self.context.engine):
                 self._is_strict |= bool(strict.match(text))
-            if plan.secured_views:
-                self._check_owner(plan.secured_views)
-            if plan.is_checked:
-                with self.checked_by_server(text, _VIEW_REASON if plan.views else ""):
-                    return self._execute_plan(plan)
-            # The shards will get the views' tables, so check the privilege for each view itself.
-            for view in plan.views if self.context.is_mysql else ():
-                self.on_coordinator(f"SELECT 1 FROM {self.context.quote(view.name)} LIMIT 0")
-            return self._execute_plan(plan)
+            with self.with_one_time(text, plan, self.values):
+                return self._execute_checked(text, plan)
         requests = [self.request(shard, text)]
         return (
             self.shards.write(requests) if plan.writes else self.shards.read(requests, stream=True)
         )[0]
+
+    def _needs_views_expanded(self, plan: Plan, shard: str) -> bool:
+        """Whether a view would read the shard's own clock, although it must not."""
+        if not plan.clock_views or self.context.is_mysql or not self.shards.clock.overrides(shard):
+            return False
+        if not plan.expands_views:
+            raise refused(
+                f"on several shards, this statement cannot give the view {plan.clock_views[0]},"
+                " which reads the clock, the time of its transaction",
+                "Use the view's tables, or read it in a query of its own.",
+            )
+        return True
+
+    def _execute_checked(self, text: str, plan: Plan) -> Result:
+        if plan.secured_views:
+            self._check_owner(plan.secured_views)
+        if plan.is_checked:
+            with self.checked_by_server(text, _VIEW_REASON if plan.views else ""):
+                return self._execute_plan(plan)
+        # The shards will get the views' tables, so check the privilege for each view itself.
+        for view in plan.views if self.context.is_mysql else ():
+            self.on_coordinator(f"SELECT 1 FROM {self.context.quote(view.name)} LIMIT 0")
+        return self._execute_plan(plan)
 
     def _execute_plan(self, plan: Plan) -> Result:
         """Execute a plan. If the shards also read other tables, they must all see one version."""

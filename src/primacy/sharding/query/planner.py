@@ -23,11 +23,12 @@ from dataclasses import dataclass
 from sqlglot import exp
 
 from primacy.driver.exceptions import ProgrammingError, StatementRefused
+from primacy.sharding.query.analysis.clock import names_time, reaches_clock, reads_clock
 from primacy.sharding.query.analysis.code import Uses, named, reach, scan
 from primacy.sharding.query.analysis.expansion import expanded
 from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.api import Result
-from primacy.sharding.query.context import Context, Plan, Run, Step
+from primacy.sharding.query.context import ClockRules, Context, Plan, Run, Step
 from primacy.sharding.query.ddl.plan import Broadcast, Maintenance, SchemaChange
 from primacy.sharding.query.reads.copy_locks import CopyLocks, locked_copies, unlockable
 from primacy.sharding.query.reads.plan import ReadPlan
@@ -39,7 +40,7 @@ from primacy.sharding.query.routines.safety import check_block, check_statement
 from primacy.sharding.query.sql.lexer import find, top_level, words
 from primacy.sharding.query.sql.parameters import Values, displayed
 from primacy.sharding.query.sql.syntax import Unparsable, is_within
-from primacy.sharding.query.writes.clock_names import with_named_clock_reads
+from primacy.sharding.query.writes.clock_defaults import with_shared_time
 from primacy.sharding.query.writes.confined import LockThenWrite, OneShard, locking_subquery
 from primacy.sharding.query.writes.insert import InsertPlan
 from primacy.sharding.query.writes.insert_syntax import parse_insert
@@ -47,6 +48,7 @@ from primacy.sharding.query.writes.modify import ModifyPlan
 from primacy.sqlwire.lexer import Token, without_data
 
 PARSED_CHARS_MAX = 1_000_000
+CLOCK_RULES = ClockRules(reaches_clock, names_time, with_shared_time)
 
 _DML = ("SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE", "MERGE", "TABLE")
 _DDL = ("CREATE", "ALTER", "DROP", "RENAME", "COMMENT", "TRUNCATE")
@@ -247,20 +249,25 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
     if keyed:
         plan = KeyedCalls(context, text, plan, names, keyed)
     plan.names_unknown_table |= any(_may_be_new(context, *each) for each in _missing_tables(names))
-    if not plan.writes and (keyed or named(catalog, text).calls & catalog.routines.keys()):
+    views = [each for each in uses.reads.values() if each.view]
+    with_views = named(catalog, text) if views else uses
+    if not plan.writes and (keyed or with_views.calls & catalog.routines.keys()):
         reached = reach(catalog, text)
         plan.writes = bool(reached.writes or reached.unknown)
     # `is_checked` makes a server first judge the statement as it was sent. That is done for INSERT
     # ... SELECT and for views.
     is_copying = isinstance(plan, InsertPlan) and bool(plan.query)
     plan.is_checked = is_copying and context.engine == "postgresql"
-    if views := [each for each in uses.reads.values() if each.view]:
+    if views:
+        plan.clock_views = [
+            name for name, it in with_views.reads.items() if reads_clock(it.view, context.engine)
+        ]
         plan.views = views
         plan.is_checked = context.engine == "postgresql" and verb in _DML
         # The views over tables with row security, whose owners decide which policies apply.
         plan.secured_views = [
             view
-            for view in named(catalog, text).reads.values()
+            for view in with_views.reads.values()
             if view.view_owner
             if any(each.has_row_security for each in named(catalog, view.view).reads.values())
         ]
@@ -386,5 +393,5 @@ def _plan_parsed(names: Names) -> Plan:
     if writes_in_with:
         return OneShard(names)
     typed = with_explicit_types(names) if names.tree.find(exp.Select) else names
-    plan = ModifyPlan(with_named_clock_reads(typed))
+    plan = ModifyPlan(typed)
     return LockThenWrite(names, query, plan, locks_copies=bool(copies)) if query else plan

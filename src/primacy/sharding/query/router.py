@@ -30,7 +30,7 @@ from primacy.sharding.query.catalog.settings import foreign_syntax
 from primacy.sharding.query.catalog.sqlite import result_names
 from primacy.sharding.query.context import Cache, Context, Plan, Run, Step
 from primacy.sharding.query.ids import IdAllocator
-from primacy.sharding.query.planner import plan_statement
+from primacy.sharding.query.planner import CLOCK_RULES, plan_statement
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Template, Values, displayed, marker, template_of
 from primacy.sharding.query.writes.insert import InsertPlan
@@ -40,12 +40,14 @@ MEMORY_BYTES = 64 << 20
 STATEMENT_CHARS_MAX = 16_000_000
 _BATCH_ROWS = 2000
 _COMPARED_LITERAL = re.compile(
-    r"""=\s*(?:([0-9]{1,18})|'([^']*)')(?=\s*(?:[,);]|$)|\s+(?i:AND|OR|WHERE|ORDER|GROUP|LIMIT|FOR)\b)"""
+    r"""=\s*(?:([0-9]{1,18})|'(?!(?i:now|today|tomorrow|yesterday)')([^']*)')"""
+    r"""(?=\s*(?:[,);]|$)|\s+(?i:AND|OR|WHERE|ORDER|GROUP|LIMIT|FOR)\b)"""
     r"""|'[^']*'|"[^"]*"|`[^`]*`"""
 )
 """An integer or a string that is the whole right side of `=`, as in `id = 7 AND ...`.
 
-The second line matches other strings and quoted names, only to skip their contents.
+A string that can stand for a time is left in the text. The last line matches other strings and
+quoted names, only to skip their contents.
 """
 _SIMPLE_STATEMENT = re.compile(
     r"\s*(?i:SELECT|UPDATE|DELETE)\b(?:[^-/\\#$\[\0]++|-(?!-)|/(?!\*))*+"
@@ -91,6 +93,10 @@ class Statement:
         if not self.template.is_native:
             return None
         return self.plan.single_shard(self._literals or self.template.values(parameters))
+
+    def reads_clock(self, parameters: Parameters) -> bool:
+        values = self.template.values(parameters)
+        return self.context.reads_clock(self.template.text, self.plan, values)
 
     def run(self, parameters: Parameters, shards: Shards) -> Result:
         """Run the statement on whichever shards it needs."""
@@ -151,7 +157,9 @@ class Router:
                 statement = self.plan(sql, batch[0], shard_map, shards)
                 if isinstance(plan := statement.plan, InsertPlan) and plan.can_batch:
                     executions = list(map(statement.template.values, batch))
-                    results = [plan.execute_many(Run(statement.context, shards, {}), executions)]
+                    run = Run(statement.context, shards, {})
+                    with run.with_one_time(statement.template.text, plan, *executions):
+                        results = [plan.execute_many(run, executions)]
                 else:
                     results = [statement.run(each, shards) for each in batch]
                 for each in results:
@@ -188,7 +196,9 @@ class Router:
             old.map = shard_map
             return old
         catalog = self._load_catalog(shard_map, shards)
-        self._context = Context(catalog, shard_map, self._memory_bytes, self._ids, plan_statement)
+        self._context = Context(
+            catalog, shard_map, self._memory_bytes, self._ids, plan_statement, CLOCK_RULES
+        )
         self._statements = Cache()
         return self._context
 

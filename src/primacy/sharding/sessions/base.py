@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 from primacy.clock import doubling
 from primacy.driver.connection import monotonic_s
@@ -103,6 +103,10 @@ class ShardSession(ABC):
         """On MySQL, whether `rowcount` includes rows that an UPDATE has left as they were."""
         self.feature_level: Callable[[], int] = lambda: NEWEST_LEVEL
         """That of the cluster which holds the map, and whose agents resolve transactions."""
+        self.first_login: dict[str, Any] | None = None
+        """What the first of an application's sessions has found, which the others then match."""
+        self.fixed_time: Callable[[], str] = str
+        """On MySQL, the Unix time for the next statement, or "" for the server's own."""
         self.holds_locks = False
         """The connection has the application's advisory locks, which end with it."""
         self.is_aborted = False
@@ -264,12 +268,14 @@ class ShardSession(ABC):
 
     def _open(self) -> None:
         """Connect if necessary, and run the `settings`."""
-        if not self._is_connected:
+        if is_new := not self._is_connected:
             self._connect()
         self._is_connected = self.is_configured = True
         # Keep the settings from sending a BEGIN that is still due.
         in_transaction, self.in_transaction = self.in_transaction, self.has_begun
         try:
+            if is_new and self.first_login is not None:
+                self._match_login(self.first_login)
             for sql, parameters in self.settings:
                 self._execute(sql, parameters, 0, write=False, stream=False)
         except BaseException:
@@ -277,6 +283,9 @@ class ShardSession(ABC):
             raise
         finally:
             self.in_transaction = in_transaction
+
+    def _match_login(self, first: dict[str, Any]) -> None:  # noqa: B027 - SQLite has no defaults.
+        """Give a new connection the defaults in `first`, or record its own there if it is empty."""
 
     @contextmanager
     def also_configured(self, statements: Sequence[tuple[str, Parameters]]) -> Iterator[None]:

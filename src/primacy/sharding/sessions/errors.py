@@ -2,7 +2,7 @@
 
 from primacy.driver import exceptions
 from primacy.driver.core import FROM_THE_BEGINNING
-from primacy.errors import MAY_STILL_APPLY, PrimacyError
+from primacy.errors import MAY_STILL_APPLY, PrimacyError, Rejected
 
 
 class TransactionConflict(exceptions.Conflict, exceptions.Unavailable):
@@ -83,6 +83,12 @@ def rejection(error: Exception, message: str) -> exceptions.Error:
     return kind(message.rstrip("."), hint="The statement was not applied.")
 
 
+def fails_transaction(error: BaseException) -> bool:
+    """Whether one PostgreSQL server would have raised the error too, unlike a refusal of ours."""
+    is_from_server = isinstance(error, Rejected) and getattr(error.__cause__, "sqlstate", None)
+    return bool(is_from_server) or isinstance(error, exceptions.IntegrityError)
+
+
 def is_denied(error: PrimacyError) -> bool:
     """Whether a server has refused a statement for lack of a privilege."""
     return getattr(error.__cause__, "sqlstate", "") == "42501" or "denied" in error.what
@@ -116,6 +122,13 @@ def consequence(error: BaseException, *, had_begun: bool, commits: bool) -> Base
     if commits and error.may_have_run:
         return exceptions.OutcomeUnknown(f"the answer was lost: {error.what}", hint=MAY_STILL_APPLY)
     return transaction_lost(error.what) if had_begun else error
+
+
+def different_time_zones(hint: str) -> exceptions.NotSupportedError:
+    return exceptions.NotSupportedError(
+        "the shards' hosts are in different time zones, so their local times would differ",
+        hint=f"Give all hosts one time zone, or {hint}.",
+    )
 
 
 def resolver_came_first() -> TransactionConflict:

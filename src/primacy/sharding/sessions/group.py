@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
+from typing import Any
 
 from primacy.errors import OutcomeUnknown, PrimacyError, Unavailable
 from primacy.runtime.features import NEWEST_LEVEL
@@ -27,6 +28,8 @@ class SessionGroup(dict[str, ShardSession]):
         self.counts_matched_rows = True
         """On MariaDB and MySQL, whether `rowcount` includes matched rows that did not change."""
         self.feature_level: Callable[[], int] = lambda: NEWEST_LEVEL
+        self.fixed_time: Callable[[], str] = str
+        self.first_login: dict[str, Any] | None = None
         self.opener: Callable[[str, str], ShardSession] = lambda _, shard_url: open_session(
             shard_url, timeout_s=timeout_s
         )
@@ -42,6 +45,8 @@ class SessionGroup(dict[str, ShardSession]):
         session = self.opener(name, self.url.shard_url(self.map.shard(name)))
         session.settings = self.settings
         session.counts_matched_rows = self.counts_matched_rows
+        session.fixed_time = self.fixed_time
+        session.first_login = self.first_login
         session.feature_level = self.feature_level
         return session
 

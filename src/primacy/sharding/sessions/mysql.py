@@ -52,6 +52,7 @@ from primacy.sharding.sessions.errors import (
     LockTimeout,
     StaleMap,
     TransactionConflict,
+    different_time_zones,
     rejection,
     resolver_came_first,
 )
@@ -82,6 +83,11 @@ _ROUTER_LOCK = "primacy_router_"
 _SCHEMA_LOCK = "primacy_schema_"
 SCHEMA_LOCK_WAIT_S = 15
 _XID_PART_BYTES = 64
+_TIME_ZONE = (
+    "SELECT @@time_zone, TIMESTAMPDIFF(MINUTE, '2026-01-01', FROM_UNIXTIME(1767225600)),"
+    " TIMESTAMPDIFF(MINUTE, '2026-07-01', FROM_UNIXTIME(1782864000))"
+)
+"""The session's time zone, and its offsets from UTC in winter and in summer."""
 
 
 class Field(tuple[Any, ...]):
@@ -117,6 +123,8 @@ class MySqlSession(ServerSession):
         """The SQL for the names of the user locks that this connection has taken."""
         # The lock timeout that the server has been given, where 0 is its default.
         self._lock_timeout_set_s = 0.0
+        self._time_set: str | None = ""
+        """The `fixed_time` that the server has been given, or None if that is unknown."""
         self._arriving: Any = None
         """The cursor of a result that is being streamed."""
         self._ahead: tuple[Sequence[str], list[Sequence[Row]]] = (), []
@@ -143,7 +151,23 @@ class MySqlSession(ServerSession):
             self._hosts = [*self._hosts[1:], self._hosts[0]]
             raise
         self._locks = set()
+        self._time_set = ""
         self._lock_timeout_set_s = 0.0
+
+    def _match_login(self, first: dict[str, Any]) -> None:
+        """Take the first session's time zone. That of another host has no name to be set by."""
+        cursor = self._connection.cursor()
+        cursor.execute(_TIME_ZONE)
+        name, *offsets = cursor.fetchone()
+        wanted, wanted_offsets = first.setdefault("zone", (name, offsets))
+        if offsets == wanted_offsets:
+            return
+        if wanted == "SYSTEM":
+            if len(set(wanted_offsets)) > 1 and not self._own_settings("time_zone"):
+                raise different_time_zones("run SET time_zone first")
+            hours, minutes = divmod(abs(wanted_offsets[0]), 60)
+            wanted = f"{'-' if wanted_offsets[0] < 0 else '+'}{hours}:{minutes:02}"
+        cursor.execute("SET time_zone = %s", (wanted,))
 
     def _new_connection(self, host: str, port: int) -> Any:
         try:
@@ -280,16 +304,13 @@ class MySqlSession(ServerSession):
             self._connection.rollback()
 
     def _preamble(self, version: int, *, begins: bool) -> list[str]:
-        """What to send before the client's statement: a new lock timeout, BEGIN and the checks."""
-        statements = []
+        """What to send before the client's statement: changed settings, BEGIN and the checks."""
+        statements = self._time_change()
         if self.lock_timeout_s != self._lock_timeout_set_s:
             self._lock_timeout_set_s = self.lock_timeout_s
             limit = math.ceil(self.lock_timeout_s) or "DEFAULT"
             statements.append(f"SET innodb_lock_wait_timeout={limit}, lock_wait_timeout={limit}")
-            for sql, parameters in () if self.lock_timeout_s else self.settings:
-                if "lock_wait_timeout" in sql.lower():  # The application's own value.
-                    text = self._connection.cursor().mogrify(sql, parameters)
-                    statements.append(f"{without_terminator(text)}\n")
+            statements += () if self.lock_timeout_s else self._own_settings("lock_wait_timeout")
         if not begins or self.has_begun:
             return statements
         # In session mode, the ID in the greeting is the router's and not the server's.
@@ -307,6 +328,20 @@ class MySqlSession(ServerSession):
         if version:
             statements.append(f"{self._check(version, 'version')} WHERE id=1 LOCK IN SHARE MODE")
         return statements
+
+    def _time_change(self) -> list[str]:
+        """The statements that give the server the `fixed_time`. `_send` notes their success."""
+        if (time := self.fixed_time()) == self._time_set:
+            return []
+        self._time_set = None
+        own = [] if time else self._own_settings("timestamp")
+        return [f"SET timestamp={time or 'DEFAULT'}", *own]
+
+    def _own_settings(self, name: str) -> list[str]:
+        """The application's statements that may set a variable."""
+        mogrify = self._connection.cursor().mogrify
+        texts = (mogrify(*each) for each in self.settings if name in each[0].lower())
+        return [f"{without_terminator(each)}\n" for each in texts]
 
     def _check(self, version: int, fence: str = "MAX(version)") -> str:
         """Return SQL that fails if the fence, by default the higher one, exceeds `version`."""
@@ -337,6 +372,7 @@ class MySqlSession(ServerSession):
             if _code(error) == _OVERFLOW:
                 raise StaleMap from None
             raise
+        self._time_set = self.fixed_time()
         cursor.nextset()
 
     def _skip(self, cursor: Any) -> None:
@@ -375,6 +411,8 @@ class MySqlSession(ServerSession):
         A branch gets here if no other shard has written. It needs no decision: if it is left
         prepared, the client has had no confirmation, and the resolver rolls it back.
         """
+        if last_statement:  # A commit row must not be dated by an earlier statement's time.
+            last_statement = ";".join([*self._time_change(), last_statement])
         if self._branch is None:
             return self._run(last_statement, "COMMIT")
         xid = self._xid

@@ -76,6 +76,17 @@ _WAITED = qualified("""
 SELECT count(*), coalesce(extract(epoch FROM max(clock_timestamp() - waitstart)), 0)::float8
 FROM pg_locks WHERE pid = {:d}""")
 """How many locks a server process holds or awaits, and how long it has been waiting."""
+_DEFAULTS_AT_LOGIN = qualified("""
+SELECT name, setting, 0 FROM pg_settings WHERE context = 'user'
+UNION ALL SELECT split_part(item, '=', 1), substr(item, strpos(item, '=') + 1),
+  1 + (setdatabase <> 0)::int + (2 * (setrole <> 0)::int)
+FROM pg_db_role_setting, unnest(setconfig) item
+WHERE (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolname = SESSION_USER))
+  AND (setdatabase = 0
+    OR setdatabase IN (SELECT oid FROM pg_database WHERE datname = current_database()))
+ORDER BY 3""")
+"""The user's settings with rank 0, and then those of ALTER ROLE and DATABASE, weakest first."""
+_ALWAYS_MATCHED = {"TimeZone", "DateStyle", "IntervalStyle"}
 
 
 def _on_one_shard(options: dict[str, Any]) -> dict[str, Any]:
@@ -104,6 +115,8 @@ class PostgresSession(ServerSession):
             ) from None
         self._options = _on_one_shard(self._options)
         self._url = url
+        self._own_options = self._options.get("options", "")
+        """The settings of the login. For psycopg, they can also come from `PGOPTIONS`."""
         self._wait_limit_s = 0.0
         """The limit that `limit_lock_waits` has set, or 0 for none."""
         self._pid = 0
@@ -134,7 +147,39 @@ class PostgresSession(ServerSession):
             raise Disconnected(str(error).partition("\n")[0], may_have_run=False) from error
         self._connection.add_notice_handler(self._on_notice)
         self._cursor = self._connection.cursor()
+        self._own_options = self._connection.info.options
         self._was_unreplicated = False
+
+    def _match_login(self, first: dict[str, Any]) -> None:
+        """Log in again if a default differs, since RESET returns to the values of the login."""
+        values, chosen = {}, set(_ALWAYS_MATCHED)
+        rows = list(self._run(_DEFAULTS_AT_LOGIN).rows)
+        known = {name for name, _, rank in rows if not rank}
+        for name, value, rank in rows:
+            # The role and custom settings are not among the `known` ones.
+            if not rank or (name not in known and (name == "role" or "." in name)):
+                values[name] = value
+            chosen.update([name] if rank and name in values else [])
+        wanted, first_chosen = first.setdefault("defaults", (values, chosen))
+        options = []
+        # A shard that has been made read-only stays so.
+        for name in sorted((chosen | first_chosen) - {"default_transaction_read_only"}):
+            unset = "none" if name == "role" else ""
+            if (value := wanted.get(name, unset)) != values.get(name, unset):
+                options.append(re.sub(r"[\s\\]", r"\\\g<0>", f"--{name}={value}"))
+        if options:
+            self._log_in_again(options)
+
+    def _log_in_again(self, settings: list[str]) -> None:
+        """The application's own options come last, and so prevail."""
+        given = self._options
+        self.close()
+        self._options = given | {"options": " ".join([*settings, self._own_options])}
+        try:
+            self._connect()
+        finally:
+            self._options = given
+        self._is_connected = self.is_configured = True
 
     def _resolved_options(self) -> dict[str, Any]:
         """Return the connection options with the hosts' addresses, so libpq looks up no names."""

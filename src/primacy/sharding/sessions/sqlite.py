@@ -32,6 +32,7 @@ from primacy.sharding.sessions.errors import (
     LockTimeout,
     StaleMap,
     TransactionConflict,
+    different_time_zones,
 )
 from primacy.sharding.sessions.results import Description, Parameters, Result, Row
 from primacy.sqlwire import shards
@@ -48,6 +49,8 @@ from primacy.sqlwire.protocol import (
 
 _NONE = Access.NONE
 _WRITE = Access.WRITE
+_ZONE_MODIFIER = re.compile("(?i)'(?:localtime|utc)'")
+_LOCAL_TIMES = "SELECT datetime('2026-01-01', 'localtime'), datetime('2026-07-01', 'localtime')"
 
 
 class _Core(Core):
@@ -95,6 +98,7 @@ class SqliteSession(ShardSession):
         self._core = _Core(self._target, now_s=monotonic_s, nonce=nonce)
         self._core.abandoned.join_pool()
         self._core.set_pragmas({shards.ONE_SHARD: 1})
+        self._zone: Row | None = None
 
     def _disconnect(self) -> None:
         self._runner.close()
@@ -122,10 +126,19 @@ class SqliteSession(ShardSession):
         write: bool,
         stream: bool,  # noqa: ARG002 - the server always sends pages.
     ) -> Result:
+        if self.first_login is not None and _ZONE_MODIFIER.search(sql):
+            self._check_zone(self.first_login, version)
         if write and self.last_rowid is not None:
             self._core.adopt_state(replace(self._core.state, last_rowid=self.last_rowid))
         row = [] if parameters is None else parameters_of(parameters, sql)
         return self._run(Statement(sql, [row]), version, write=write)
+
+    def _check_zone(self, first: dict[str, Any], version: int) -> None:
+        """Refuse a statement that uses the host's time zone if another shard has used another."""
+        if self._zone is None:
+            self._zone = next(self._run(Statement(_LOCAL_TIMES, [[]]), version, write=False).rows)
+        if first.setdefault("zone", self._zone) != self._zone:
+            raise different_time_zones("use an offset such as '+2 hours'")
 
     def _execute_many(self, sql: str, rows: list[Any], version: int) -> Result:
         statement = Statement(sql, [parameters_of(row, sql) for row in rows])

@@ -23,7 +23,13 @@ from dataclasses import dataclass
 
 from primacy.clock import SystemClock
 from primacy.driver.core import FROM_THE_BEGINNING
-from primacy.driver.exceptions import Error, OutcomeUnknown, StatementRefused, TransactionAborted
+from primacy.driver.exceptions import (
+    Error,
+    InternalError,
+    OutcomeUnknown,
+    StatementRefused,
+    TransactionAborted,
+)
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.query.ddl.transaction import SchemaTransaction
 from primacy.sharding.sessions import Branch, LockTimeout, ShardSession
@@ -83,6 +89,8 @@ class Coordinator:
         self.is_open = False
         self.is_aborted = False
         """An error has rolled the transaction back, and the application has not ended it yet."""
+        self.is_failed = False
+        """On PostgreSQL, a statement has failed, and only a rollback or ROLLBACK TO may follow."""
         self.is_snapshot = False
         """It only reads, from snapshots that were opened on all shards under the commit barrier."""
         self.is_aligned = False
@@ -102,6 +110,8 @@ class Coordinator:
         """That of the map when the first shard joined."""
         self.modes = ""
         """The transaction's modes as SQL, such as `ISOLATION LEVEL SERIALIZABLE, READ ONLY`."""
+        self.time = ""
+        """On PostgreSQL, the value of `now()`, once a shard has had to be told."""
         self.participants: dict[str, Participant] = {}
         self._sessions = sessions
         self._committer = Committer(sessions)
@@ -125,6 +135,14 @@ class Coordinator:
         if self.is_aborted:
             raise TransactionAborted(
                 "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
+            )
+
+    def check_not_failed(self) -> None:
+        self.check_not_aborted()
+        if self.is_failed:
+            raise InternalError(
+                "current transaction is aborted, commands ignored until end of transaction block",
+                hint="Roll back the transaction, or to a savepoint before the error.",
             )
 
     def reporting_losses[T](self, statement: Callable[[], T]) -> T:
@@ -297,6 +315,7 @@ class Coordinator:
             else:
                 self.restart()
                 self.is_open = was_open
+                self.is_failed &= was_open
             raise
         if had_started:
             self.release("")
@@ -369,7 +388,8 @@ class Coordinator:
         """
         participants = self.participants
         branch = self._branch
-        self.is_aborted = self.is_broken or any(p.session.is_failed for p in participants.values())
+        has_failed = self.is_failed or any(p.session.is_failed for p in participants.values())
+        self.is_aborted = self.is_broken or has_failed
         self.check_not_aborted()
         if self.schema_changes:
             self.schema_changes.prepare()
@@ -448,9 +468,9 @@ class Coordinator:
         """
         self.restart()
         self.is_open = self.is_aborted = self.is_snapshot = self.needs_tickets = False
-        self.modes = self._receipt = ""
+        self.modes = self.time = self._receipt = ""
         self._steps = []
-        self.is_explicit = False
+        self.is_explicit = self.is_failed = False
         changes, self.schema_changes = self.schema_changes, None
         if changes:
             changes.end(is_in_doubt=is_in_doubt)

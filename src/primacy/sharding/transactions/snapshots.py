@@ -281,9 +281,12 @@ class Snapshots:
             " those of the other shards, which ISOLATION LEVEL REPEATABLE READ prevents"
         )
 
-    def align(self, transaction: Coordinator) -> None:
-        """Make every shard join a repeatable transaction and take its snapshot now."""
-        alignment = _Alignment(self._sessions, transaction, self.gate.fence_query)
+    def align(self, transaction: Coordinator, first: str = "") -> None:
+        """Make every shard join a repeatable transaction and take its snapshot now.
+
+        `first` joins first, so that it can commit alone without PREPARE, and use its own clock.
+        """
+        alignment = _Alignment(self._sessions, transaction, self.gate.fence_query, first)
         self._connect()
         try:
             self._under_barrier(alignment.attempt)
@@ -329,7 +332,10 @@ class _Alignment:
     transaction had not run anything before.
     """
 
-    def __init__(self, sessions: SessionGroup, transaction: Coordinator, first_query: str) -> None:
+    def __init__(
+        self, sessions: SessionGroup, transaction: Coordinator, first_query: str, first: str
+    ) -> None:
+        self._first = first
         self._sessions = sessions
         self._transaction = transaction
         self._first_query = first_query
@@ -347,7 +353,7 @@ class _Alignment:
         barrier.settle()
         self._has_taken_snapshots = True
         self._transaction.is_aligned = True
-        shards = list(self._sessions.map.shards)
+        shards = sorted(self._sessions.map.shards, key=lambda name: name != self._first)
         for shard in shards:
             self._transaction.enlist(shard)
         self._sessions.in_parallel(self._take_snapshot, shards)

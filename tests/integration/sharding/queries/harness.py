@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import ExitStack, contextmanager, nullcontext
 from itertools import count, zip_longest
+from types import SimpleNamespace
 
 import apsw
 
@@ -16,6 +17,7 @@ from primacy.sharding.map.tables import with_schema
 from primacy.sharding.query.api import Request, Result
 from primacy.sharding.query.catalog import load_catalog
 from primacy.sharding.query.router import Router
+from primacy.sharding.sessions.clock import SharedClock
 
 SHARDS = ("s1", "s2", "s3")
 
@@ -65,6 +67,12 @@ class Pair:
         self._transaction = None
         self._numbers = count()
         self._store = MemoryStore(SystemClock())
+        self._autocommit = SimpleNamespace(is_open=False, time="", participants=())
+        self.clock = SharedClock(
+            engine, self._autocommit, lambda shard, sql: sessions[shard].query(sql)[0]
+        )
+        for session in sessions.values():
+            session.fixed_time = self.clock.fixed_time
 
     def create(self, statements, tables, keyspaces):
         for session in [*self.sessions.values(), self.whole]:
@@ -144,6 +152,7 @@ class Pair:
     def execute(self, sql, parameters=None):
         statement = self.router.plan(sql, parameters, self.map, self)
         self.requests = []
+        self._autocommit.time = ""
         if shard := statement.route(parameters):
             return self.write([Request(shard, sql, parameters)])[0]
         return statement.run(parameters, self)

@@ -111,9 +111,9 @@ def test_writes(either):
     "pair", [pytest.param("postgresql", marks=pytest.mark.servers)], indirect=True
 )
 @pytest.mark.parametrize("calls", ["now()", "abs(1), pg_catalog.now()", "CAST(now() AS date)"])
-def test_clock_read_in_rows_from_is_refused(pair, calls):
-    with pytest.raises(NotSupportedError, match="ROWS FROM"):
-        pair.execute(f"DELETE FROM orders WHERE EXISTS (SELECT 1 FROM ROWS FROM ({calls}))")
+def test_clock_can_be_read_in_rows_from(pair, calls):
+    sql = f"SELECT id FROM orders WHERE EXISTS (SELECT now FROM ROWS FROM ({calls}))"
+    assert pair.difference(sql) is None
 
 
 def test_column_that_only_one_shard_has_does_not_distort_results(pair):

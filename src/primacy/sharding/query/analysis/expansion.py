@@ -13,6 +13,8 @@ which are pairs of offsets, and `str` applies them.
 
 from sqlglot import exp
 
+from primacy.sharding.query.analysis.clock import reads_clock
+from primacy.sharding.query.analysis.code import named
 from primacy.sharding.query.analysis.locks import inner_locking_clause, locked_sources
 from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.analysis.whole_rows import keep_row_type
@@ -97,7 +99,7 @@ def replace_source(names: Names, editor: Editor, source: Source, query: str) -> 
 
 
 def _expand_views(names: Names, editor: Editor) -> None:
-    """Replace each view that uses a sharded or reference table with its query."""
+    """Replace each view that uses a sharded or reference table, or the clock, with its query."""
     # `_view` is the CTE by which the SQLite catalog gives a view its column names.
     ctes = {each.alias.lower() for each in names.tree.find_all(exp.CTE)} - {"_view"}
     for source in names.sources:
@@ -107,14 +109,22 @@ def _expand_views(names: Names, editor: Editor) -> None:
         # The catalog has a single space for a query that the user may not see.
         if query.isspace():
             raise refused(f"the view {name} cannot be read", "Grant SHOW VIEW to this user.")
-        if all(each.scheme == "unsharded" for each in names.context.mentioned(query)):
+        is_target = isinstance(source.node.parent, exp.DML) and source.node.arg_key == "this"
+        is_unsharded = all(each.scheme == "unsharded" for each in names.context.mentioned(query))
+        if is_unsharded and (is_target or not _needs_shared_time(names.context, query)):
             continue
-        if isinstance(source.node.parent, exp.DML) and source.node.arg_key == "this":
+        if is_target:
             raise refused(f"the view {name} cannot be written", "Write to its tables.")
         tables = parse(query, names.engine).find_all(exp.Table) if ctes else ()
         if any(each.name.lower() in ctes for each in tables):
             raise refused(f"a CTE has a name that the view {name} uses", "Rename the CTE.")
         replace_source(names, editor, source, query + inner_locking_clause(names, source))
+
+
+def _needs_shared_time(context: Context, query: str) -> bool:
+    """Whether a view reads a clock that no setting can change. See `sessions/clock.py`."""
+    inner = (each.view for each in named(context.catalog, query).reads.values())
+    return not context.is_mysql and any(reads_clock(it, context.engine) for it in (query, *inner))
 
 
 def _inline_ctes(names: Names, editor: Editor) -> bool:

@@ -138,6 +138,8 @@ class Catalog:
     """The application's operators, each with the name of its function."""
     materialized: dict[str, str] = field(default_factory=dict)
     """The queries of materialized views that were there before the database was sharded."""
+    type_defaults: dict[str, str] = field(default_factory=dict)
+    """The defaults of PostgreSQL's domains."""
     declarations: dict[str, RoutineDeclaration] = field(default_factory=dict)
     default_collation: str = ""
     database: str = ""
@@ -214,6 +216,9 @@ class Catalog:
     def column(self, relation: Relation, name: str) -> Column | None:
         key = name_key(name, self.engine)
         return next((c for c in relation.columns if name_key(c.name, self.engine) == key), None)
+
+    def default_of(self, column: Column) -> str:
+        return column.default or self.type_defaults.get(column.type, "")
 
     def map_tables(self) -> list[Table]:
         """The tables as the shard map records them, without views and partitions."""

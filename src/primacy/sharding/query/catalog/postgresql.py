@@ -52,6 +52,8 @@ FROM pg_cast JOIN pg_type t ON t.oid = ANY (ARRAY[castsource, casttarget])
 WHERE t.oid >= {FIRST_USER_OID} AND castfunc >= {FIRST_USER_OID}
 UNION ALL SELECT 'name', lower(typname), typdefault
 FROM pg_type WHERE oid >= {FIRST_USER_OID} AND typdefault IS NOT NULL
+UNION ALL SELECT 'default', format_type(oid, NULL), pg_get_expr(typdefaultbin, 0)
+FROM pg_type WHERE oid >= {FIRST_USER_OID} AND typdefaultbin IS NOT NULL
 UNION ALL SELECT 'materialized', lower(relname), pg_get_viewdef(oid)
 FROM pg_class WHERE relkind = 'm'
 UNION ALL SELECT 'operator', oprname, lower(proname)
@@ -110,6 +112,8 @@ def _add_code(catalog: Catalog, fetch: Fetch) -> None:
     for kind, name, code in (row for row in fetch(_OTHER_CODE) if None not in row):
         if kind == "operator":
             catalog.operators.append((name, code))
+        elif kind == "default":
+            catalog.type_defaults[name] = code
         elif kind == "materialized":
             catalog.materialized[name] = code
         else:

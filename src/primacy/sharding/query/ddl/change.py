@@ -34,6 +34,7 @@ from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.map.tables import REBUILD_PREFIX
+from primacy.sharding.query.analysis.clock import reads_clock
 from primacy.sharding.query.api import Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
 from primacy.sharding.query.ddl.concurrent_index import is_concurrent_build, undoing_statements
@@ -45,7 +46,6 @@ from primacy.sharding.query.ddl.validation import check_result, renamed_tables
 from primacy.sharding.query.drift import find_drift, fingerprint
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import quote, words
-from primacy.sharding.query.writes.determinism import clock_reads
 from primacy.sharding.sessions.base import ShardSession
 from primacy.sharding.sessions.errors import LockTimeout, StaleMap
 from primacy.sqlwire.lexer import first_word
@@ -412,7 +412,7 @@ class SchemaChanger:
         clock.
         """
         is_alter = DIALECTS[self._engine].is_mysql and first_word(sql, self._engine) == "ALTER"
-        if not (is_alter and clock_reads(sql, self._engine)):
+        if not (is_alter and reads_clock(sql, self._engine)):
             return ""
         first = next(iter(self._sessions.values()))
         return f"{first.query('SELECT UNIX_TIMESTAMP(NOW(6))')[0][0]:f}"

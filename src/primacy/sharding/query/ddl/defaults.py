@@ -4,6 +4,7 @@ On one server, `ADD COLUMN c timestamptz DEFAULT now()` gives all existing rows 
 shard would use its own, and the copies of a reference table would then differ.
 """
 
+from primacy.sharding.query.analysis.clock import reads_clock
 from primacy.sharding.query.analysis.code import scan
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
@@ -17,7 +18,7 @@ from primacy.sharding.query.sql.lexer import (
     split_list,
     top_level,
 )
-from primacy.sharding.query.writes.determinism import clock_reads, is_volatile
+from primacy.sharding.query.writes.determinism import is_volatile
 from primacy.sharding.sessions.qualified import qualified
 
 ENGINE = "postgresql"
@@ -82,4 +83,4 @@ def _is_stable(context: Context, expression: str) -> bool:
         or scan(catalog, expression).calls & catalog.routines.keys()
     ):
         return False
-    return bool(clock_reads(expression, ENGINE) or calls(expression, ENGINE) & catalog.stable)
+    return bool(reads_clock(expression, ENGINE) or calls(expression, ENGINE) & catalog.stable)

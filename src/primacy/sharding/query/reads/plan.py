@@ -46,6 +46,8 @@ Strategy = Merge | SubqueriesFirst | Gather
 
 
 class ReadPlan(Plan):
+    expands_views = True
+
     def __init__(self, names: Names) -> None:
         self._names = names
         self._placement = Placement(names)

@@ -97,20 +97,10 @@ class Copier:
         self._triggers = [
             code for each in scopes for code in triggers_of(context, each.table.relation)
         ]
-        self._timestamp = ""
         # For each PostgreSQL shard, the result of `_suspend`.
         self._suspension: dict[str, tuple[str, str] | None] = {}
         self.counts = Counter[str]()
         """By table, the largest number of rows that a copy has needed."""
-
-    def same_time(self, shard: str) -> AbstractContextManager[object]:
-        """On MariaDB and MySQL, give the triggers on every shard the same clock during a block."""
-        if not (self._context.is_mysql and self._triggers):
-            return nullcontext()
-        if not self._timestamp:
-            [(now,)] = self._run.on_coordinator("SELECT UNIX_TIMESTAMP(NOW(6))").rows
-            self._timestamp = f"SET timestamp = {now:f}"
-        return self._run.shards.setting(shard, self._timestamp, "SET timestamp = DEFAULT")
 
     @cached_property
     def formats(self) -> tuple[str, str] | None:

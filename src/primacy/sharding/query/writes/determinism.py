@@ -1,127 +1,21 @@
-"""Finds expressions that would have a different value on each shard, and evaluates them once.
+"""Finds expressions that would have a different value on each shard.
 
-On one server, `UPDATE t SET seen = now()` gives all rows the same time. To keep that true, the call
-is *hoisted*: one shard evaluates it, and all get its value as a parameter. The search works on
-tokens, and a `Span` is a range of characters in the text.
+A call that takes a value from a sequence is *hoisted*: one shard evaluates it, and the statement
+gets its value as a parameter. The search works on tokens, and a `Span` is a range of characters in
+the text. The clock is the subject of `sessions/clock.py`.
 """
 
-import re
 from collections.abc import Callable
 
-from primacy.sharding.engines import DIALECTS
+from primacy.sharding.query.analysis.clock import qualifier_of, reads_clock, with_arguments
 from primacy.sharding.query.analysis.code import named
 from primacy.sharding.query.catalog.model import Catalog
 from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.reads.inputs import new_marker
 from primacy.sharding.query.reads.values import evaluate
-from primacy.sharding.query.sql.lexer import without_comments, words
-from primacy.sharding.query.sql.parameters import MARKER, Sql, marker
+from primacy.sharding.query.sql.lexer import words
+from primacy.sharding.query.sql.parameters import Sql, marker
 from primacy.sharding.query.sql.syntax import Editor, Span
-from primacy.sqlwire.lexer import Token
-from primacy.sqlwire.table_names import split_at_commas
-
-_SQLITE_NOW = "datetime('now', 'subsec')"
-_CLOCK_FUNCTION = re.compile("NOW|CURDATE|CURTIME|(TRANSACTION|STATEMENT)_TIMESTAMP")
-_DATE_FUNCTION = re.compile(
-    "UNIX_TIMESTAMP|UNIXEPOCH|JULIANDAY|DATE|TIME|DATETIME|STRFTIME|TIMEDIFF"
-)
-"""The functions that take a time, which is the current one by default."""
-_QUALIFIER = re.compile(r'(\w+|"[^"]+"|`[^`]+`)\s*\.\s*$')
-_QUALIFIER_CHARS_MAX = 70
-"""This covers the longest name of a schema, with its quotes and the dot."""
-
-
-def _calls(text: str, engine: str) -> list[tuple[Token, list[Token]]]:
-    """Return each word with its argument list, which includes the parentheses.
-
-    The list is empty if no parenthesis follows the word. An alias after AS is left out.
-    """
-    tokens = list(without_comments(text, engine))
-    open_at = []
-    list_ends: dict[int, int] = {}  # By the index of the opening parenthesis.
-    for index, token in enumerate(tokens):
-        if token.text == "(":
-            open_at.append(index)
-        elif token.text == ")" and open_at:
-            list_ends[open_at.pop()] = index + 1
-    calls = []
-    for index, token in enumerate(tokens):
-        start = index + 1
-        arguments = tokens[start : list_ends.get(start, start)]
-        is_alias = not arguments and index > 0 and tokens[index - 1].keyword == "AS"
-        if token.keyword and not is_alias:
-            calls.append((token, arguments))
-    return calls
-
-
-def _qualifier_of(word: Token, text: str) -> re.Match[str] | None:
-    """Find the name and the dot that precede a word, as in `pg_catalog.now`."""
-    return _QUALIFIER.search(text, max(word.start - _QUALIFIER_CHARS_MAX, 0), word.start)
-
-
-def _clock_keywords(engine: str) -> set[str]:
-    """The words that read the clock without parentheses. Other engines' words can name a column."""
-    keywords = {"CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"}
-    if engine != "sqlite":
-        keywords |= {"LOCALTIME", "LOCALTIMESTAMP"}
-    if DIALECTS[engine].is_mysql:
-        keywords |= {"UTC_DATE", "UTC_TIME", "UTC_TIMESTAMP"}
-    return keywords
-
-
-def clock_reads(text: str, engine: str) -> dict[Span, str]:
-    """The places that read the statement's time, each with an expression for its value.
-
-    These are keywords such as CURRENT_TIMESTAMP, calls such as `now()`, and date functions without
-    a time argument. On SQLite, that argument can also be 'now', or a parameter that may have this
-    value.
-    """
-    places: dict[Span, str] = {}
-    keywords = _clock_keywords(engine)
-    for word, rest in _calls(text, engine):
-        if rest and _DATE_FUNCTION.fullmatch(word.keyword):
-            times = _time_arguments(word, rest)
-            reads_clock = not times or times[0].text.lower() in ("'subsec'", "'subsecond'")
-            if engine == "sqlite" and not reads_clock:
-                places |= _arguments_meaning_now(times)
-        else:
-            is_call = bool(rest and _CLOCK_FUNCTION.fullmatch(word.keyword))
-            reads_clock = is_call or word.keyword in keywords
-        if not reads_clock:
-            continue
-        # Any other qualifier than PostgreSQL's own schema shows a user's column or function.
-        qualifier = _qualifier_of(word, text)
-        if qualifier is None or qualifier[1].strip('"').lower() == "pg_catalog":
-            start = qualifier.start() if qualifier else word.start
-            end = rest[-1].end if rest else word.end
-            places[start, end] = text[start:end]
-    return places
-
-
-def _time_arguments(function: Token, rest: list[Token]) -> list[Token]:
-    """Return the first token, apart from parentheses, of each argument that gives a time."""
-    arguments = [
-        [token for token in argument if token.text not in ("(", ")")]
-        for argument in split_at_commas(rest[1:-1])
-    ]
-    if function.keyword == "STRFTIME":  # Its format comes first.
-        times = arguments[1:2]
-    elif function.keyword == "TIMEDIFF":
-        times = arguments[:2]
-    else:
-        times = arguments[:1]
-    return [each[0] for each in times if each]
-
-
-def _arguments_meaning_now(times: list[Token]) -> dict[Span, str]:
-    """Return the time arguments of an SQLite function that are 'now', or may be as parameters."""
-    places = {}
-    for token in times:
-        if token.text.lower() == "'now'":
-            places[token.start, token.end] = _SQLITE_NOW
-        elif MARKER.fullmatch(name := token.text.lower()):
-            places[token.start, token.end] = f"iif({name} LIKE 'now', {_SQLITE_NOW}, {name})"
-    return places
 
 
 def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dict[Span, str]:
@@ -130,9 +24,9 @@ def calls_where(text: str, engine: str, is_wanted: Callable[[str], bool]) -> dic
     end = 0
     # Going backwards finds inner calls first. `end` is where the last chosen call starts, so a call
     # that reaches beyond it encloses that one.
-    for word, rest in reversed(_calls(text, engine)):
+    for word, rest in reversed(with_arguments(text, engine)):
         if rest and (not places or rest[-1].end <= end):
-            qualifier = _qualifier_of(word, text)
+            qualifier = qualifier_of(word, text)
             start = qualifier.start() if qualifier else word.start
             if is_wanted(call := text[start : rest[-1].end]):
                 places[start, rest[-1].end] = call
@@ -165,8 +59,7 @@ def _may_name_code(catalog: Catalog, text: str) -> bool:
 def is_nondeterministic(context: Context, text: str) -> bool:
     """Whether the text may have another value on each shard, even with the same rows."""
     codes = code_with_routines(context.catalog, text)
-    reads_clock = (clock_reads(code, context.engine) or "'now'" in code.lower() for code in codes)
-    return any(reads_clock) or is_volatile(context, text)
+    return any(reads_clock(code, context.engine) for code in codes) or is_volatile(context, text)
 
 
 def is_volatile(context: Context, text: str) -> bool:
@@ -174,7 +67,7 @@ def is_volatile(context: Context, text: str) -> bool:
     return any(
         rest and word.text.lower() in context.catalog.volatile
         for code in code_with_routines(context.catalog, text)
-        for word, rest in _calls(code, context.engine)
+        for word, rest in with_arguments(code, context.engine)
     )
 
 
@@ -186,16 +79,21 @@ def describes_server(context: Context, text: str) -> bool:
         # Two tokens are just the parentheses of a call without arguments.
         and (len(rest) == 2 or name.startswith(("pg_", "txid_")))
         for code in code_with_routines(context.catalog, text)
-        for word, rest in _calls(code, context.engine)
+        for word, rest in with_arguments(code, context.engine)
     )
 
 
 def is_repeatable(context: Context, text: str) -> bool:
-    """Whether a statement chooses the same rows whenever it runs on the same data."""
+    """Whether a statement chooses the same rows on each shard that has the same data.
+
+    Its own readings of the clock get the shared time, but those of its routines may not.
+    """
     arbitrary = {"limit", "fetch", "offset", "over", "tablesample", "ctid"}
-    return not is_nondeterministic(context, text) and not any(
-        words(code, context.engine) & arbitrary
-        for code in code_with_routines(context.catalog, text)
+    codes = code_with_routines(context.catalog, text)
+    return not (
+        is_volatile(context, text)
+        or any(reads_clock(code, context.engine) for code in codes[1:])
+        or any(words(code, context.engine) & arbitrary for code in codes)
     )
 
 

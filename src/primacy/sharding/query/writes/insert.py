@@ -19,7 +19,7 @@ parameter, which the text shows as a *marker*. A `Run` is one execution with its
 
 import re
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
 
@@ -42,13 +42,8 @@ from primacy.sharding.query.writes.checks import (
     check_reads_only_target,
     check_writable,
 )
-from primacy.sharding.query.writes.clock_names import upsert_with_named_clock_reads
 from primacy.sharding.query.writes.conversions import evaluate_for_columns, fetch_for_columns
-from primacy.sharding.query.writes.determinism import (
-    Hoisted,
-    clock_reads,
-    is_nondeterministic,
-)
+from primacy.sharding.query.writes.determinism import is_nondeterministic
 from primacy.sharding.query.writes.dispatch import total
 from primacy.sharding.query.writes.insert_syntax import Insert, conflict_assignments
 from primacy.sharding.query.writes.kept_key import is_column
@@ -108,14 +103,14 @@ class InsertPlan(Plan):
         }
         self._conflict_key: Constant | None = None
         """A constant that the upsert assigns to the shard key."""
-        self._conflict = self._checked_conflict()
+        self._check_conflict()
         self._stops_at_failure = bool(re.match(r"(?i)INSERT\s+OR\s+FAIL\b", insert.head))
         self._rows = [self._with_defaults(row) for row in insert.rows or ()]
         self._computed = [
             (number, index)
             for number, row in enumerate(self._rows)
             for index, cell in enumerate(row)
-            if self._is_computed(index, str(cell), is_alone=len(self._rows) == 1)
+            if self._is_computed(index, str(cell))
         ]
         """The row and column of each cell that is evaluated before the rows are sent."""
         # The shard key of each row, or None where it is not a constant.
@@ -207,7 +202,7 @@ class InsertPlan(Plan):
             return Constant(literal=cell.value)
         return constant_of(cell, self._context.engine, self._table.key_type)
 
-    def _is_computed(self, index: int, cell: str, *, is_alone: bool) -> bool:
+    def _is_computed(self, index: int, cell: str) -> bool:
         """Whether the expression has to be evaluated before the row is sent."""
         context = self._context
         if cell == _DEFAULT or self._constant(cell):
@@ -216,16 +211,12 @@ class InsertPlan(Plan):
             return True
         if "select" in cell.lower() or uses_sequence(context, cell):
             return True
-        if self._is_reference:
-            return is_nondeterministic(context, cell)
-        # Several rows may go to different shards, and must all get the same time.
-        return not is_alone and bool(clock_reads(cell, context.engine))
+        return self._is_reference and is_nondeterministic(context, cell)
 
-    def _checked_conflict(self) -> Hoisted:
-        """Return the upsert clause, after refusing what one shard could not evaluate alone.
+    def _check_conflict(self) -> None:
+        """Refuse an upsert clause that one shard could not evaluate alone.
 
-        Its readings of the clock are replaced by markers, so that all shards use one time. A
-        constant that it assigns to the shard key is noted in `_conflict_key`.
+        A constant that it assigns to the shard key is noted in `_conflict_key`.
         """
         context = self._context
         table = self._table
@@ -260,8 +251,6 @@ class InsertPlan(Plan):
                 raise self._key_refusal()
         if context.is_mysql and self._insert.query and assigned:
             check_reads_only_target(context, self._relation, assigned)
-        conflict = upsert_with_named_clock_reads(context, conflict)
-        return Hoisted(conflict, clock_reads(conflict, context.engine))
 
     def single_shard(self, values: Values) -> str | None:
         """Return the shard that can run the statement unchanged, or None if `execute` must."""
@@ -277,6 +266,19 @@ class InsertPlan(Plan):
             return None
         self._check_conflict_key(shards, values)
         return shards.pop() if len(shards) == 1 else None
+
+    def is_one_request(self, *executions: Values) -> bool:
+        """Whether the rows need only their ids, and all go to one shard in one statement."""
+        if not self._can_pass_through or self._conflict_key:
+            return False
+        if len(self._rows) == len(executions) == 1:
+            return True
+        rows: list[list[Cell]] = [list(row) for row in self._rows]
+        if self._key in self._id_columns or len(list(batches(rows, executions[0]))) > 1:
+            return False
+        with suppress(DataError, IntegrityError):
+            return len({self._shard_of(key, it) for key in self._keys for it in executions}) <= 1
+        return False
 
     def _check_conflict_key(self, owners: Iterable[str], values: Values) -> None:
         """An updated row is on the shard of the row that conflicts with it, and must stay there."""
@@ -409,7 +411,6 @@ class InsertPlan(Plan):
                 rows[number][index] = value
             if uses_a_sequence:
                 make_durable(run)
-        self._conflict.bind(run)
         ids = [self._fill_ids(run, rows, index) for index in self._id_columns]
         overriding = self._insert.overriding
         # An identity column accepts the router's ids only with OVERRIDING SYSTEM VALUE. That would
@@ -500,7 +501,7 @@ class InsertPlan(Plan):
         by_shard: dict[str, list[str]] = {each: [] for each in sorted(set(owners))}
         for owner, row in zip(owners, cells, strict=True):
             by_shard[owner].append(f"({', '.join(row)})")
-        tail = f"{self._conflict.text} {self._insert.returning}"
+        tail = f"{self._insert.conflict} {self._insert.returning}"
         texts = [f"{head} VALUES {', '.join(part)} {tail}" for part in by_shard.values()]
         if self._is_reference:
             return write_reference(run, self._as_write(texts[0], rows, cells))

@@ -2,8 +2,7 @@
 
 The statement runs in one transaction on the shards that can match. Two things are prepared first,
 so that all of them see the same values. The rows of other tables that are not local are gathered
-and sent along. Readings of the clock and of sequences are *hoisted*: they are evaluated once, and
-become parameters.
+and sent along. Calls of sequences are *hoisted*: they are evaluated once, and become parameters.
 
 A write to a reference table continues in `reference.py`. An UPDATE that assigns to the shard key is
 first tried in place (`kept_key.py`), and otherwise moves its rows (`key_change.py`).
@@ -49,7 +48,6 @@ from primacy.sharding.query.writes.checks import check_defaults, check_writable
 from primacy.sharding.query.writes.determinism import (
     Hoisted,
     calls_where,
-    clock_reads,
     is_nondeterministic,
     is_repeatable,
 )
@@ -71,6 +69,7 @@ _NEW_KEY = "new_key"
 
 
 class ModifyPlan(Plan):
+    expands_views = True
     writes = True
 
     def __init__(self, names: Names) -> None:
@@ -329,9 +328,8 @@ class ModifyPlan(Plan):
         if keeps_rows:
             self._guard_key(run, editor)
         text = str(editor)
-        places = clock_reads(text, context.engine)
-        if self._uses_sequence:
-            places |= calls_where(text, context.engine, partial(uses_sequence, context))
+        is_hoisted = partial(uses_sequence, context)
+        places = calls_where(text, context.engine, is_hoisted) if self._uses_sequence else {}
         hoisted = Hoisted(text, places)
         if self._uses_sequence and uses_sequence(context, hoisted.text):
             raise sequence_refusal("this expression")

@@ -101,23 +101,21 @@ def write_reference(run: Run, write: Write) -> Result:
     # the statement sees, unless its type is plain.
     if target_scope and copier.formats:
         is_narrow &= all(PLAIN_TYPE.match(each.type) for each in target_scope.table.key)
-    # On MariaDB and MySQL, `same_time` gives the triggers on every shard the same clock.
-    with copier.same_time(first):
-        with _explaining_reads():
-            keys_before = (
-                target_scope.table.keys(first, write.source)
-                if target_scope and is_narrow and write.source
-                else None
-            )
-            # A deletion from a copy can cascade to sharded rows. So if sharded tables refer to a
-            # table, the copier deletes only `old_keys`, which the first shard had before the write.
-            for scope in scopes:
-                if scope is target_scope and is_narrow and (write.source or write.keys):
-                    scope.old_keys = set(keys_before or ())
-                elif scope.table.referenced:
-                    with copier.exact_formats(first):
-                        scope.old_keys = set(scope.table.keys(first))
-        result = total(run.shards.write([write.request(run, first)]))
+    with _explaining_reads():
+        keys_before = (
+            target_scope.table.keys(first, write.source)
+            if target_scope and is_narrow and write.source
+            else None
+        )
+        # A deletion from a copy can cascade to sharded rows. So if sharded tables refer to a
+        # table, the copier deletes only `old_keys`, which the first shard had before the write.
+        for scope in scopes:
+            if scope is target_scope and is_narrow and (write.source or write.keys):
+                scope.old_keys = set(keys_before or ())
+            elif scope.table.referenced:
+                with copier.exact_formats(first):
+                    scope.old_keys = set(scope.table.keys(first))
+    result = total(run.shards.write([write.request(run, first)]))
     # The statement selected no row and changed nothing, so the copies are still equal.
     if keys_before == [] and not (changed or result.rowcount):
         return result
@@ -128,11 +126,10 @@ def write_reference(run: Run, write: Write) -> Result:
                 target_scope.table, first, write, keys_before, result.rowcount
             )
         for shard in others:
-            with copier.same_time(shard):
-                if has_run := _runs_on_copy(context, write, tables, copier.fires_triggers(shard)):
-                    run.shards.write([write.request(run, shard)])
-                with copier.exact_formats(shard):
-                    copier.copy(shard, has_run=has_run)
+            if has_run := _runs_on_copy(context, write, tables, copier.fires_triggers(shard)):
+                run.shards.write([write.request(run, shard)])
+            with copier.exact_formats(shard):
+                copier.copy(shard, has_run=has_run)
     return result
 
 
