@@ -1,7 +1,7 @@
 """The frames and handshake messages of the clone protocol.
 
 A frame is a 4-byte big-endian length and that many bytes; control frames hold JSON. This differs
-from `primacy.wire` because nodes of release 0.1 expect it. A stream without a `Trailer` is
+from `primacy.wire` because release 0.8.0 expects it. A stream without a `Trailer` is
 incomplete. See `docs/contributors/formats/clone.md`.
 """
 

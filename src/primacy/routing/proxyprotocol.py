@@ -26,7 +26,7 @@ _INTENTS = {Intent.RW: 1, Intent.RO: 2}
 
 
 class Purpose(IntEnum):
-    """What a connection carries. Routers of release 0.2 treat all as `CLIENT`."""
+    """What a connection carries."""
 
     CLIENT = 0
     MOVABLE = 1
@@ -106,6 +106,6 @@ def _forwarded(value: bytes, fields: Mapping[int, bytes]) -> Forwarded:
 
 
 def _proof(secret: bytes, ends: Ends, forwarded: Forwarded | None) -> str:
-    """Compute the HMAC of a header. It omits the newer fields, so that release 0.2 can check it."""
+    """Compute the HMAC of a header. It omits the newer fields, as in release 0.8.0."""
     plain = forwarded and Forwarded(forwarded.intent, forwarded.epoch)
     return proof_of(secret, "router", encode(ends, plain))

@@ -54,10 +54,7 @@ class Observations(msgspec.Struct, omit_defaults=True):
     copies: list[CopyDifference] = []
     notes: list[str] = []
     other_passwords: list[str] = []
-    """The shards on which the registered user has another password than on the first.
-
-    They are stored from feature level 6 on.
-    """
+    """The shards on which the registered user has another password than on the first."""
 
 
 class TableState(msgspec.Struct, frozen=True):

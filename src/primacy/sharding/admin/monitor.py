@@ -132,7 +132,7 @@ async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
 
 
 async def _keep_protected(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
-    """Create the guards after an upgrade, and follow the schema changes of older routers."""
+    """Create the guards after an upgrade, and follow the schema changes of routers of 0.8.0."""
     # The state for which the guards were last updated.
     protected_state: object = None
     while True:

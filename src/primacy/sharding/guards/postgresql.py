@@ -126,7 +126,7 @@ class PostgresGuards(Guards):
         return bool(size and self.session.query(f"SELECT 1 FROM ONLY {table} LIMIT 1"))
 
     def install(self, kind: Kind) -> None:
-        with suppress(Rejected):  # Release 0.3.0 may have left them to another user.
+        with suppress(Rejected):  # On an old shard, another user may own them.
             self.session.execute(_FUNCTIONS if kind is Kind.ABSENT else _ONE_SHARD_FUNCTIONS)
 
     def objects(self, relation: Relation, kind: Kind) -> dict[str, str]:

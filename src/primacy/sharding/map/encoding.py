@@ -20,7 +20,7 @@ SCHEMA_SHARE = 0.9
 class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that both stored forms share, and in the compressed form the map itself.
 
-    Earlier releases need `id` and `engine` to report that they do not know the format.
+    A reader needs `id` and `engine` to report that it does not know the format.
     """
 
     format: int = 1

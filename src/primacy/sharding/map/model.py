@@ -70,7 +70,7 @@ class Table(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     """Empty if the table has been declared but not created."""
     primary_key: tuple[str, ...] = ()
     is_blocked: bool = False
-    """An interrupted schema change has moved its rows on only some shards. From feature level 8."""
+    """An interrupted schema change has moved its rows on only some shards."""
 
     @property
     def is_sharded(self) -> bool:

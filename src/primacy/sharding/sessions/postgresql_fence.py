@@ -37,7 +37,7 @@ WHERE (proname >= 'schema_0') AND (proname < 'schema_:')
 AND (pronamespace = '{SCHEMA}'::regnamespace::oid))""")
 """The number in the name of the function `schema_N`. The colon sorts after the digits.
 
-It is NULL on a shard whose schema has not been recorded since release 0.4.0.
+It is NULL on an old shard that lacks the function.
 """
 _HAS_ENTRY = f"pg_catalog.to_regclass('{SCHEMA}.gate_entry') IS NOT NULL"
 READ = f"SELECT version, {SCHEMA_FENCE}, {_HAS_ENTRY} FROM {SCHEMA}.fence"

@@ -18,11 +18,7 @@ Fetch = Callable[[str], Iterable[Sequence[Any]]]
 """Runs a query on a shard, and returns its rows."""
 
 ROUTINES_TABLE = f"{INTERNAL_PREFIX}routines"
-"""The table that has a row for each `RoutineDeclaration`.
-
-The map cannot hold them, because routers of release 0.2.0 drop the fields that they do not know
-when they write it.
-"""
+"""The table that has a row for each `RoutineDeclaration`."""
 
 
 class SchemaChanged(Exception):

@@ -53,7 +53,7 @@ class Pending(msgspec.Struct, frozen=True):
     rejecting: frozenset[str] = frozenset()
     """The shards that refused the statement. Removing the cause may change their fingerprints."""
     author: str | None = None
-    """The user who sent it, and as whom alone it may run. Releases before 0.4.0 record none."""
+    """The user who sent it, and as whom alone it may run. Old journals lack it."""
     role: str = ""
     """On PostgreSQL, the role that was in force."""
     given: str = ""
@@ -61,7 +61,7 @@ class Pending(msgspec.Struct, frozen=True):
     timestamp: str = ""
     """On MariaDB and MySQL, the Unix time that every shard uses for it."""
     started: frozenset[str] | None = None
-    """The shards that may have run it. Releases before 0.7.0 record none, so that any may have."""
+    """The shards that may have run it. Old journals lack it, so that any may have."""
     done: frozenset[str] = frozenset()
     """The shards that have confirmed it."""
 

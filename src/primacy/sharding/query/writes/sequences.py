@@ -3,8 +3,8 @@
 On PostgreSQL and MariaDB, that is the sequence on the first shard, and nothing may draw from the
 other shards' sequences. AUTO_INCREMENT and INTEGER PRIMARY KEY columns have a counter in the store.
 
-Drivers of release 0.2.0 use such a counter on PostgreSQL too, as do users who lack the privilege to
-use the sequence. Before its first use, a sequence is therefore advanced past the counter, and the
+On PostgreSQL, users who lack the privilege to use the sequence get such a counter too.
+Before its first use, a sequence is therefore advanced past the counter, and the
 counter is moved far ahead.
 
 To *draw* is to take a sequence's next value. A sequence has been *adopted* once it has replaced its
