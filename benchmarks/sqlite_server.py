@@ -130,7 +130,17 @@ class _EachByItself(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
         greeting = Greeting(
-            PROTOCOL_VERSION, "", "", "floor", 1, ServerRole.PRIMARY, "", b"", needs_login=False
+            PROTOCOL_VERSION,
+            "",
+            "",
+            "floor",
+            1,
+            ServerRole.PRIMARY,
+            "",
+            b"",
+            needs_login=False,
+            newest=PROTOCOL_VERSION,
+            can_settle=True,
         )
         self._say(frame_of(greeting))
 

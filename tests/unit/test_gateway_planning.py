@@ -101,6 +101,7 @@ def test_loan_follows_the_transaction(script, monkeypatch):
         return read[-1]
 
     monkeypatch.setattr(router, "load_catalog", load_catalog)
+    monkeypatch.setattr(router, "foreign_syntax", lambda *_: "")
     for step in script.split():
         event, expected = step.split(":")
         count = len(read)

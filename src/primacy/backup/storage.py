@@ -24,8 +24,9 @@ from primacy.backup.bucket import Bucket, has_answered, has_timed_out, may_be_un
 from primacy.backup.directory import PAGE_OBJECTS, STAGING, Directory, Stored
 from primacy.backup.location import UNCONDITIONAL, Location
 from primacy.backup.parallel import in_order
-from primacy.clock import SystemClock, doubling
+from primacy.clock import SystemClock
 from primacy.errors import NotFound, Unavailable
+from primacy.pauses import doubling
 from primacy.runtime.temporary import large_files_directory
 
 __all__ = ["STAGING", "Storage", "Stored", "spool"]

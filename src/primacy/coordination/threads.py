@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from primacy.clock import SystemClock, doubling
+from primacy.clock import SystemClock
+from primacy.pauses import doubling
 
 POLL_FIRST_S, POLL_MAX_S = 0.001, 0.02
 """Under gevent, a waiter polls, and doubles its pause from the first value up to the second."""

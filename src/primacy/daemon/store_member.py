@@ -21,6 +21,7 @@ from primacy.node.components import Components
 from primacy.node.lifecycle import Halt
 from primacy.replication.records import DivergedRecord
 from primacy.runtime.files import DiskFull, sync_directory
+from primacy.runtime.tasks import in_own_task
 from primacy.telemetry import Event
 
 RESTART_DELAY_S = 1.0
@@ -33,7 +34,7 @@ async def run_member(server: StoreServer, parts: Components, store: Store) -> No
     while True:
         damage: BaseException | None = None
         try:
-            await server.run()
+            await in_own_task(server.run(), "store-life")
         except* DiskFull as full:
             reason = str(first_error(full))
             parts.events(Event("store-stopped", {"node": parts.node, "reason": reason}))

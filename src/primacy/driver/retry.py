@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, cast, overload
 
-from primacy.clock import doubling
 from primacy.driver.connection import Connection, monotonic_s
 from primacy.driver.exceptions import (
     OutcomeUnknown,
@@ -26,6 +25,7 @@ from primacy.driver.exceptions import (
     Unavailable,
 )
 from primacy.driver.parameters import Given
+from primacy.pauses import doubling
 from primacy.sqlwire import receipts
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from typing import cast
 import msgspec
 
 from primacy import telemetry
-from primacy.clock import Clock, doubling
+from primacy.clock import Clock
 from primacy.errors import Corrupt, Rejected
 from primacy.model import Address, NodeId
 from primacy.net.keepalive import Keepalive, set_keepalive
@@ -25,6 +25,7 @@ from primacy.net.network import PLAIN, Network
 from primacy.net.tls_transport import identity_of
 from primacy.net.unix_users import GONE
 from primacy.net.versions import Versions
+from primacy.pauses import doubling
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 

@@ -12,7 +12,7 @@ import msgspec
 
 from primacy.backup.archive import Archive
 from primacy.backup.location import beside
-from primacy.clock import SystemClock, doubling
+from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.guarantees import DeclaredStore
@@ -23,6 +23,7 @@ from primacy.model import Revision
 from primacy.node.components import Components
 from primacy.node.store.access import store_of
 from primacy.operations.backup.access import in_thread, open_archive, own_archive, reason_of
+from primacy.pauses import doubling
 from primacy.sharding import MAP_KEY
 from primacy.sharding.control import operate, wait_for_change
 from primacy.sharding.map.url import ShardedUrl

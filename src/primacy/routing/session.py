@@ -21,12 +21,13 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
-from primacy.clock import Clock, doubling
+from primacy.clock import Clock
 from primacy.model import Address, Epoch, NodeId
 from primacy.net.keepalive import SILENT_S
 from primacy.net.network import PLAIN, Network
 from primacy.net.proxy import Ends
 from primacy.net.tls import Tls
+from primacy.pauses import doubling
 from primacy.replication.records import AppRouterRecord
 from primacy.routing.link import Link
 from primacy.routing.pacing import LoginWatcher, Pacer

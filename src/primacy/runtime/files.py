@@ -4,10 +4,10 @@ import errno
 import os
 import stat
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from primacy.errors import Conflict, Unavailable
 

@@ -71,3 +71,19 @@ def task_failed(name: str, error: BaseException) -> Event:
     where = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else ""
     reason = f"{type(error).__name__}: {error}"
     return Event("task-failed", {"task": name, "reason": reason, "where": where})
+
+
+async def in_own_task(work: Work, name: str | None = None) -> None:
+    """Run work that has a task group, for a caller that goes on after the work has failed.
+
+    A group that fails while it is being cancelled raises the failure. The caller gets the
+    cancellation instead, so that it does not report or repair anything on its way out.
+    """
+    caller = asyncio.current_task()
+    cancellations = caller.cancelling() if caller else 0
+    try:
+        await asyncio.get_running_loop().create_task(work, name=name)
+    except Exception as error:
+        if caller and caller.cancelling() > cancellations:
+            raise asyncio.CancelledError from error
+        raise

@@ -284,8 +284,8 @@ def test_formats_that_would_change_moved_values_are_refused(site, db, setting):
 
 def test_an_alias_in_a_query_that_cannot_be_parsed_is_no_table(db):
     with pytest.raises(errors.FeatureNotSupported, match="cannot be routed"):
-        db.execute("SELECT 1 FROM items ORDER BY 1 USING <")
-    assert value(db, "SELECT 1 FROM pg_am AS items ORDER BY 1 USING <") == 1
+        db.execute("SELECT 'a'::text FROM items ORDER BY 1 USING ~<~")
+    assert value(db, "SELECT 'a'::text FROM pg_am AS items ORDER BY 1 USING ~<~") == "a"
 
 
 @pytest.mark.soak

@@ -88,7 +88,7 @@ def test_only_missing_steps_are_planned(facts, steps):
         (empty("a", {"has_state": True}), "has data, but"),
         (empty("a", services=running("b").services), "another node: primacy-shop-b"),
         (running("a", Installation("python", "0.11.0", 5)), "older release"),
-        (running("a", Installation("python", "0.10.0", 6)), "older release"),
+        (running("a", Installation("python", "0.10.0", 11)), "older release"),
         (msgspec.structs.replace(running("a", level=11), services={}), "older release"),
     ],
 )
@@ -172,7 +172,7 @@ def test_rollback_is_refused_once_any_node_has_seen_a_higher_level():
     upgraded, wanted = running("a", previous=OLD), goal(mode="rollback")
     assert decide(upgraded, lambda node: running(node, OLD), wanted) == (["return a to 0.9.0"], [])
     (problem,) = decide(upgraded, lambda node: running(node, OLD, level=10), wanted)[1]
-    assert "supports only level 4" in problem
+    assert "supports only level 9" in problem
 
 
 @pytest.mark.parametrize(("previous", "remedy"), [(None, "only undoes"), (OLD, "node remove a")])

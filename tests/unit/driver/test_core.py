@@ -133,7 +133,7 @@ def test_a_write_whose_answer_is_lost_is_not_sent_again() -> None:
     a = Server("a", answers=[Gone])
     world = World(a)
     session = world.session()
-    with pytest.raises(OutcomeUnknown, match="may still take effect") as caught:
+    with pytest.raises(OutcomeUnknown, match="Read on this connection") as caught:
         execute(world, session)
     assert isinstance(caught.value, errors.OutcomeUnknown)
     assert len(a.runs) == 1

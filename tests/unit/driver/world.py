@@ -74,6 +74,7 @@ class Server:
             self.leader,
             b"",
             needs_login=False,
+            can_settle=True,
         )
 
     def hear(self, message: FromClient) -> list[FromServer]:

@@ -22,7 +22,7 @@ def test_a_cluster_that_is_not_fully_upgraded_gets_no_map():
         await store.txn(Txn(then=(Put(EPOCH_KEY, encoded(1)),)))
         await add_shard(store, ShardedUrl("sqlite", ""), Shard(name="s1", url=""))
 
-    with pytest.raises(Rejected, match="sharding needs feature level 3"):
+    with pytest.raises(Rejected, match="needs feature level 9"):
         asyncio.run(scenario())
 
 

@@ -19,7 +19,6 @@ import socket
 import sys
 from contextlib import closing, suppress
 
-from primacy.clock import doubling
 from primacy.config.changes import digest
 from primacy.config.loader import environment
 from primacy.coordination.api import Store
@@ -32,6 +31,7 @@ from primacy.net.network import BACKLOG
 from primacy.net.threads import resolve
 from primacy.node.components import Components
 from primacy.node.service_port import REPLACED, borrow_listener, remove_sockets
+from primacy.pauses import doubling
 from primacy.runtime import kept_listeners
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.hangs import HangLimits

@@ -50,6 +50,7 @@ from primacy.operations.backup.upkeep import Upkeep
 from primacy.replication.records import HISTORY_PREFIX, HistoryRecord, PrimaryRecord, decoded
 from primacy.replication.restore import ORDERS_PREFIX
 from primacy.replication.upgrade import ARCHIVE, UPGRADE_KEY, UpgradeRecord
+from primacy.runtime.tasks import in_own_task
 from primacy.security.records import USERS_KEY, Records
 from primacy.security.users import sql_users
 from primacy.telemetry import Event
@@ -99,7 +100,7 @@ class Archiver:
         """Run a duty for ever, and report each failure before starting it again."""
         while True:
             try:
-                await work()
+                await in_own_task(work())
             except* (PrimacyError, OSError) as group:
                 self._publisher.report(duty, str(group.exceptions[0]))
             await self._clock.sleep(RETRY_S)

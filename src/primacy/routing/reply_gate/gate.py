@@ -36,8 +36,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from primacy.clock import Clock, doubling
+from primacy.clock import Clock
 from primacy.model import Epoch
+from primacy.pauses import doubling
 from primacy.routing.pipe import PauseReason, Side
 from primacy.routing.reply_gate.witness import Witness
 

@@ -21,7 +21,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, Self
 
-from primacy.clock import doubling
 from primacy.driver.connection import monotonic_s
 from primacy.driver.core import FROM_THE_BEGINNING
 from primacy.driver.exceptions import (
@@ -29,6 +28,7 @@ from primacy.driver.exceptions import (
     Error,
     TransactionAborted,
 )
+from primacy.pauses import doubling
 from primacy.runtime.features import NEWEST_LEVEL
 from primacy.sharding.sessions.errors import (
     Disconnected,

@@ -26,7 +26,7 @@ async def test_a_node_that_is_admitted_during_a_repair_is_not_locked_again(monke
         "nodes_with_accounts": lambda _: set("abcd"),
         "rows": lambda _, __, *accounts: locked.extend(accounts),
     }
-    for name in ("Target", "password_versions", "save_definitions", "write_secrets"):
+    for name in ("Target", "save_definitions", "write_secrets"):
         replacements[name] = MagicMock()
     for name, replacement in replacements.items():
         monkeypatch.setattr(account_repair, name, replacement)
