@@ -95,6 +95,7 @@ def route(told: Connection, database_port: int) -> None:
         await store.txn(Txn(then=puts))
         anywhere = Address("127.0.0.1", 0)
         settings = RouterSettings(
+            secret=b"shared",
             node=NODE,
             databases={NODE: Address("127.0.0.1", database_port)},
             peer_addresses={},

@@ -76,7 +76,6 @@ from primacy.runtime.log_rotation import keep_logs_bounded
 from primacy.runtime.memory import use_one_heap
 from primacy.runtime.page import reset_page
 from primacy.runtime.priority import raise_priority
-from primacy.runtime.release import installed_release
 from primacy.runtime.stalls import StallSummary
 from primacy.runtime.stderr import print_error
 from primacy.sharding import MAP_KEY
@@ -145,10 +144,7 @@ def run_node(
     sys.stderr.flush()
     flush_log()
     if lifecycle.should_restart:
-        # The result is empty if an old release has been installed meanwhile. That would hold the
-        # inherited ports open without using them.
-        if installed_release():
-            kept_listeners.pass_on()
+        kept_listeners.pass_on()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     os._exit(0)  # Everything is closed. Interpreter shutdown would only delay the next agent.
 

@@ -1,8 +1,7 @@
 """Protocol version negotiation.
 
 The first message of a protocol carries the oldest and the newest version that its sender speaks,
-and the answer carries the newest version that both ends speak. Release 0.1 sends and reads only
-the first number, which reads as a range of one version.
+and the answer carries the newest version that both ends speak.
 """
 
 from typing import NamedTuple

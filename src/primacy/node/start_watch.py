@@ -85,8 +85,6 @@ async def start_problems(parts: Components) -> list[Finding]:
         problems = msgspec.json.decode(output.rpartition(b"\n")[2], type=list[str])
         return [finding(each, _REPAIR) for each in problems[:PROBLEMS_MAX]]
     last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
-    if last_line.endswith(f"No module named {PROGRAM}"):
-        return []  # An earlier release has been installed again.
     return broken(last_line or f"exit code {child.returncode}")
 
 

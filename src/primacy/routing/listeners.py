@@ -98,7 +98,6 @@ class Listeners:
         context: SessionContext,
         limits: ListenerLimits,
         *,
-        is_peer: Callable[[str], bool],
         is_allowed: Callable[[Ends], bool],
         tasks: asyncio.TaskGroup,
         events: Sink,
@@ -112,7 +111,6 @@ class Listeners:
         self._context = context
         self._siblings = context.siblings
         self._limits = limits
-        self._is_peer = is_peer
         self._is_allowed = is_allowed
         self._tasks = tasks
         self._events = events
@@ -250,18 +248,12 @@ class Listeners:
             side.abort()
 
     def is_router(self, side: ClientSide, header: Header) -> bool:
-        """Whether the sender has a node's certificate or knows the cluster secret.
-
-        A router of release 0.1 shows neither, and is recognised by its address and its Unix user.
-        """
+        """Whether the sender has a node's certificate or knows the cluster secret."""
         if isinstance(side.transport, TlsTransport):
             holder = identity_of(side.transport)
             if holder is not None and holder.kind is Kind.NODE:
                 return True
-        elif header.proves(self._context.secret) or (
-            self._is_peer(ends_of(side).client[0])
-            and not self._context.network.unix_users.refusal(side.transport)
-        ):
+        elif header.proves(self._context.secret):
             return True
         self._events(Event("router-stranger", {"host": ends_of(side).client[0]}))
         return False

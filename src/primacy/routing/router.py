@@ -28,7 +28,6 @@ from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.pagination import read_all
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import Address, NodeId, Revision
-from primacy.net import names
 from primacy.net.allowed import AllowedClients
 from primacy.net.network import PLAIN, Network
 from primacy.net.threads import refresh
@@ -177,7 +176,6 @@ class Router:
             listeners = Listeners(
                 self._context,
                 self._settings.limits,
-                is_peer=self._is_peer,
                 is_allowed=self._settings.allowed.admits,
                 tasks=tasks,
                 events=self._events,
@@ -358,10 +356,6 @@ class Router:
         if view.primary is None or epoch is None or view.primary.node != self._settings.node:
             return False
         return not self._permits.permits(epoch)
-
-    def _is_peer(self, host: str) -> bool:
-        peers = self._settings.peer_addresses.values()
-        return any(host in names.refreshed(each.host).looked_up for each in peers)
 
     async def _resolve_peers(self) -> None:
         """Keep the peers' addresses current, and log each new problem with a name."""

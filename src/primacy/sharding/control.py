@@ -31,8 +31,6 @@ from primacy.sharding.sessions import LockTimeout, ShardSession, open_session
 LOCK_WAIT_S = 0.5
 EVICT_AFTER_S = 5.0
 """How long open transactions may hold up an operation before their clients are disconnected."""
-BRIEF_WAIT_S = 0.02
-"""How long a schema change may hold up new statements in an attempt to raise the fence."""
 RETRY_FOR_S = 90.0
 RETRY_PAUSE_S = 0.25
 
@@ -100,9 +98,6 @@ class Control:
         self.publish(change)
         for name in self.map.shards:
             self.retry(partial(self.session(name).raise_schema_fence, self.map.version))
-        for name in self.map.shards:  # Drivers of release 0.4.0 check only this fence.
-            with suppress(Unavailable, OutcomeUnknown):
-                self.session(name).raise_fence(self.map.version, wait_s=BRIEF_WAIT_S)
 
     def switch(
         self,

@@ -253,6 +253,7 @@ class World:
                 encode_refusal=error_packet,
                 hold_s=WITHIN_S,
                 limits=ListenerLimits(),
+                secret=b"shared",
             )
             router = Router(
                 replace(settings, **changes),  # type: ignore[arg-type]  # Named by each test.

@@ -1,4 +1,4 @@
-"""Peer host names that cannot be resolved until after the router has started."""
+"""Peer host names that cannot be resolved."""
 
 import asyncio
 
@@ -14,14 +14,11 @@ pytestmark = pytest.mark.integration
 A, B = NodeId("a"), NodeId("b")
 
 
-async def test_router_resolves_peer_names_that_failed_at_startup(resolver) -> None:
+async def test_router_reports_peer_names_that_it_cannot_resolve_and_serves_those_peers(resolver):
     async with asyncio.timeout(WITHIN_S), (world := World()):
         await world.lead(A, 1)
         addresses = {node: Address(f"{node}.example", 1) for node in (A, B)}
         await world.start(A, peer_addresses=addresses)
         await world.start(B)
-        client = await world.connect(B)
-        await eventually(lambda: "router-stranger" in world.names(), "nobody knows b")
         await eventually(lambda: "router-host-unknown" in world.names(), "the look-ups end")
-        resolver.addresses |= {each.host: ["127.0.0.1"] for each in addresses.values()}
-        assert await client.line() == b"i am a\n"
+        assert await (await world.connect(B)).line() == b"i am a\n"

@@ -66,7 +66,7 @@ async def test_peer_that_arrives_while_the_router_stops_is_reset_quietly(world):
         assert await (await world.connect(A)).line() == b"i am a\n"  # Both have been accepted.
         await world.stop_routers()
         ends = Ends(("127.0.0.1", 1), ("127.0.0.1", 2))
-        peer.writer.write(encode(ends, Forwarded(Intent.RW, Epoch(1))))
+        peer.writer.write(encode(ends, Forwarded(Intent.RW, Epoch(1)), b"shared"))
         with pytest.raises(ConnectionResetError):
             await peer.rest()
     assert errors == []

@@ -68,6 +68,7 @@ class Front:
         self.peer_addresses.update(dict.fromkeys(NODES, ANY))
         for node in NODES:
             settings = RouterSettings(
+                secret=b"shared",
                 node=node,
                 databases=dict(self.trio[node].settings.addresses),
                 peer_addresses=self.peer_addresses,

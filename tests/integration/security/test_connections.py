@@ -108,10 +108,10 @@ def test_a_node_binds_its_listen_address_and_a_name_that_moves_is_followed_at_on
         assert [runner.run(visit(host)) for host in hosts] == ["127.0.0.2", "127.0.0.3"]
 
 
-async def test_routers_recognise_each_other_by_the_secret_from_any_source_address():
+async def test_routers_recognise_each_other_by_the_secret_and_not_by_the_address():
     async with asyncio.timeout(WITHIN_S), (world := World()):
         await world.lead("a", 1)
-        await world.start("a", peer_addresses={"b": Address("127.0.9.2", 1)}, secret=b"right")
+        await world.start("a", secret=b"right")
         await world.start("b", secret=b"right")
         assert await (await world.connect("b")).line() == b"i am a\n"
         await world.start("c", secret=b"wrong")

@@ -32,7 +32,7 @@ class Call(msgspec.Struct, frozen=True):
     idempotency_key: str | None
     body: bytes
     relayed_s: float = math.inf
-    """When another process passed it on, in boot time. Releases up to 0.6.0 leave it out."""
+    """When another process passed it on, in boot time."""
 
 
 class Reply(msgspec.Struct, frozen=True):
