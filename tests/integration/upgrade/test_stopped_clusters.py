@@ -139,6 +139,7 @@ def test_nodes_serve_nothing_until_all_are_upgraded_or_removed(engine, machine):
     machine.run("node", "remove", "c", "--acks", 1)
     with ledger_after_upgrade(url).writing():
         assert machine.level() == NEWEST_LEVEL
+        assert not is_waiting()
 
 
 @pytest.mark.soak

@@ -31,6 +31,7 @@ from primacy.replication.records import (
 )
 from primacy.replication.suspicion import SUSPECTS_PREFIX
 from primacy.replication.upgrade import UPGRADE_KEY
+from primacy.runtime.features import LEVEL_KEY
 from primacy.verification.records import SUMMARY_KEY
 
 ANSWER_WITHIN_S = 2.0
@@ -42,7 +43,7 @@ READ_WITHIN_S = 4.0
 KEYS = (
     PROOF_KEY,
     EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, POLICY_KEY, PAUSE_KEY, SWITCHOVER_KEY, FAILOVER_KEY,
-    UPGRADE_KEY, SUMMARY_KEY,
+    UPGRADE_KEY, SUMMARY_KEY, LEVEL_KEY,
 )  # fmt: skip
 PREFIXES = (
     ROUTERS_PREFIX, NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSES_PREFIX, SUSPECTS_PREFIX,

@@ -153,6 +153,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
     marks = [_read(SuspectRecord, each) for each in items if each.key.startswith(SUSPECTS_PREFIX)]
     primary = by_key.get(PRIMARY_KEY)
     epoch = by_key.get(EPOCH_KEY)
+    level = _read_if(int, by_key.get(LEVEL_KEY))  # Release 0.1.0 has stored none.
     upgrade = _read_if(UpgradeRecord, by_key.get(UPGRADE_KEY))
     return replace(
         base,
@@ -165,7 +166,7 @@ def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus
         diverged=_undismissed(items),
         router_problems=_router_problems(items, by_key.get(PRIMARY_KEY)),
         held=upgrade.held if upgrade is not None and upgrade.holds else None,
-        is_outdated=epoch is not None and (_read_if(int, by_key.get(LEVEL_KEY)) or 0) < Level.V9,
+        is_outdated=level < Level.V9 if level else epoch is not None and primary is None,
         pause=_read_if(Pause, by_key.get(PAUSE_KEY)),
         switchover=_read_if(SwitchoverRequest, by_key.get(SWITCHOVER_KEY)),
         proofs=_read_if(Proofs, by_key.get(PROOF_KEY)),
