@@ -92,7 +92,6 @@ def test_dropped_user_stays_dropped(engine):
         path = init(root / "one", engine, "--user", USER, "--password-file", "/dev/stdin")
         with running(path) as sql:
             assert refusal(path, PASSWORD) == ""
-            sql(path.with_name(f"{USER}.sql").read_text())
             if engine == "postgresql":
                 owned = "pg_database d JOIN pg_roles r ON r.oid = datdba AND NOT rolsuper"
                 assert sql(f"SELECT least(d.oid, r.oid) >= 16384 FROM {owned}") == [(True,)]

@@ -64,5 +64,6 @@ def add_and_fill(site, cluster):
     assert database.run("shard schema")["drift"] == []
     database.close()
     with support.connect(url) as connection:
+        connection.execute("SET primacy.one_shard = on")
         assert support.value(connection, "SELECT count(*) FROM lines")
     return url

@@ -59,7 +59,8 @@ MAY_BE_REFUSED = [
     "WITH c AS (SELECT id FROM customers FOR UPDATE) SELECT id FROM c",
     "WITH c AS (SELECT id FROM customers), d AS (SELECT id FROM c FOR UPDATE SKIP LOCKED)"
     " SELECT id FROM d",
-    "INSERT INTO samples (id, data['a']) VALUES (91, '1'), (92, '2'), (93, '3') RETURNING data",
+    "INSERT INTO samples (id, data['a']) VALUES (1091, '1'), (1092, '2'), (1093, '3')"
+    " RETURNING data",
     "WITH c AS (SELECT id, n FROM customers FOR UPDATE) SELECT id FROM c WHERE n = 1",
     "WITH c AS (SELECT id FROM customers) SELECT id FROM c FOR UPDATE SKIP LOCKED",
     "SELECT o.id FROM customers c LEFT JOIN orders o ON o.customer = c.id FOR UPDATE",
