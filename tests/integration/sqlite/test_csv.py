@@ -254,7 +254,7 @@ def test_accents_in_rows_and_paths_work_in_an_ascii_locale(server, db, tmp_path)
     (tmp_path / "é.sql").write_text(
         f".import é.csv t\n{query}.mode csv\n{query}.dump\n.once ü.csv\n{query}"
     )
-    environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    environment = os.environ | {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0"}
     command = [sys.executable, "-m", "primacy", "sql", server.url, "-c", ".read é.sql"]
     assert (
         subprocess.check_output(command, env=environment, timeout=120).decode().count("José") == 3

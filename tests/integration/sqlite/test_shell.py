@@ -283,7 +283,8 @@ def test_interactive_shell_has_multiline_input_and_history(server: Served, tmp_p
     assert "no such column: missing" in out
     assert '{"n": 7}' in out
     assert '{"n": 8}' in out
-    assert "2 AS n;" in (tmp_path / ".primacy_sql_history").read_text()
+    history = (tmp_path / ".primacy_sql_history").read_text()
+    assert "2 AS n;" in history.replace(r"\040", " ")  # That is how libedit writes a space.
 
 
 def test_shell_works_without_home_directory(server: Served, tmp_path: Path) -> None:

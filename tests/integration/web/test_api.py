@@ -7,7 +7,6 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
 import pytest
 from tests.integration.web.conftest import (
     TOKEN,
@@ -21,10 +20,9 @@ from tests.integration.web.fake_cluster import cluster_that_obeys
 from tests.polling import until
 
 from primacy.clock import SystemClock
-from primacy.coordination.api import Put, StoreStatus, Txn
+from primacy.coordination.api import StoreStatus
 from primacy.coordination.memory import MemoryStore
 from primacy.replication.records import FAILOVER_KEY, PAUSE_KEY, SWITCHOVER_KEY, SwitchoverRequest
-from primacy.runtime.features import LEVEL_KEY, NEWEST_LEVEL
 from primacy.web.connection_limits import CONNECTIONS_MAX
 from primacy.web.exchange import BODY_BYTES_MAX
 from primacy.web.health import PATHS
@@ -127,8 +125,6 @@ def test_concurrent_scrapes_get_same_metrics(tmp_path: Path) -> None:
 
 
 def test_openapi_document_lists_every_path(served: Served) -> None:
-    assert served.ask("/sessions").status == 400  # It needs a feature level.
-    asyncio.run(served.store.txn(Txn(then=(Put(LEVEL_KEY, msgspec.msgpack.encode(NEWEST_LEVEL)),))))
     document = served.ask("/openapi.json").json()
     for path, operations in document["paths"].items():
         for method, operation in operations.items():

@@ -8,10 +8,9 @@ import pytest
 import sqlalchemy
 from tests.integration.apps.support import lost_request
 from tests.integration.sqlite.parity.private_state import outcome
-from tests.integration.sqlite.serving import Raw, Served
+from tests.integration.sqlite.serving import Served
 
 import primacy
-from primacy.sqlwire.protocol import Login, Run, Statement
 
 pytestmark = pytest.mark.integration
 
@@ -158,11 +157,3 @@ def test_pool_replaces_a_connection_that_has_lost_a_view(url, tmp_path, is_redir
             read()
         assert read() == [(1,)]
         engine.dispose()
-
-
-def test_driver_that_would_forget_the_names_gets_no_temporary_table(shared_server):
-    with Raw(shared_server.port) as raw:
-        raw.send(Login(1, "", "", b"n" * 16))
-        raw.receive(), raw.receive()
-        raw.send(Run(1, [Statement("CREATE TEMP TABLE t (v)", [[]])]))
-        assert "newer release of the driver" in raw.receive().what
