@@ -568,7 +568,7 @@ READS: tuple[Callable[..., object], ...] = (
 )
 LOCKED: tuple[Callable[..., object], ...] = (
     *(survey, install_packages, add_user, put, replace, restore, write_pem),
-    *(install_python, install, start, remove_service, remove_program, task),
+    *(install_python, install, start, stop, remove_service, remove_program, task),
 )
 """These wait for an operation that an interrupted run has left behind."""
 

@@ -10,9 +10,11 @@ EARLIER = "PATH=/opt/earlier/bin:$PATH"
 """Makes the command that follows use the earlier release."""
 
 
-def install_earlier_release(site, tmp_path, extras, python=wheels.DEBIAN_PYTHON):
+def install_earlier_release(
+    site, tmp_path, extras, python=wheels.DEBIAN_PYTHON, release=releases.PREVIOUS
+):
     """Also add its dependencies for `python` to the hosts' index. Returns its source."""
-    source, program = releases.unpack(releases.PREVIOUS, tmp_path / "source"), tmp_path / "earlier"
+    source, program = releases.unpack(release, tmp_path / "source"), tmp_path / "earlier"
     program.mkdir()
     build_program(program, extras, source, python)
     shutil.copytree(program / "venv", site.admin.path("/opt/earlier/venv"), symlinks=True)

@@ -139,3 +139,19 @@ def test_upgrade_stops_for_direct_clients_and_for_an_unconfirmed_acks_of_zero(si
     other = site.hosts[min(site.hosts.keys() - {site.status()["primary"]})]
     login = direct.replace("verify-full", "require").replace("sslrootcert=tls/ca.crt&", "")
     assert "no pg_hba.conf entry" in other.sh(f"psql '{login}' -c 'SELECT 1' 2>&1 || true")
+
+
+def test_cluster_of_an_older_release_is_stopped_upgraded_and_started(
+    site, python_downloads, tmp_path
+):
+    site.add_hosts()
+    pythons.leave_only_debians(site)
+    pythons.add_to_wheelhouse(site, python_downloads)
+    install_earlier_release(site, tmp_path, "[postgresql,mariadb]", release="0.7.0")
+    url = site.url(site.admin.sh(f"export {EARLIER}; {INIT} --engine sqlite; primacy deploy"))
+    site.admin.sh(f"{EARLIER} primacy sql '{url}' -c 'CREATE TABLE old AS SELECT 4711 AS n'")
+    assert "stop a with all other nodes" in site.admin.sh(f"{UPGRADE} --check 2>&1")
+    assert upgraded_nodes(site) == []
+    site.admin.sh(UPGRADE)
+    assert upgraded_nodes(site) == ["a", "b", "c"]
+    assert "4711" in site.admin.sh(f"primacy sql '{url}' -c 'SELECT n FROM old'")

@@ -144,11 +144,12 @@ def test_nodes_serve_nothing_until_all_are_upgraded_or_removed(engine, machine):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("engine", "release"), list(product(ENGINES, RELEASES)))
-def test_shards_keep_their_rows_and_their_map(engine, machine):
+def test_shards_keep_their_rows_and_their_map(engine, release, machine):
     url = machine.up(engine, "--shards", 2, "--nodes", 1)["url"]
     machine.run("shard", "table", "ledger", "--key", "id", "--by", "hash")
-    inserts = "".join(f"INSERT INTO ledger VALUES ({number});" for number in range(40))
-    machine.run("sql", "-c", f"CREATE TABLE ledger (id INTEGER PRIMARY KEY);{inserts}")
+    values = ", ".join(f"({number})" for number in range(40))
+    for statement in (OLD_ROWS[0], f"INSERT INTO ledger VALUES {values}"):
+        machine.run("sql", "-c", statement)
     upgrade(machine)
     with closing(primacy.connect(url)) as db:
         assert rows(db) == set(range(40))
@@ -160,7 +161,10 @@ def test_shards_keep_their_rows_and_their_map(engine, machine):
         db.execute("INSERT INTO ledger VALUES (40, 0), (41, 0), (42, 0)")
         db.commit()
         assert rows(db) == set(range(43))
-    assert machine.run("shard", "status")["problems"] == []
+    # That release gave each PostgreSQL shard a password of its own.
+    expected = [True] if (engine, release) == ("postgresql", "0.2.0") else []
+    problems = machine.run("shard", "status", code=None)["problems"]
+    assert ["another password" in each for each in problems] == expected
 
 
 @pytest.mark.soak
