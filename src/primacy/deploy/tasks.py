@@ -31,9 +31,11 @@ from primacy.cluster.control.diverged import diverged_line
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.rolling_restart import restart_with
 from primacy.cluster.control.switchover_check import check_switchover
+from primacy.cluster.diagnostics import SHARD_CLIENT
 from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected, load, parse
 from primacy.config.changes import digest
+from primacy.daemon.agent_tasks.feature_sync import CLIENTS_RETURN_WITHIN_S, is_sharded_below_10
 from primacy.deploy import remote, remote_commands
 from primacy.deploy.servers import server_of
 from primacy.engines.sqlite.users import User
@@ -163,6 +165,13 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
         answers[:] = [answer]
         if not until_healthy:
             return ""
+        if old := [each for each in answer.findings if SHARD_CLIENT in each.message]:
+            hint = f"{old[0].remedy} Then repeat the command."
+            raise Rejected("; ".join(each.message for each in old), hint=hint)
+        if clock.now_s() - began_s < 2 * CLIENTS_RETURN_WITHIN_S:
+            async with store_of(load(Path(config))) as store:
+                if await is_sharded_below_10(store):
+                    return "the shards' drivers and gateways have not been checked"
         for member in answer.store.members:
             if member.excluded_reason and clock.now_s() - began_s > EXCLUDED_FOR_S:
                 raise Rejected(f"{member.node} may not vote", hint=f"{member.excluded_reason}.")

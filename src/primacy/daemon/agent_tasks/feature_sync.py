@@ -58,7 +58,7 @@ async def sync_feature_level(
             own_level = supported_level(state_dir)
             seen_s = parts.clock.now_s() if old_shard_clients() else seen_s
             may_return = parts.clock.now_s() - seen_s < CLIENTS_RETURN_WITHIN_S
-            if may_return and not gate.allows(Level.V10) and await _is_sharded_below_10(store):
+            if may_return and not gate.allows(Level.V10) and await is_sharded_below_10(store):
                 own_level = min(own_level, Level.V9.value)
             support = features.Support(own_level, agent)
             if support != announced_support:
@@ -81,7 +81,7 @@ async def sync_feature_level(
         await parts.clock.sleep(CHECK_EVERY_S if may_serve.is_set() else RETRY_AFTER_S)
 
 
-async def _is_sharded_below_10(store: Store) -> bool:
+async def is_sharded_below_10(store: Store) -> bool:
     has_map = bool((await store.range(MAP_KEY)).items)
     return has_map and await features.cluster_level(store) < Level.V10
 
