@@ -120,6 +120,8 @@ class FindingCode(StrEnum):
     DATABASE_DOWN = "database-down"
     DATABASE_HUNG = "database-hung"
     START_FAILED = "start-failed"
+    SETTING_PENDING = "setting-pending"
+    SETTING_REDUCED = "setting-reduced"
     CRASH_LOOP = "crash-loop"
     WRITES_DISABLED = "writes-disabled"
     WRITES_BLOCKED = "writes-blocked"

@@ -9,8 +9,8 @@ import pytest
 from primacy.cli.init_file import InitOptions, checked, rendered
 
 PAGE = Path(__file__).parents[2] / "docs/manual/configuration-file.md"
-SQLITE, SECTIONS = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)
-POSTGRESQL = SECTIONS + re.sub(
+SQLITE, *SECTIONS = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)
+POSTGRESQL = "".join(SECTIONS) + re.sub(
     r"^\[(router|sqlite)\]\n(.+\n)*", "", SQLITE, flags=re.MULTILINE
 ).replace('engine = "sqlite"', 'engine = "postgresql"')
 FILES = {"sqlite": SQLITE, "postgresql": POSTGRESQL}

@@ -52,6 +52,7 @@ from primacy.codes import Reason
 from primacy.coordination.api import Store, Txn
 from primacy.engines.api import Engine, Guardian, Progress
 from primacy.engines.handover import StopsForHandover
+from primacy.engines.in_force import LowersLimits
 from primacy.engines.upgrading import Upgrades
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Incarnation, Revision
@@ -327,7 +328,13 @@ class Executor:
         self._events(
             Event("claimed", {"epoch": action.epoch, "kind": action.kind, "reason": action.reason})
         )
+        if action.kind == "switchover":  # A failover does not wait for a restart.
+            await self._lower_limits(action.epoch, view)
         await self._lease.arm(action.epoch)
+
+    async def _lower_limits(self, epoch: Epoch, view: View) -> None:
+        if isinstance(self._engine, LowersLimits):
+            await self._engine.lower_limits(epoch, view.node)
 
     async def _adopt(self, action: do.Adopt, view: View) -> None:
         """Adopt a running primary, first invalidating any swap that the previous agent sent.
@@ -358,6 +365,7 @@ class Executor:
     # ---- primary
 
     async def _arm(self, action: do.Arm, view: View) -> None:
+        await self._lower_limits(action.epoch, view)
         await self._lease.arm(action.epoch)
 
     async def _drain(self, _: do.Drain, view: View) -> None:

@@ -22,6 +22,7 @@ from primacy.config.sections import Config
 from primacy.coordination.url import is_same_store
 from primacy.engines.mariadb.option_names import is_one_of
 from primacy.engines.postgresql.parameters import PRELOAD, PRELOADABLE
+from primacy.model import NodeId
 from primacy.net.network import Mode
 
 LEASE_FACTOR_MAX = 3.0
@@ -87,12 +88,15 @@ class Changed:
     key: str
     before: str
     after: str
+    node: str = ""
+    """The node whose own setting this is. `key` is then that of the shared setting."""
 
     def __str__(self) -> str:
         before, after = (
             ABSENT if each == repr(None) else each for each in (self.before, self.after)
         )
-        return f"{self.key}: {before} -> {after}"
+        key = f"nodes.{self.node}.{self.key.partition('.')[2]}" if self.node else self.key
+        return f"{key}: {before} -> {after}"
 
 
 def digest(text: str) -> str:
@@ -104,11 +108,13 @@ def changes(before: Config, after: Config) -> list[Changed]:
     """Return the differences, sorted by key. Spelling out a default value is not a change."""
     old = dict(_flat(_tree(before)))
     new = dict(_flat(_tree(after)))
-    return [
-        Changed(key, old.get(key, ABSENT), new.get(key, ABSENT))
-        for key in sorted({*old, *new})
-        if old.get(key) != new.get(key)
-    ]
+    found = []
+    for key in sorted({*old, *new}):
+        if old.get(key) != new.get(key):
+            own = re.fullmatch(r"nodes\.([^.]+)\.(settings\..*)", key)
+            shared, node = (f"{after.cluster.engine}.{own[2]}", own[1]) if own else (key, "")
+            found.append(Changed(shared, old.get(key, ABSENT), new.get(key, ABSENT), node))
+    return found
 
 
 def is_moved(before: Config, after: Config, node: str) -> bool:
@@ -235,6 +241,12 @@ def is_reload(changed: list[Changed]) -> bool:
         key.startswith(sections) or key == "router.direct_clients" for key in keys
     )
     return is_reloadable and not needs_server_restart(changed)
+
+
+def restarted_servers(changed: list[Changed], config: Config) -> frozenset[NodeId]:
+    """Return the nodes whose servers take these changes only when they start."""
+    nodes = {each.node for each in changed if needs_server_restart([each])}
+    return frozenset(node for node in config.data_nodes if nodes & {"", node})
 
 
 def needs_server_restart(changed: list[Changed]) -> bool:

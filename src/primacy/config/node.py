@@ -3,9 +3,10 @@
 import ipaddress
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from primacy.config.base import Port, Section
+from primacy.config.postgresql import Settings
 from primacy.model import Address
 
 SITE = r"^([a-z0-9][a-z0-9-]{0,31})?$"
@@ -27,6 +28,10 @@ PORT_OFFSETS = (
 """The ports that count up from `base_port`. Deployments depend on the order: only append."""
 PORTS_PER_NODE = 16
 DELAY_MAX_S = 3 * 86_400
+
+
+def _lower_case(settings: Settings) -> Settings:
+    return {name.lower(): value for name, value in settings.items()}
 
 
 class Node(Section):
@@ -83,6 +88,9 @@ class Node(Section):
     """Port for connections forwarded by the routers of other nodes."""
     state_dir: str = ""
     """This node's data directory. The default is its name under `cluster.state_dir`."""
+    settings: Annotated[Settings, Field(max_length=1000), AfterValidator(_lower_case)] = {}
+    """Settings of PostgreSQL, MySQL or MariaDB that replace the shared ones on this node, such as
+    those for memory. Settings on which the nodes must agree are refused."""
 
     @model_validator(mode="after")
     def _derive_defaults(self) -> Node:

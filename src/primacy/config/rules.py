@@ -14,6 +14,7 @@ from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, other_engines_ports
 from primacy.config.mysql import node_name_problems
 from primacy.config.node import is_loopback as is_loopback
+from primacy.config.node_settings import node_setting_problems
 from primacy.config.problems import Problem
 from primacy.config.regions import region_problems, region_warnings
 from primacy.config.sections import NODES_MAX, Config
@@ -28,6 +29,7 @@ def cross_problems(config: Config) -> Iterator[Problem]:
     yield from _address_problems(config)
     yield from _node_problems(config)
     yield from _setting_problems(config)
+    yield from node_setting_problems(config)
     yield from config.backup.problems(has_databases=bool(config.data_nodes))
     yield from config.notify.problems()
     yield from region_problems(config)

@@ -16,6 +16,7 @@ from typing import Protocol, runtime_checkable
 from primacy.clock import Clock
 from primacy.config import Config, Problem
 from primacy.config.engines import installed_engine
+from primacy.config.node_settings import own_problems
 from primacy.coordination.api import Store
 from primacy.engines.api import Engine
 from primacy.engines.installations import read_installations
@@ -115,7 +116,9 @@ def server_setting_problems(config: Config) -> list[Problem]:
         adapter = adapter_for(config)
     except Rejected:
         return []
-    return list(adapter.setting_problems(config)) if isinstance(adapter, ChecksSettings) else []
+    if not isinstance(adapter, ChecksSettings):
+        return []
+    return [*adapter.setting_problems(config), *own_problems(config, adapter.setting_problems)]
 
 
 def upgraded_node(config: Config) -> NodeId:

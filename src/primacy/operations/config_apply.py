@@ -3,16 +3,18 @@
 All errors and unsupported changes, including those that the nodes find on their own hosts, are
 reported before anything changes. Every host must have the same current file. The new file is then
 published in the store, from where each agent writes it (`config_sync`). Finally the nodes restart
-one at a time, and the first failure stops the procedure.
+one at a time, and the first failure stops the procedure. The file is *in force* once every agent
+runs with it, and every server has been asked for its values.
 
 Files are compared by their digests. Each node reports two in its `ConfigSeen` record: `file` for
 the one on its disk, and `running` for the one whose settings its agent uses.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -24,6 +26,7 @@ from primacy.cluster.control.rolling_restart import Progress
 from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.diagnostics import LEASE_RAISED_KEY
 from primacy.cluster.features import require_current
+from primacy.codes import FindingCode
 from primacy.config import Config, ConfigRejected, Problem
 from primacy.config.changes import (
     changes,
@@ -31,31 +34,37 @@ from primacy.config.changes import (
     is_reload,
     needs_server_restart,
     refusals,
+    restarted_servers,
 )
 from primacy.config.live import changed_delays, needs_no_restart
 from primacy.config.loader import read_config_text
 from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.coordination.records import read, read_prefix
+from primacy.engines.mariadb.option_names import normalised
 from primacy.errors import Conflict, Unavailable
-from primacy.model import NodeId, Revision
+from primacy.model import Finding, NodeId, Revision
 from primacy.node.adapter import server_setting_problems
 from primacy.node.store.access import roster, singles_of, store_of
 from primacy.operations.config_check.exchange import ask
 from primacy.operations.config_check.records import UNFIT, verdict
 from primacy.operations.config_sync import PREVIOUS, parsed, take_over
 from primacy.operations.links.control import check_site, is_site
+from primacy.operations.membership.records import statuses_since
 from primacy.replication.records import (
     CONFIG_KEY,
     CONFIG_SEEN_PREFIX,
     NODES_PREFIX,
     POLICY_KEY,
+    PRIMARY_KEY,
     ConfigRecord,
     ConfigSeen,
     DurabilityPolicy,
     NodeStatus,
+    PrimaryRecord,
     encoded,
 )
+from primacy.runtime.wait import wait_until
 from primacy.security.redaction import secret_lines
 
 TEXT_BYTES_MAX = 1 << 18
@@ -64,7 +73,9 @@ TEXT_BYTES_MAX = 1 << 18
 WRITTEN_WITHIN_S = 30.0
 DELAYED_WITHIN_S = 20.0
 LISTENING_WITHIN_S = 60.0
+ASKED_WITHIN_S = 20.0
 POLL_S = 0.1
+RUN_AGAIN = "See `primacy status`, and then run the command again."
 
 Parts = tuple[tasks.Kind, ...]
 """The processes to restart on each node."""
@@ -121,6 +132,9 @@ def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
     after = validate(text, before.directory, source)
     changed = changes(before, after)
     problems = refusals(before, after)
+    if after.cluster.nodes_version != before.cluster.nodes_version:
+        rule = "the nodes have changed since this file was copied. Edit a copy of the current one"
+        problems = [Problem("cluster.nodes_version", str(after.cluster.nodes_version), rule)]
     if not problems and (needs_server_restart(changed) or is_reload(changed)):
         # Only new problems count, since a plugin's variables work although they are refused here.
         old_problems = server_setting_problems(before)
@@ -165,13 +179,72 @@ async def apply_plan(  # noqa: PLR0913 - all but two are options.
         warnings.append("nothing was restarted; run this command again when all nodes are back")
     if late or (parts and not is_restarting):
         return Outcome("written", warnings)
+    changed = changes(plan.before, plan.after)
+    restart = partial(_restart, plan.after, progress, timeout_s, report, force=force)
     if parts:
-        await _restart(plan, parts, progress, timeout_s, report, force=force)
-    if not (parts or plan.differences):
+        servers = restarted_servers(changed, plan.after) if changed else None
+        await restart(parts, servers, in_place=_is_in_place(plan))
+    if not (absent or needs_no_restart(changed)):
+        can_restart = may_restart and len(plan.after.data_nodes) > 1
+        if not await _bring_into_force(plan, restart if can_restart else None, progress, report):
+            return Outcome("written", [*warnings, "a server has yet to restart with its settings"])
+    if not (parts or changed or progress.done):
         return Outcome("nothing is different", warnings)
     if pending := await _nodes_with_pending_router(plan, absent, report):
         warnings.append(f"no router listens yet on {', '.join(pending)}; see `primacy status`")
     return Outcome("written" if pending else "in force", warnings)
+
+
+async def _bring_into_force(
+    plan: Plan, restart: Callable[..., Awaitable[None]] | None, progress: Progress, report: Report
+) -> bool:
+    """Restart the servers that say that they lack a value. Return False if that is not possible.
+
+    PostgreSQL's replicas need this after a limit has been lowered, since the primary goes first.
+    Raises `Conflict` if a value is not in force afterwards.
+    """
+    names = {each.key.rpartition(".")[2] for each in changes(plan.before, plan.after)}
+    findings: list[tuple[NodeId, Finding]] = []
+    for is_last in (False, False, True):
+        async with store_of(plan.after) as store:
+            findings = await setting_findings(store, plan.after)
+            primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+        pending = {node for node, each in findings if each.code == FindingCode.SETTING_PENDING}
+        if pending and restart is None:
+            return False
+        has_failed = progress.switched_to is not None and primary and primary.node in pending
+        if is_last or has_failed or restart is None or not pending:
+            break
+        report(f"the servers of {', '.join(sorted(pending))} do not have all their settings yet")
+        await restart(("restart-database",), pending, in_place=True)
+    wrong = [
+        f"on {node}, {each.message}"
+        for node, each in findings
+        if each.code == FindingCode.SETTING_PENDING or each.item in map(normalised, names)
+    ]
+    if wrong:
+        raise Conflict(
+            f"the file is written, but not in force: {'; '.join(wrong)}",
+            hint="`primacy status` gives the cause. A replica that is behind on purpose can lower"
+            " a limit only once it has caught up with this change, so run the command again then.",
+        )
+    return True
+
+
+async def setting_findings(store: Store, config: Config) -> list[tuple[NodeId, Finding]]:
+    """Return what the servers say, from now on, about settings that they do not run with."""
+    since = (await store.range(PRIMARY_KEY)).revision
+    statuses: dict[NodeId, NodeStatus] = {}
+
+    async def have_reported() -> bool:
+        statuses.update(await statuses_since(store, since))
+        return statuses.keys() >= set(config.data_nodes)
+
+    if not await wait_until(have_reported, SystemClock(), within_s=ASKED_WITHIN_S, every_s=POLL_S):
+        silent = ", ".join(node for node in config.data_nodes if node not in statuses)
+        raise Unavailable(f"{silent} could not be asked for the settings", hint=RUN_AGAIN)
+    codes = (FindingCode.SETTING_PENDING, FindingCode.SETTING_REDUCED)
+    return [(n, it) for n in config.data_nodes for it in statuses[n].findings if it.code in codes]
 
 
 async def _nodes_with_pending_router(
@@ -233,8 +306,11 @@ async def _publish(
         absent = await _check_on_nodes(store, plan)
         present = [each for each in before.members if each not in absent]
         if not changed:
-            path = change.path or Path()
-            return await unfinished(store, before, path, change.base, absent, report=report), absent
+            # The comments may differ, or the hosts' files may have been replaced over SSH.
+            own, path = digest(change.text), change.path or Path()
+            if own != change.base or any(each.problem for each in (await _seen(store)).values()):
+                await distribute(store, present, change, SystemClock(), report=report, warn=warn)
+            return await unfinished(store, before, path, own, absent, report=report), absent
         # A cluster that is linked with other sites has further requirements.
         if await is_site(store, before):
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
@@ -434,13 +510,21 @@ def _is_in_place(plan: Plan) -> bool:
     A lease shorter than the default would expire meanwhile.
     """
     is_long_enough = plan.after.lease_ttl_s >= PROFILES["default"]
-    return is_long_enough and is_reload(changes(plan.before, plan.after))
+    changed = changes(plan.before, plan.after)
+    return is_long_enough and bool(changed) and all(it.node or is_reload([it]) for it in changed)
 
 
-async def _restart(
-    plan: Plan, parts: Parts, progress: Progress, timeout_s: float, report: Report, *, force: bool
+async def _restart(  # noqa: PLR0913 - `apply_plan` binds most of them.
+    config: Config,
+    progress: Progress,
+    timeout_s: float,
+    report: Report,
+    parts: Parts,
+    servers: Set[NodeId] | None,
+    *,
+    in_place: bool,
+    force: bool,
 ) -> None:
-    config = plan.after
     async with store_of(config) as store, singles_of(config) as singles:
         await rolling_restart.restart(
             ControlContext(store, roster(config), SystemClock(), singles),
@@ -448,7 +532,8 @@ async def _restart(
             progress=progress,
             timeout_s=timeout_s,
             report=report,
-            in_place=_is_in_place(plan),
+            servers=servers,
+            in_place=in_place,
             force=force,
             may_cure=True,  # An unhealthy replica is no obstacle, since the new file may cure it.
         )

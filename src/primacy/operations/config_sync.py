@@ -149,7 +149,8 @@ class ConfigSync:
             self._events(Event("config-applied", fields))
         if not problem and self.config is not None and self._running != record.digest:
             newer = parsed(record.text, self.config.directory)[0]
-            if newer is not None and adopt_live_settings(self.config, newer):
+            is_same = newer is not None and not changes(self.config, newer)
+            if is_same or (newer is not None and adopt_live_settings(self.config, newer)):
                 self._adopted = record.digest
             if self._adopted == record.digest:
                 if self.on_adopted is not None and not await self.on_adopted():

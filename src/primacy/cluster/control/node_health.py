@@ -23,6 +23,7 @@ from primacy.cluster.fault_findings import finding_of
 from primacy.cluster.policy import DEGRADE_ADVICE
 from primacy.codes import FindingCode
 from primacy.consensus.raft.admission import REPLACE_NODE
+from primacy.engines.postgresql.parameters import ANALYTICS_DELAY_S
 from primacy.errors import NOT_TRUSTED
 from primacy.model import NodeId, Role
 from primacy.replication.records import NodeStatus
@@ -406,6 +407,13 @@ def delay_in_force(snapshot: ClusterStatus, node: NodeId) -> int:
     return status.delay_s if configured_s and status and status.delay_s else configured_s
 
 
+def lagging_after_s(snapshot: ClusterStatus, node: NodeId) -> float:
+    """Return the lag from which a replica counts as late. Reports may hold one back on purpose."""
+    is_for_reports = snapshot.placements.get(node, Placement()).purpose == "analytics"
+    allowed_s = ANALYTICS_DELAY_S if is_for_reports else 0
+    return allowed_s + delay_in_force(snapshot, node) + LAGGING_AFTER_S
+
+
 def _of_mismatch(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
     """Describe a replica that has stopped because a log record does not match its rows."""
     if status.node in snapshot.suspects:
@@ -436,7 +444,6 @@ def _of_detached(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem:
 
 
 def _of_replica(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | None:
-    delay_s = delay_in_force(snapshot, status.node)
     rebuild = f"`primacy reinit {status.node}` copies its data anew"
     if status.mismatch:
         return _of_mismatch(snapshot, status)
@@ -463,7 +470,7 @@ def _of_replica(snapshot: ClusterStatus, status: NodeStatus) -> NodeProblem | No
         return _of_detached(snapshot, status)
     if not status.is_applying:
         return NodeProblem(FindingCode.NOT_APPLYING, "not applying the log", _SEE_WHY)
-    if status.lag_s is not None and status.lag_s >= delay_s + LAGGING_AFTER_S:
+    if status.lag_s is not None and status.lag_s >= lagging_after_s(snapshot, status.node):
         trend = "falling behind" if status.is_lag_growing else "catching up"
         return NodeProblem(
             FindingCode.LAGGING,

@@ -11,7 +11,7 @@ that stays stopped at the old version after an upgrade, until `primacy upgrade -
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -89,16 +89,18 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     only: NodeId | None = None,
     timeout_s: float = tasks.RESTART_WITHIN_S,
     report: Report = ignore_progress,
+    servers: Collection[NodeId] | None = None,
     in_place: bool = False,
     may_cure: bool = False,
     force: bool = False,
 ) -> None:
     """Restart the replicas and then, after a switchover, the primary; or `only` one node.
 
-    `progress` records the completed nodes, even after an error. `in_place` restarts the primary's
-    agent without a switchover. With `may_cure`, unhealthy replicas whose agents report do not
-    prevent the restart. `force` is that of the switchover. Raises `Conflict` if the restart may not
-    begin, and otherwise the error of the failed step.
+    `progress` records the completed nodes, even after an error. `servers` limits the nodes whose
+    databases restart. `in_place` omits the switchover unless the primary's database is among them.
+    With `may_cure`, unhealthy replicas whose agents report do not prevent the restart. `force` is
+    that of the switchover. Raises `Conflict` if the restart may not begin, and otherwise the error
+    of the failed step.
     """
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
@@ -113,7 +115,15 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         async with watch_records(context) as watch:
             expected = expected_members(watch.view()) - context.roster.cascaded
             procedure = _RollingRestart(
-                context, watch, wanted, expected, progress, timeout_s, report, force
+                context,
+                watch,
+                wanted,
+                expected,
+                progress,
+                timeout_s,
+                report,
+                force,
+                servers=servers,
             )
             procedure.excuse(context.roster.data_nodes if may_cure else [only] if only else ())
             if only is None:
@@ -169,6 +179,14 @@ class _RollingRestart:
     force: bool
     excused: set[NodeId] = field(default_factory=set)
     """The replicas that were unhealthy at the beginning and have not been restarted yet."""
+    servers: Collection[NodeId] | None = None
+
+    def parts_on(self, node: NodeId) -> tuple[tasks.Kind, ...]:
+        is_spared = self.servers is not None and node not in self.servers
+        return tuple(each for each in self.parts if not (is_spared and each == "restart-database"))
+
+    def stops_server(self, node: NodeId) -> bool:
+        return "restart-database" in self.parts_on(node)
 
     def excuse(self, nodes: Sequence[NodeId]) -> None:
         """Add to `excused` those of `nodes` that are unhealthy replicas with a reporting agent."""
@@ -185,19 +203,20 @@ class _RollingRestart:
 
     async def restart_all(self, *, in_place: bool) -> None:
         """Restart every node, leaving the current primary for last even if it changes."""
-        self.check_safe()
-        if not (in_place or self.force):
+        is_moving = self.stops_server(self.check_safe()) or not in_place
+        if is_moving and not self.force:
             await check_switchover(self.context.store, self.context.roster, self.context.clock)
         if "restart-agent" in self.parts:
             for witness in sorted(self.context.roster.witnesses):
                 await self.restart_witness(witness)
-        left = sorted(self.context.roster.data_nodes, key=lambda node: node not in self.excused)
+        nodes = filter(self.parts_on, self.context.roster.data_nodes)
+        left = sorted(nodes, key=lambda node: node not in self.excused)
         while left:
             primary = self.watch.view().primary
             node = next((each for each in left if primary is None or each != primary.node), None)
             if node is None:
                 node = left[0]
-                if not in_place:
+                if self.stops_server(node) or not in_place:
                     await self.switch_away_from(node)
             await self.restart_data_node(node)
             left.remove(node)
@@ -252,7 +271,7 @@ class _RollingRestart:
         acks = 0 if view.durability is None else view.durability.acks
         policy = view.policy or self.context.roster.durability
         may_degrade = policy is not None and policy.on_timeout == "degrade"
-        if "restart-database" in self.parts and acks > left and not may_degrade:
+        if any(map(self.stops_server, self.expected)) and acks > left and not may_degrade:
             first = "Run `primacy upgrade --finish`, or" if held else "To let writes go on,"
             raise Conflict(
                 f"cannot start the restart: writes need {acks} acknowledgement(s), but only {left}"
@@ -273,7 +292,7 @@ class _RollingRestart:
 
     async def restart_data_node(self, node: NodeId) -> None:
         began_s = self.context.clock.now_s()
-        for part in self.parts:
+        for part in self.parts_on(node):
             if part == "restart-agent":
                 await self.wait_for_majority_without(node)
             elif node == held_node(self.watch.view()):
@@ -289,7 +308,7 @@ class _RollingRestart:
             self.excused.remove(node)
             await self.wait_until_healthy()
         took_s = round(self.context.clock.now_s() - began_s, 3)
-        self.progress.done.append(Restarted(node, self.parts, took_s))
+        self.progress.done.append(Restarted(node, self.parts_on(node), took_s))
         self.report(f"{node}: healthy again after {took_s:.1f} s")
 
     async def wait_for_majority_without(self, node: NodeId) -> None:

@@ -192,6 +192,7 @@ class BinlogEngine(ABC):
             with suppress(Rejected):  # A server that still refuses the agent counts as hung.
                 if await self._answers():
                     self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+                    await self._lifecycle.ask_settings()
         return is_found
 
     # -- observation
@@ -208,7 +209,7 @@ class BinlogEngine(ABC):
         )
         seen = await self._with_checks(self.upgrader.installed.added_to(seen))
         error, failure = self._lifecycle.settings_error, self._lifecycle.outside_failure
-        findings = [*seen.findings, *self._notices.current()]
+        findings = [*seen.findings, *self._notices.current(), *self._lifecycle.setting_findings]
         if failure and seen.state is ServerState.STOPPED:
             remedy = (
                 "Remove the cause; the agent keeps trying. If it is in the data and another node"

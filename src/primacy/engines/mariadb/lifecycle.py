@@ -27,6 +27,7 @@ import msgspec
 from primacy.engines.api import ServerState
 from primacy.engines.guard.child import StartRefused, read_spec
 from primacy.engines.guard.supervisor import SPEC_NAME
+from primacy.engines.in_force import pending_setting
 from primacy.engines.installations import read_installations, write_installations
 from primacy.engines.mariadb.accounts import MAINTENANCE, login
 from primacy.engines.mariadb.binlog.files import mark_interrupted_shutdown
@@ -60,10 +61,11 @@ from primacy.engines.mariadb.sites import recovery as site_recovery
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity
 from primacy.engines.mariadb.system_tables import RELOAD_ACCOUNTS, recreating_statements
 from primacy.engines.mariadb.upgrade_step import upgrade_tables
+from primacy.engines.mariadb.variables import reduced_variables
 from primacy.engines.node_state import NodeStateFile, replace_durably
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, PrimacyError, Rejected
-from primacy.model import Epoch
+from primacy.model import Epoch, Finding
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event
 
@@ -114,6 +116,8 @@ class Lifecycle:
         self._working_file = settings.layout.secrets / "working-settings.json"
         self.settings_error = ""
         """Why the server runs with its previous variables instead of the configured ones."""
+        self.setting_findings: list[Finding] = []
+        """The configured variables that the running server does not have."""
         self.is_recreating_tables = False
         self.is_step_due = read_installations(settings.state_dir).is_step_due
         """The server counts as stopped until its upgrade step has run, even under a new agent."""
@@ -151,6 +155,7 @@ class Lifecycle:
             await self._complete_upgrade()
             await self._take_clone_position()
             await self._take_site_position()
+            await self.ask_settings()
         except Rejected as error:
             is_outside = self._directory.is_clone_pending or _NOT_IN_THE_DATA.search(error.what)
             self.outside_failure = _without_times(error.what) if is_outside else ""
@@ -235,6 +240,19 @@ class Lifecycle:
             return
         if working != wanted:
             await to_its_end(replace_durably, self._working_file, msgspec.json.encode(wanted))
+
+    async def ask_settings(self) -> None:
+        """Find out whether the server has the configured variables, and has reduced any of them."""
+        wanted = Tuning(self._settings.buffer_pool_bytes, dict(self._settings.further))
+        if self._working_tuning() not in (None, wanted):
+            self.setting_findings = [pending_setting("its server runs with earlier settings")]
+            return
+        self.setting_findings = []
+        if wanted.further:
+            with suppress(PrimacyError):
+                found = await self._server.run(lambda each: rows(each, "SHOW GLOBAL VARIABLES"))
+                actual = {str(row["Variable_name"]): str(row["Value"]) for row in found}
+                self.setting_findings = list(reduced_variables(wanted.further, actual))
 
     def _working_tuning(self) -> Tuning | None:
         """Return the settings with which the server last started, or None if they are unknown."""

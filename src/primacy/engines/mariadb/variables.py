@@ -9,9 +9,14 @@ A test fails if an installed server has a variable that is in neither list.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
+from primacy.codes import FindingCode
 from primacy.engines.mariadb.option_names import bare, is_one_of
+from primacy.model import Finding
+
+ROUNDED_TO_MIN = 0.9
+"""The server rounds sizes down to whole blocks, which leaves at least this share."""
 
 
 def _names(text: str) -> frozenset[str]:
@@ -111,3 +116,25 @@ def prepare_options(values: Mapping[str, str]) -> list[str]:
 def environment(values: Mapping[str, str]) -> dict[str, str]:
     """Return the environment that gives a server the recorded time zone, if that is valid."""
     return {"TZ": zone} if _ZONE_NAME.fullmatch(zone := values.get(ZONE, "")) else {}
+
+
+def reduced_variables(
+    configured: Mapping[str, str], actual: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Report the numbers that a server has reduced by more than rounding explains.
+
+    It does so without an error, for example to fit its limit on open files.
+    """
+    for name, text in configured.items():
+        size, value = re.fullmatch(r"(\d{1,20})([kmg]?)", text.lower()), actual.get(name, "")
+        if size and value.isdecimal():
+            wanted = int(size[1]) * 1024 ** " kmg".index(size[2] or " ")
+            if 0 < int(value) < ROUNDED_TO_MIN * wanted:
+                yield Finding(
+                    "database",
+                    "warning",
+                    f"its server runs with {name} = {value} instead of {text}",
+                    "Its log says why. Remove the cause, or configure the lower value.",
+                    code=FindingCode.SETTING_REDUCED,
+                    item=name,
+                )

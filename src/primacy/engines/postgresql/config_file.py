@@ -10,13 +10,19 @@ may admit clients, and then *open*.
 import os
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from primacy.engines.postgresql import hba
 from primacy.engines.postgresql.initial_settings import initial_settings
-from primacy.engines.postgresql.parameters import DEFAULTS, RESERVED, hides_warning
+from primacy.engines.postgresql.parameters import (
+    DEFAULTS,
+    RESERVED,
+    STANDBY_MINIMUMS,
+    hides_warning,
+)
 from primacy.engines.postgresql.settings import AGENT_ROLE, READERS, PostgresSettings, node_role
 from primacy.model import Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
@@ -55,6 +61,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """The physical slots for which the consumers of failover slots wait."""
     minimums: dict[str, int] = {}
     """Parameters that had to be raised to the values in the control file."""
+    owned_limits: frozenset[str] = frozenset()
+    """The limits that the configuration has ever named. The others keep the values of the data."""
     retention_mb: int = 4096
     """The default of `max_slot_wal_keep_size`."""
     has_slot: bool = True
@@ -209,7 +217,9 @@ def copies_slots(settings: PostgresSettings, role: Role) -> bool:
     """Whether a standby synchronises failover slots. A cascading one does only in the sync set."""
     is_direct = role.upstream is not None and not role.is_cascaded and not role.is_repairing
     may_take_over = role.acknowledges or not settings.upstreams.get(settings.node)
-    return is_direct and may_take_over and not settings.delay_s
+    # The server copies slots only with this feedback.
+    has_feedback = settings.parameters.get("hot_standby_feedback") not in (False, "off")
+    return is_direct and may_take_over and has_feedback and not settings.delay_s
 
 
 def _slot_synchronisation(settings: PostgresSettings, role: Role) -> dict[str, object]:
@@ -290,6 +300,14 @@ def read_role(settings: PostgresSettings) -> Role:
     # `render_config` puts the role in a comment on the second line.
     line = settings.layout.config_file.read_bytes().splitlines()[1]
     return msgspec.json.decode(line.removeprefix(b"# "), type=Role)
+
+
+def owned_limits(settings: PostgresSettings) -> frozenset[str]:
+    """Return the limits that the configuration names, or named when a role was last written."""
+    named = frozenset(STANDBY_MINIMUMS.keys() & settings.parameters)
+    with suppress(OSError, IndexError, msgspec.DecodeError):
+        return named | read_role(settings).owned_limits
+    return named
 
 
 def overrides(pgdata: Path) -> dict[str, str]:

@@ -156,6 +156,7 @@ class PostgresEngine:
             async with asyncio.timeout(self._settings.health_s):
                 await self.server.configure(holds_commits=False)
                 await self.server.check_reload()
+                await self.server.ask_settings()
                 await self._standby.find_end_if_detached()
                 await self.upkeep.read_slots()
         return True
@@ -199,6 +200,7 @@ class PostgresEngine:
         with self.damage.starting(), self.damage.reading_own_files():
             await self.server.start()
         await self.upgrader.refresh()
+        await self.server.ask_settings()
         self._observer.liveness.note_answer()
 
     async def stop(self) -> None:
@@ -300,17 +302,33 @@ class PostgresEngine:
         self.upkeep.forget_local_objects()  # pg_rewind removes all slots.
         await diverged.rewind(self.server, self._standby, primary, epoch)
 
-    async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
-        """Promote the server. The first record of the epoch's timeline serves as its epoch row."""
-        server = self.server
+    async def _promote(self, epoch: Epoch, primary: NodeId) -> None:
         self._seals.check_may_be_primary(epoch, primary, self._settings.node)
-        sample = await server.sample()
+        sample = await self.server.sample()
         if sample.in_recovery and self._primary.is_promoting:
             await self._primary.until_promoted()
         elif sample.in_recovery:
             await to_its_end(self._seals.lead, epoch)
             await self.drain()
             await self._primary.promote(epoch)
+
+    async def lower_limits(self, epoch: Epoch, primary: NodeId) -> None:
+        """The standbys learn of the new limits from the WAL, and can then restart with them."""
+        server, names = self.server, self.server.limits_to_lower
+        if not names or server.role.is_primary:
+            return
+        await self._promote(epoch, primary)
+        role = server.role
+        with suppress(Unavailable):  # It has been killed then, and recovers when it starts.
+            await self._handover.shut_down()
+        await server.restart_as_primary(role, lowering=names)
+        self._observer.liveness.note_answer()
+        await server.ask_settings()
+
+    async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """Promote the server. The first record of the epoch's timeline serves as its epoch row."""
+        server = self.server
+        await self._promote(epoch, primary)
         history = server.wal.history()
         # The newest timeline, and the position at which it branches off.
         timeline, start = history.starts[-1]

@@ -219,7 +219,7 @@ class FailoverSlots:
         ]
 
     async def discard_stale_copies(self) -> None:
-        """Remove the copies of a standby that has become cascading or delayed.
+        """Remove the copies of a standby that no longer synchronises slots.
 
         They would retain WAL and hold back vacuum in the whole cluster for good. The server refuses
         to drop a synchronised slot during recovery, so they go with a restart.
@@ -238,7 +238,7 @@ class FailoverSlots:
             server.notices.add_restart(
                 ReasonCode.OUTDATED_SLOTS,
                 f"its server was restarted to remove its outdated copies of {listed(names)}",
-                "Nothing is needed. Cascading and delayed replicas keep no copies of slots.",
+                "Nothing is needed. Cascading, delayed and analytics replicas keep no copies.",
             )
             server.unwanted_slots = names
             await server.stop()

@@ -112,6 +112,8 @@ class Maintenance:
         # again.
         if sample.delay_s and self._settings.delay_s not in (0, sample.delay_s):
             await server.configure()
+        if server.pending_settings:
+            await server.ask_settings()
         if sample.is_streaming:
             self._unlogged = ()  # A standby's unlogged tables are empty.
         steps = self._steps(sample)

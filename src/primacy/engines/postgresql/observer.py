@@ -32,6 +32,7 @@ from dataclasses import replace
 from primacy.codes import FindingCode
 from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.engines.directory import DataDirectory, Mark
+from primacy.engines.in_force import pending_setting
 from primacy.engines.installations import short_version
 from primacy.engines.liveness import LivenessTracker
 from primacy.engines.postgresql.config_file import standby_name
@@ -172,10 +173,11 @@ class Observer:
             sending=self._sending(sample),
             settings_error=server.settings_error,
             warnings=tuple(
-                f"{name} is {value}, not as configured: it cannot be below the primary's value"
+                f"{name} is {value}, as in its data. To choose a value, add it to the configuration"
                 for name, value in sample.role.minimums.items()
+                if name not in sample.role.owned_limits
             ),
-            findings=tuple(self._of_standby(sample)),
+            findings=(*self._of_standby(sample), *map(pending_setting, server.pending_settings)),
             version=short_version(sample.version),
             heartbeat=heartbeat,
             heartbeat_age_s=self.liveness.heartbeat_age_s(heartbeat),
@@ -232,9 +234,9 @@ class Observer:
         )
         if target is None:
             return seen
-        # A delayed standby reconnects only after it has replayed the WAL that it already has.
+        # A standby that is held back reconnects only after it has replayed the WAL that it has.
         is_accepted = sample.role.upstream is not None or self._server.may_await_tail
-        is_deferred = is_accepted and sample.startup.wait == "RecoveryApplyDelay"
+        is_deferred = is_accepted and self._standby.is_held_back(sample)
         return replace(
             seen,
             upstream=target.upstream,

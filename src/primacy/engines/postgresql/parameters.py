@@ -21,6 +21,9 @@ DEFAULTS: dict[str, str | int | float | bool] = {
 }
 """Values that `[postgresql.settings]` may override."""
 
+ANALYTICS_DELAY_S = 3600
+"""How far an analytics replica may fall behind before it cancels the queries in its way."""
+
 RESERVED = re.compile(
     r"""allow_alter_system | cluster_name | (config|hba|ident|external_pid)_file | data_directory
     | data_sync_retry | fsync | full_page_writes | hot_standby | include(_dir|_if_exists)?
@@ -58,7 +61,8 @@ NEEDS_RESTART = (
     r"archive_mode|autovacuum_(\w*freeze_max_age|max_workers|worker_slots)|bonjour\w*|debug_io_direct"
     r"|(?!temp_)\w+_buffers|\w*shared_memory\w*|huge_page\w+|ignore_invalid_pages|io_max_\w+|io_method"
     r"|jit_provider|\w+_connections(?<!log_connections)|\w+_locks_per_transaction"
-    r"|max_(active_replication_origins|files_per_process|logical_replication_workers"
+    r"|hosts_file|max_(active_replication_origins|files_per_process|logical_replication_workers"
+    r"|repack_replication_slots"
     r"|notify_queue_pages|prepared_transactions|replication_slots|wal_senders|worker_processes)"
     r"|old_snapshot_threshold|shared_preload_libraries|track_activity_query_size"
     r"|track_commit_timestamp|wal_decode_buffer_size|wal_level|event_source|logging_collector|\w+\.\w+"

@@ -1,7 +1,8 @@
 """Starts, stops, reconfigures and samples one PostgreSQL server.
 
 The server always starts as a standby without an upstream. Only a promotion under the lease makes
-it writable, so a restart can never produce a second primary.
+it writable, so a restart can never produce a second primary. The one exception is a server that has
+just been promoted, and restarts to lower its limits before it admits any client.
 
 A `Role` (`config_file.py`) is what the server is configured to do. `configure` changes it by
 rewriting the files and reloading. A `Sample` is one reading of the server, and `until` polls for a
@@ -19,7 +20,7 @@ import math
 import os
 import shutil
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,6 +34,7 @@ from primacy.engines.postgresql.config_file import (
     OVERRIDES_NAME,
     Role,
     overrides,
+    owned_limits,
     read_role,
     synchronises_slots,
     write_files,
@@ -82,6 +84,10 @@ SELECT string_agg(problem, '; ') FROM (
   WHERE error IS NOT NULL AND name IS NOT NULL AND context IS DISTINCT FROM 'postmaster'
 ) AS found (problem)
 """
+_PENDING = """
+SELECT json_agg(json_build_array(name, current_setting(name), boot_val)) FROM pg_settings
+WHERE pending_restart OR name = ANY(%s)
+"""
 
 
 class Server:
@@ -103,6 +109,12 @@ class Server:
     Both are 0 unless this agent has started the server on a primary's data.
     """
 
+    donor_version = 0
+    """The major version of the node that is cloned next, if known."""
+    pending_settings: Sequence[str] = ()
+    """What the server last answered about the settings that it does not run with."""
+    limits_to_lower: Sequence[str] = ()
+    """Those of them that only a restart as the primary can change."""
     latest_sample: Sample | None = None
     """What `sample` last read through SQL, or None if that has failed since."""
 
@@ -141,14 +153,13 @@ class Server:
         """The last sample failed because the server refused all of the agent's logins."""
         self.has_handed_over = False
         """The server has been shut down for a switchover or upgrade, and may still be exiting."""
-        self.donor_version = 0
-        """The major version of the node that is cloned next, if known."""
         self.has_heartbeat_table = True
         self.heartbeat_error = ""
         """Why that table cannot be updated, other than for a lock."""
         self.start_error = ""
         """Why the last start failed, if a new copy of the data would not help."""
         self.settings_error = ""
+        self._owned_limits = owned_limits(settings)
         self.unwanted_slots: list[str] = []
         """The replication slots whose files the next start removes."""
         self._recovery: ProgressWatch | None = None
@@ -204,7 +215,8 @@ class Server:
         """Take over the server that a previous agent started, and return whether there is one."""
         if await self.process.attach():
             try:
-                self.role = read_role(self.settings)
+                role = read_role(self.settings)
+                self.role = msgspec.structs.replace(role, owned_limits=self._owned_limits)
             except OSError, IndexError, msgspec.DecodeError:
                 await self.kill()  # A server in an unknown role cannot be managed.
                 return False
@@ -259,6 +271,35 @@ class Server:
     async def _start(self, role: Role | None) -> None:
         if not self.process.is_alive():
             await self._launch(role or Role())
+        await self._until_ready()
+
+    async def restart_as_primary(self, role: Role, *, lowering: Collection[str]) -> None:
+        """Start a primary that is closed in `role`, with the configured values of some limits.
+
+        If it cannot start with them, as with too many prepared transactions, it keeps the others.
+        """
+        kept = {name: value for name, value in role.minimums.items() if name not in lowering}
+        self.is_starting = True
+        try:
+            try:
+                await self._start_primary(msgspec.structs.replace(role, minimums=kept))
+            except Rejected as error:
+                self.notices.add(
+                    f"{listed(lowering)} could not be lowered: {error.what}",
+                    "Remove the cause and apply the file again, or choose a higher value.",
+                )
+                await self._start_primary(role)
+        finally:
+            self.is_starting = False
+
+    async def _start_primary(self, role: Role) -> None:
+        await self.kill()
+        self.role = role
+        await to_its_end(self._prepare_start)
+        await self._run_postmaster()
+        await self._until_ready()
+
+    async def _until_ready(self) -> None:
         await self.process.ready(
             self._check_ready,
             within_s=START_S,
@@ -288,7 +329,11 @@ class Server:
         retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
         bound_addresses = known(self.settings.listen_host).addresses
         self.role = msgspec.structs.replace(
-            role, minimums=minimums, retention_mb=retention_mb, bound=bound_addresses
+            role,
+            minimums=minimums,
+            owned_limits=self._owned_limits,
+            retention_mb=retention_mb,
+            bound=bound_addresses,
         )
         if self.wal_end:
             await self._remove_later_timelines()
@@ -298,13 +343,16 @@ class Server:
         is_half_promoted = notes.led_epoch and not notes.led_from
         exact_lsn = 0 if is_half_promoted else sequences.exact_until(pgdata)
         self.primary_pages = (exact_lsn, self.wal_end if exact_lsn else 0)
-        await to_its_end(self._prepare_files)
+        await to_its_end(self._prepare_standby)
         self.is_detached = role.upstream is None
         self._recovery = self._out_of_wal = None
-        argv = [self.programs.path("postgres"), "-D", str(pgdata)]
+        await self._run_postmaster()
+
+    async def _run_postmaster(self) -> None:
+        argv = [self.programs.path("postgres"), "-D", str(self.layout.pgdata)]
         argv.append(f"--config-file={self.layout.config_file}")
         # The command line takes precedence over ALTER SYSTEM.
-        argv += [f"--{name}={value}" for name, value in (minimums | FIXED).items()]
+        argv += [f"--{name}={value}" for name, value in (self.role.minimums | FIXED).items()]
         await self.process.start(argv, has_death_pipe=True)
 
     async def _remove_later_timelines(self) -> None:
@@ -331,8 +379,8 @@ class Server:
     def _note_erased(self, lsn: int, folder: Path) -> None:
         self.events(Event("postgresql-wal-erased", {"lsn": format_lsn(lsn), "copy": str(folder)}))
 
-    def _prepare_files(self) -> None:
-        """Remove the previous server's leftovers, and write the files for a start as a standby."""
+    def _prepare_start(self) -> None:
+        """Remove the previous server's leftovers, and write the configuration."""
         layout = self.layout
         self.make_directories()
         # Every process of the previous server is gone, but its PID may be a zombie's or reused.
@@ -340,20 +388,24 @@ class Server:
         stale += [layout.run / PROMOTING_NAME, *layout.sockets.glob(".s.PGSQL.*")]
         for path in stale:
             path.unlink(missing_ok=True)
+        write_files(self.settings, self.role, self.version)
+        self.log.begin()
+        self.seals.note(starts=self.seals.notes.starts + 1, following_epoch=NO_EPOCH)
+
+    def _prepare_standby(self) -> None:
+        layout = self.layout
         while self.unwanted_slots:
             slot = layout.pgdata / "pg_replslot" / self.unwanted_slots.pop()
             with suppress(FileNotFoundError):  # A start removes what an interruption leaves.
                 shutil.rmtree(slot.rename(slot.with_suffix(".tmp")))
         self.wal.fill_histories(self.wal.history().timeline)
         write_owned(layout.pgdata / "standby.signal", "", self.settings.owner)
-        write_files(self.settings, self.role, self.version)
         # A standby empties unlogged tables, so keep those of a primary that stopped cleanly.
         if self.wal.is_shut_down:
             unlogged.set_aside(layout)
         else:
             unlogged.discard(layout)
-        self.log.begin()
-        self.seals.note(starts=self.seals.notes.starts + 1, following_epoch=NO_EPOCH)
+        self._prepare_start()
 
     async def _check_ready(self) -> None:
         """Return if the start is complete, and otherwise raise `Unavailable`.
@@ -426,6 +478,7 @@ class Server:
         self.is_detached = self.lacks_sql = self.is_locked_out = self.has_handed_over = False
         self.stream = self.latest_sample = None
         self.may_await_tail = False
+        self.pending_settings = self.limits_to_lower = ()
         self.notices.conditions.clear()
 
     def signal(self, number: int, *, child: int | None = None) -> None:
@@ -547,3 +600,20 @@ class Server:
     async def check_reload(self) -> None:
         """Record why the configured settings could not be loaded. A reload only logs that."""
         self.settings_error = await self.sql.value(_RELOAD_ERRORS) or ""
+
+    async def ask_settings(self) -> None:
+        """Ask the server which of the configured values it does not run with."""
+        raised = self.role.minimums.keys() & self._owned_limits
+        try:
+            rows = [] if self.lacks_sql else await self.sql.value(_PENDING, list(raised)) or []
+        except Unavailable as error:
+            self.pending_settings = [f"its settings could not be read: {error.what}"]
+            return
+        configured, altered = DEFAULTS | {**self.settings.parameters}, overrides(self.layout.pgdata)
+        pending, lower = [], []
+        for name, value, default in rows:
+            excess = int(value) - int(configured.get(name, default)) if name in raised else None
+            if name not in altered and excess != 0:
+                pending.append(f"{name} is still {value}, and not as configured")
+                lower += [name] if excess and excess > 0 else []
+        self.pending_settings, self.limits_to_lower = pending, lower

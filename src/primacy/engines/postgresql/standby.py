@@ -171,6 +171,11 @@ class Standby:
             await server.kill()  # A new server has neither sessions nor a pause.
             raise
 
+    def is_held_back(self, sample: Sample) -> bool:
+        """Whether replay waits on purpose: for the delay, or for a query that is left alone."""
+        is_yielding = sample.startup.is_blocked and self._server.settings.keeps_readers
+        return is_yielding or sample.startup.wait == "RecoveryApplyDelay"
+
     async def _speed_up_replay(self, sample: Sample) -> None:
         """Unblock the replay of a standby that has no receiver yet.
 
@@ -371,8 +376,8 @@ class Standby:
             await self._restart("nothing else proves that it has given up a torn record")
 
         def has_come_to_rest(sample: Sample) -> bool:
-            is_delayed = sample.startup.wait == "RecoveryApplyDelay"
-            return sample.startup.is_out_of_wal or is_delayed or self.target is not target
+            is_resting = sample.startup.is_out_of_wal or self.is_held_back(sample)
+            return is_resting or self.target is not target
 
         sample = await server.until(
             has_come_to_rest, "replay its WAL", None, otherwise=self._speed_up_replay

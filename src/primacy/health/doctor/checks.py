@@ -24,7 +24,7 @@ import msgspec
 from primacy.cluster.control.display import when
 from primacy.cluster.control.findings import cluster_findings, objectives
 from primacy.cluster.control.left_behind import left_behind_answers
-from primacy.cluster.control.node_health import LAGGING_AFTER_S, is_reporting
+from primacy.cluster.control.node_health import LAGGING_AFTER_S, is_reporting, lagging_after_s
 from primacy.cluster.control.objectives import describe
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.left_behind import named
@@ -245,10 +245,9 @@ def _lag(evidence: Evidence) -> Iterator[Finding]:
         return
     for name in evidence.config.data_nodes:
         node = snapshot.nodes.get(name)
-        limit_s = evidence.config.nodes[name].delay_s + LAGGING_AFTER_S
         if node is None or not is_reporting(snapshot, name):
             yield warning(f"{name} does not report its position", f"Start or reconnect {name}.")
-        elif node.lag_s is not None and node.lag_s >= limit_s:
+        elif node.lag_s is not None and node.lag_s >= lagging_after_s(snapshot, name):
             remedy = "Check the replica's disk, its network connection and its long queries."
             yield warning(f"{name} is {node.lag_s:.0f} s behind", remedy)
     successors = set(evidence.config.candidates) - {snapshot.primary.node}

@@ -43,6 +43,7 @@ from primacy.engines.mariadb.installation import (
     server_version,
     version_problem,
 )
+from primacy.engines.mariadb.option_names import normalised
 from primacy.engines.mariadb.seed import check_contents, check_directory, dropped_settings
 from primacy.engines.mariadb.settings import PROXY_NETWORKS, MariaDbSettings, Programs, Timing
 from primacy.engines.process import SEARCH_PATH
@@ -313,7 +314,7 @@ def _settings(
         buffer_pool_bytes=buffer_pool_mb(config, node, mariadb) << 20,
         proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router)))),
         direct_clients=tuple(config.router.direct_clients),
-        further=mariadb.variables,
+        further=mariadb.variables | {normalised(key): str(it) for key, it in own.settings.items()},
         timing=Timing(
             health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s),
             peer_s=WAN_PEER_S if config.cluster.profile == "wan" else Timing().peer_s,

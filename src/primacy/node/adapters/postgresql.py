@@ -9,7 +9,7 @@ yield what would keep a node from starting on this host.
 import os
 import re
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -18,6 +18,7 @@ from pathlib import Path
 from primacy.backup.keys import companion
 from primacy.config import Config, Problem, is_loopback
 from primacy.config.live import NodeMap
+from primacy.config.postgresql import Settings
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.directory import MARK_NAME
@@ -28,7 +29,7 @@ from primacy.engines.postgresql.config_file import (
     overrides,
     render_parameters,
 )
-from primacy.engines.postgresql.parameters import DEFAULTS, PRELOAD
+from primacy.engines.postgresql.parameters import ANALYTICS_DELAY_S, DEFAULTS, PRELOAD
 from primacy.engines.postgresql.programs import (
     bin_dir_of,
     chosen_bin_dir,
@@ -53,6 +54,7 @@ from primacy.routing.postgresql import error_response
 from primacy.routing.refusals import Refusal
 from primacy.security.redaction import shown_setting
 
+SENDERS_PER_NODE = 2
 _CONTROL_BYTES = 8192
 """The size of `pg_control`."""
 # The messages of a failed check of the settings that do not tell its cause.
@@ -163,7 +165,7 @@ class PostgresAdapter:
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
         """Check the parameters, with the server program too if it is installed on this host."""
-        settings = _of_this_host(config)
+        settings = replace(_of_this_host(config), parameters=config.postgresql.settings)
         for name in left_out(settings, settings.parameters):
             rule = (
                 "would hide interrupted commits from the reply gate. Remove it, and read the"
@@ -171,26 +173,21 @@ class PostgresAdapter:
                 ' confirmed retry, set router.interrupted_commits = "allow"'
             )
             yield Problem(f"postgresql.settings.{name}", repr(settings.parameters[name]), rule)
+        needed = SENDERS_PER_NODE * (len(config.data_nodes) - 1)
+        if (senders := int(settings.parameters.get("max_wal_senders", needed))) < needed:
+            rule = f"the replicas and their copies need {needed}"
+            yield Problem("postgresql.settings.max_wal_senders", str(senders), rule)
         if not settings.parameters or any(self.program_problems(config)):
             return
-        with tempfile.TemporaryDirectory() as folder:
-            text = render_parameters({**DEFAULTS, **settings.parameters})
-            Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
-            loads = PRELOAD in settings.parameters and _copy_control_files(settings, Path(folder))
-
-            # `postgres -C NAME` checks the file and prints one setting. To compute
-            # `shared_memory_size` it must load the preloaded libraries, which tests them too.
-            asked = "shared_memory_size" if loads else "port"
-            if owner := settings.owner:
-                for path in (*Path(folder).rglob("*"), Path(folder)):
-                    os.chown(path, *owner)
-            program = str(bin_dir_of(settings) / "postgres")
-            done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
-        if done.returncode != 0:
-            # Take REASON from each line such as `FATAL:  REASON in file "..." line 3`.
-            found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
-            reasons = [each for each in found if not _SAYS_NOTHING.search(each)]
-            yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
+        if not (reason := _refusal(settings, settings.parameters)):
+            return
+        # The server may stop at the first mistake, so ask about each parameter alone.
+        reasons = {key: _refusal(settings, {key: it}) for key, it in settings.parameters.items()}
+        for name in filter(reasons.get, reasons):
+            value = repr(settings.parameters[name])
+            yield Problem(f"postgresql.settings.{name}", value, reasons[name])
+        if not any(reasons.values()):
+            yield Problem("postgresql.settings", "", reason)
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         state, reason = _without_credentials(config, node).data_directory().state()
@@ -262,6 +259,27 @@ def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:
     return replace(settings, secret=config.secret(), network=config.network(node))
 
 
+def _refusal(settings: PostgresSettings, parameters: Mapping[str, object]) -> str:
+    """Return why the server would not start with these parameters, or ""."""
+    with tempfile.TemporaryDirectory() as folder:
+        text = render_parameters({**DEFAULTS, **parameters})
+        Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
+        # `postgres -C NAME` checks the file and prints one setting. To compute `shared_memory_size`
+        # it must also load the preloaded libraries, and compare the limits with each other.
+        is_thorough = parameters.keys() & {PRELOAD, "max_connections"}
+        has_data = is_thorough and _copy_control_files(settings, Path(folder))
+        asked = "shared_memory_size" if has_data else "port"
+        if owner := settings.owner:
+            for path in (*Path(folder).rglob("*"), Path(folder)):
+                os.chown(path, *owner)
+        program = str(bin_dir_of(settings) / "postgres")
+        done = run_briefly([program, "-C", asked, "-D", folder], owner=owner)
+    # Take REASON from each line such as `FATAL:  REASON in file "..." line 3`.
+    found = re.findall(r"(?:LOG|HINT|FATAL): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+    reasons = "; ".join(each for each in found if not _SAYS_NOTHING.search(each))
+    return (reasons or done.stderr.strip() or "the server has failed") if done.returncode else ""
+
+
 def _copy_control_files(settings: PostgresSettings, folder: Path) -> bool:
     """Copy the files that `postgres -C` needs to load libraries. Return whether that worked.
 
@@ -283,6 +301,16 @@ def _of_this_host(config: Config) -> PostgresSettings:
     return _without_credentials(config, upgraded_node(config))
 
 
+def _parameters(config: Config, node: NodeId) -> Settings:
+    """Return the shared settings, adapted to the node's purpose and then by its own."""
+    own, shared = config.node(node), config.postgresql.settings
+    if own.purpose == "analytics":
+        delays = (f"max_standby_{source}_delay" for source in ("streaming", "archive"))
+        shared = dict.fromkeys(delays, f"{ANALYTICS_DELAY_S}s") | shared
+        shared["hot_standby_feedback"] = False  # Its queries would hold back the primary's vacuum.
+    return shared | own.settings
+
+
 def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
     """Return a node's settings without reading the cluster's secret or its TLS settings."""
     section = config.postgresql
@@ -300,7 +328,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         unix_user=section.user,
         superuser=section.superuser,
         initdb_options=section.initdb_options,
-        parameters=section.settings,
+        parameters=_parameters(config, node),
         cache_sizes=postgresql_caches(config, node),
         hba=section.hba,
         direct_clients=config.router.direct_clients,

@@ -89,9 +89,10 @@ class NodeFollower:
         return config.cluster.nodes_version > 0 and not changes(config, newer)
 
     async def _adopt(self, newer: Config) -> None:
-        """Take the new nodes into the running configuration, or restart if this one has moved."""
+        """Take the new nodes into the running configuration, or restart if this one changes."""
         config = self._parts.config
-        if is_moved(config, newer, self._parts.node):
+        node = self._parts.node
+        if is_moved(config, newer, node) or config.node(node).settings != newer.node(node).settings:
             await self._leave(self._lifecycle.restart)
         adopt_nodes(config, newer)
         self._parts.events(Event("nodes-changed", {"nodes": ",".join(config.members)}))
