@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -25,9 +25,7 @@ from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
 from primacy.health.doctor.checks import examiner
 from primacy.node.store.access import roster, store_of
-
-if TYPE_CHECKING:
-    from primacy.cli.remote import ApiClient
+lazy from primacy.cli.remote import ApiClient
 
 REMOTE_SLACK_S = 15.0
 """Extra time for an agent to withdraw a request that timed out, and then respond."""
@@ -106,8 +104,6 @@ class AccessOptions:
     async def connect(self) -> AsyncIterator[ClusterAccess]:
         """Use `api` if it is given, else the store. Raises `Rejected` for a bad file or URL."""
         if self.api is not None:
-            from primacy.cli.remote import ApiClient  # HTTP is slow to import.
-
             yield HttpAccess(ApiClient.at(self.api, self.token_file, _cluster_ca(self.config)))
             return
         config = loaded(self.config)

@@ -6,6 +6,9 @@ import socket
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
+lazy import pwd
+
+lazy from primacy.cluster.control.audit import acting
 
 UNATTENDED = ("run", "router", "demo", "sim", "sql", "exec")
 """Commands that do not change cluster state on an operator's behalf."""
@@ -15,8 +18,6 @@ def as_caller(arguments: Sequence[str]) -> AbstractContextManager[None]:
     """Attribute changes to the current user. Credentials in URLs and `kv` values are left out."""
     if not arguments or arguments[0] in (*UNATTENDED, "-h", "--help", "--version"):
         return nullcontext()
-    from primacy.cluster.control.audit import acting
-
     line = " ".join(arguments[:3] if arguments[0] == "kv" else arguments)
     # Remove a URL's login, and then its query and the options that are secret or irrelevant.
     line = re.sub(r"://.*@", "://", line)
@@ -26,8 +27,6 @@ def as_caller(arguments: Sequence[str]) -> AbstractContextManager[None]:
 
 def _login_name() -> str:
     """The user who logged in, which `sudo` does not change; otherwise the current user."""
-    import pwd  # Windows lacks it, and must still be able to show the version and the help.
-
     with suppress(OSError, KeyError, ValueError):
         return pwd.getpwuid(int(Path("/proc/self/loginuid").read_text())).pw_name
     with suppress(KeyError):

@@ -3,25 +3,20 @@
 import json
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+
+lazy from rich.console import Console
 
 from primacy.cluster.control.display import Json as Json
 from primacy.cluster.control.display import seconds as seconds
 from primacy.cluster.control.display import steps as steps
 from primacy.cluster.control.display import when as when
-
-if TYPE_CHECKING:  # Imported lazily: the daemons print no tables and must start quickly.
-    from rich.console import Console
-
-    from primacy.cli.fitted_table import FittedTable
+lazy from primacy.cli.fitted_table import FittedTable
 
 PIPE_WIDTH = 180
 """The output width when stdout is not a terminal, wide enough that rows do not wrap."""
 
 
 def console() -> Console:
-    from rich.console import Console
-
     return Console(width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
 
@@ -36,8 +31,6 @@ def table(
 
     A narrow terminal loses the `optional` columns, in that order, until the table fits.
     """
-    from primacy.cli.fitted_table import FittedTable
-
     cells = [[printable(cell, keep="\n\t").expandtabs() for cell in row] for row in rows]
     return FittedTable([printable(each) for each in columns], cells, title, optional)
 

@@ -4,20 +4,27 @@ The exit codes are 0 for success, 1 for a temporary failure or an unknown outcom
 input, 70 for a bug in primacy (the traceback is saved to a file) and 130 for an interrupt. A
 command whose standard output is closed early ends with 1 and no message.
 
-Slow imports are inside the functions, where Ctrl-C is handled and prints no traceback.
+Slow imports are lazy, so they happen where Ctrl-C is handled and prints no traceback.
 """
 
 import gc
 import importlib
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+lazy import tempfile
+lazy import traceback
+
+lazy import typer
 
 from primacy.cli.pipes import OutputClosed, flush_output, guard_streams
 from primacy.errors import InvariantBroken, PrimacyError, Rejected
-
-if TYPE_CHECKING:
-    import typer
+lazy from primacy.cli.caller import as_caller
+lazy from primacy.cli.format import complain
+lazy from primacy.cli.reach import allowing_tunnels
+lazy from primacy.cli.root import root_command
+lazy from primacy.cli.summaries import description
+lazy from primacy.cli.systems import check_system, is_due_to_system
+lazy from primacy.runtime.systems import needs_linux
 
 EXIT_NOT_NOW = 1
 EXIT_REJECTED = 2
@@ -107,8 +114,6 @@ def application(wanted: str = "") -> typer.Typer:
     """Build the command line. If `wanted` names a command, import only that one, because a
     restarted agent must be running before its lease ends.
     """
-    from primacy.cli.root import root_command
-
     app = root_command()
     for name in [wanted] if wanted in COMMANDS else COMMANDS:
         _add_command(app, name)
@@ -117,9 +122,6 @@ def application(wanted: str = "") -> typer.Typer:
 
 def overview() -> typer.Typer:
     """Build a command line that can list the commands but not run them, without importing them."""
-    from primacy.cli.root import root_command
-    from primacy.cli.summaries import description
-
     app = root_command()
     for name, section in COMMANDS.items():
         if (text := description(_module_of(name), _function_of(name))) is None:
@@ -150,8 +152,6 @@ def _add_command(app: typer.Typer, name: str) -> None:
 def _application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build as little of the command line as these arguments need."""
     if arguments == ["--version"]:
-        from primacy.cli.root import root_command
-
         return root_command()
     if COMMANDS.keys().isdisjoint(arguments):
         return overview()
@@ -174,10 +174,6 @@ def main() -> None:
 def exit_code_of(arguments: Sequence[str]) -> int:
     """Run one command line. Never raises; a traceback is kept in a file."""
     try:
-        from primacy.cli.caller import as_caller
-        from primacy.cli.reach import allowing_tunnels
-        from primacy.cli.systems import check_system
-
         if arguments and arguments[0] in COMMANDS:
             check_system(arguments)
         # These record who runs the command for the history, and let it fall back on SSH.
@@ -195,10 +191,6 @@ def exit_code_of(arguments: Sequence[str]) -> int:
 
 def _report_error(error: BaseException) -> int:
     """Print the message for an error, and return its exit code."""
-    from primacy.cli.format import complain
-    from primacy.cli.systems import is_due_to_system
-    from primacy.runtime.systems import needs_linux
-
     # The error comes from running on a system other than Linux.
     if is_due_to_system(error):
         error = needs_linux("this command")
@@ -236,9 +228,6 @@ def _first_cause(error: BaseException) -> BaseException:
 
 
 def _bug_report(error: BaseException) -> str:
-    import tempfile
-    import traceback
-
     text = "".join(traceback.format_exception(error))
     kind = (
         "an invariant was violated" if isinstance(error, InvariantBroken) else type(error).__name__

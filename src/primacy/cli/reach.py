@@ -5,13 +5,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from primacy.cli.systems import LINUX_COMMANDS
-
-if TYPE_CHECKING:
-    from primacy.config import Config
-    from primacy.deploy.tunnels import Tunnels
+lazy from primacy.cli.format import complain
+lazy from primacy.config import Config
+lazy from primacy.config.loader import LOGINS_NAME
+lazy from primacy.deploy.tunnels import Tunnels
 
 WITHOUT_TUNNELS = (*LINUX_COMMANDS, "deploy", "certs init", "certs issue", "config fetch")
 """These commands run a node, use SSH in their own way, or need no node."""
@@ -36,11 +35,6 @@ def allowing_tunnels(arguments: Sequence[str]) -> Iterator[None]:
 
 def reach(config: Config) -> None:
     """Open tunnels to the nodes if they were deployed from here and none answers directly."""
-    from primacy.config.loader import LOGINS_NAME
-
     tunnels = _TUNNELS.get()
     if tunnels is not None and (config.directory / LOGINS_NAME).exists() and shutil.which("ssh"):
-        from primacy.cli.format import complain
-        from primacy.deploy.tunnels import Tunnels
-
         tunnels.setdefault(config.directory, Tunnels(complain)).cover(config)

@@ -1,6 +1,7 @@
 """The top-level `primacy` command and its own options."""
 
 from typing import Annotated, Any
+lazy from importlib.metadata import version
 
 import typer
 from typer.core import TyperGroup
@@ -12,8 +13,6 @@ from primacy.errors import Rejected
 
 def _show_version(is_wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position.
     if is_wanted:
-        from importlib.metadata import version
-
         echo(f"primacy {version('primacy')}")
         raise typer.Exit
 

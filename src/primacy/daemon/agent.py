@@ -20,7 +20,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from primacy.clock import SystemClock
 from primacy.cluster.causes import CauseRecorder
@@ -72,6 +72,7 @@ from primacy.runtime import kept_listeners, loops
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import make_open_folder
+from primacy.runtime.imports import refuse_other_releases
 from primacy.runtime.log_rotation import keep_logs_bounded
 from primacy.runtime.memory import use_one_heap
 from primacy.runtime.page import reset_page
@@ -80,9 +81,8 @@ from primacy.runtime.stalls import StallSummary
 from primacy.runtime.stderr import print_error
 from primacy.sharding import MAP_KEY
 from primacy.telemetry import Counted
-
-if TYPE_CHECKING:
-    from primacy.security.node_sync import NodeSync
+lazy from primacy.operations.adoption.follower import follow_source
+lazy from primacy.security.node_sync import NodeSync
 
 SWITCH_INTERVAL_S = 0.001
 """How long another thread may hold the GIL while the agent's loop waits for it.
@@ -109,6 +109,7 @@ def run_node(
 ) -> None:
     """Run the agent until SIGTERM or SIGINT, or until a component fails permanently."""
     use_one_heap()  # Otherwise the agent grows for hours, as large buffers visit each thread.
+    refuse_other_releases()
     # Take over the listening sockets that the previous agent has kept open across its `exec`.
     kept_listeners.inherit()
     name = NodeId(node)
@@ -326,8 +327,6 @@ async def _follow_configuration(
 async def _finish_adoption(parts: Components, store: Store) -> None:
     """If `primacy adopt` has copied a server here, follow it until the cluster takes over."""
     if (parts.config.state_dir(parts.node) / adoption.STATE_NAME).exists():
-        from primacy.operations.adoption.follower import follow_source
-
         await follow_source(parts, store)
 
 
@@ -335,8 +334,6 @@ async def _sync_security(parts: Components, store: Store) -> None:
     """Run the task that applies users, tokens and certificates. It is imported in a thread."""
 
     def create() -> NodeSync:
-        from primacy.security.node_sync import NodeSync
-
         return NodeSync(parts.config, parts.node, store, parts.clock, parts.events)
 
     await (await asyncio.to_thread(create)).run()

@@ -69,9 +69,14 @@ from primacy.runtime.features import (
     declared_level,
 )
 from primacy.runtime.files import make_open_folder, replace_file
+from primacy.runtime.imports import refuse_other_releases
 from primacy.runtime.processes import watch
 from primacy.runtime.release import note_release
 from primacy.telemetry import Event, Sink
+lazy from primacy.engines.mariadb.settings import Layout
+lazy from primacy.engines.postgresql.settings import PostgresLayout
+lazy from primacy.routing.reply_gate.barrier import Barrier
+lazy from primacy.routing.reply_gate.statements import gate_of_node
 
 DISK_FULL_RETRY_S = 2.0
 """The retry interval for creating the pid file and the status socket on a full disk."""
@@ -102,6 +107,7 @@ class _Shared:
 
 def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
     """Runs until SIGTERM or SIGINT, or until one of its processes ends."""
+    refuse_other_releases()
     name, run_dir = NodeId(node), config.state_dir(node) / "run"
     make_open_folder(run_dir)
     mode, siblings = _session_mode(config, name), Siblings(process_count(config))
@@ -135,7 +141,6 @@ def _load_code(config: Config) -> None:
     """Import the router's code before the fork, so that it takes memory only once."""
     adapter_for(config)
     resolve_name(config.engine.router_session)
-    loops.new_event_loop().close()
 
 
 def _own(events: Sink) -> Sink:
@@ -310,16 +315,10 @@ def _reply_gate(config: Config, node: NodeId) -> Gate | None:
         return None
     state_dir, clock = config.state_dir(node), SystemClock()
     if config.cluster.engine in ("mariadb", "mysql"):
-        from primacy.engines.mariadb.settings import Layout
-        from primacy.routing.reply_gate.statements import gate_of_node
-
         layout = Layout(state_dir.absolute())
         return gate_of_node(layout, config.secret(), clock, holds_commits=config.has_reply_gate)
     if not config.has_reply_gate:
         return None
-    from primacy.engines.postgresql.settings import PostgresLayout
-    from primacy.routing.reply_gate.barrier import Barrier
-
     database = config.node(node).database_address
     barrier = Barrier(database, config.secret(), config.network(node), state_dir, clock)
     return ReplyGate(Witness(PostgresLayout(state_dir).log), barrier.commit, clock)

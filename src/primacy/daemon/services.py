@@ -30,6 +30,7 @@ from primacy.operations.config_sync import adopted_node_changes
 from primacy.replication.records import SITE_KEY
 from primacy.runtime import loops
 from primacy.runtime.answering import answering
+from primacy.runtime.imports import refuse_other_releases
 from primacy.runtime.memory import use_one_heap
 from primacy.runtime.tasks import background
 from primacy.sharding import MAP_KEY
@@ -136,6 +137,7 @@ def main() -> int:
     parser.add_argument("digest", help="Identifies the settings and the release to the next agent.")
     options = parser.parse_args()
     service = SERVICES[options.name]
+    refuse_other_releases()
     if service.has_large_buffers:
         use_one_heap()
     clock = SystemClock()

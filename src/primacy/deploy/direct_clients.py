@@ -10,6 +10,15 @@ from contextlib import suppress
 from primacy.clock import Clock
 from primacy.config import Config
 from primacy.errors import PrimacyError, Unavailable
+lazy from primacy.engines.guard.ack_relay import HOST, TARGET_NAME
+lazy from primacy.engines.mariadb.accounts import ADMIN, login
+lazy from primacy.engines.mariadb.connection import Session, Target, integer, value
+lazy from primacy.engines.mariadb.direct_clients import DirectClients
+lazy from primacy.engines.mariadb.observe import is_read_only
+lazy from primacy.engines.mariadb.settings import Layout
+lazy from primacy.engines.postgresql.hba import covers, own_addresses, parse_rules
+lazy from primacy.engines.postgresql.settings import AGENT_ROLE
+lazy from primacy.local.engines.postgresql import superuser
 
 Problems = list[tuple[str, str]]
 """Each problem with its remedy."""
@@ -49,13 +58,6 @@ def _bypassing(config: Config, node: str, clients: Collection[str]) -> Problems:
 
 
 async def _of_mariadb_or_mysql(config: Config, node: str, clock: Clock) -> Problems:
-    from primacy.engines.guard.ack_relay import HOST, TARGET_NAME
-    from primacy.engines.mariadb.accounts import ADMIN, login
-    from primacy.engines.mariadb.connection import Session, Target, integer, value
-    from primacy.engines.mariadb.direct_clients import DirectClients
-    from primacy.engines.mariadb.observe import is_read_only
-    from primacy.engines.mariadb.settings import Layout
-
     layout, account = Layout(config.state_dir(node)), login(config.secret(), ADMIN)
     target = Target(login=account, where=layout.socket, connect_s=ANSWER_S, read_s=ANSWER_S)
     session = Session("deploy", target)
@@ -78,10 +80,6 @@ async def _of_mariadb_or_mysql(config: Config, node: str, clock: Clock) -> Probl
 
 
 async def _of_postgresql(config: Config, node: str, clock: Clock) -> Problems:
-    from primacy.engines.postgresql.hba import covers, own_addresses, parse_rules
-    from primacy.engines.postgresql.settings import AGENT_ROLE
-    from primacy.local.engines.postgresql import superuser
-
     clients: set[tuple[str, str, bool]] = set()
     try:
         with superuser(config, node) as admin:

@@ -15,6 +15,9 @@ from pathlib import Path
 from pkgutil import resolve_name
 from urllib.parse import quote, urlencode
 
+lazy import pymysql
+lazy from psycopg.sql import SQL, Identifier
+
 from primacy.config import Config
 from primacy.coordination.records import read, read_prefix
 from primacy.deploy.urls import portable_url
@@ -26,6 +29,11 @@ from primacy.net.keepalive import SILENT_S, libpq_keepalive
 from primacy.node.store.access import store_of
 from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus, PrimaryRecord
 from primacy.replication.upgrade import UPGRADE_KEY, UpgradeRecord, series_name
+lazy from primacy.engines.mariadb.accounts import agent_user
+lazy from primacy.engines.postgresql.connection import SESSION
+lazy from primacy.local.engines.mariadb import credentials
+lazy from primacy.local.engines.postgresql import superuser
+lazy from primacy.node.adapters import mysql
 
 LOGIN_WITHIN_S = 60
 CONNECT_TO_ONE_S = 4
@@ -201,11 +209,6 @@ class Postgresql(Server):
         return {driver: url.replace(relative, absolute) for driver, url in urls.items()}
 
     def create_user(self, config: Config, primary: str, name: str, password: str) -> bool:
-        from psycopg.sql import SQL, Identifier
-
-        from primacy.engines.postgresql.connection import SESSION
-        from primacy.local.engines.postgresql import superuser
-
         options = f"{SESSION['options']} -c synchronous_commit=on"
         with superuser(config, primary, options=options) as admin:
             has_role = admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [name]).rowcount
@@ -252,11 +255,6 @@ class MariaDb(Server):
 
     def create_user(self, config: Config, primary: str, name: str, password: str) -> bool:
         """Create the user and its database, and return False if it has a database grant already."""
-        import pymysql
-
-        from primacy.engines.mariadb.accounts import agent_user
-        from primacy.local.engines.mariadb import credentials
-
         socket = str(config.state_dir(primary) / "run" / config.engine.admin_socket)
         pattern = name.replace("_", r"\_")  # In GRANT, an underscore is a wildcard.
         try:
@@ -317,8 +315,6 @@ def _mariadb_problem(printed: str) -> str:
 
 
 def _mysql_problem(printed: str) -> str:
-    from primacy.node.adapters import mysql
-
     if "MariaDB" in printed:
         return f"this is MariaDB's program. {mysql.INSTALL}"
     return mysql.version_problem(mariadb.parse_version(printed.partition(" Ver ")[2]))

@@ -63,6 +63,7 @@ from primacy.security.records import Records
 from primacy.security.users import change_sql_user
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 from primacy.textfile import read_text
+lazy from primacy.deploy.direct_clients import cut_off_clients
 
 POLL_S = 0.5
 EXPLAIN_AFTER_S = 30.0
@@ -117,8 +118,6 @@ async def cut_off(*, config: str, text: str, node: str) -> list[tuple[str, str]]
     parsed = parse(tomllib.loads(text), Path(config).parent)[0]
     if parsed is None or parsed.engine.is_builtin or not parsed.node(node).database:
         return []
-    from primacy.deploy.direct_clients import cut_off_clients
-
     return await cut_off_clients(parsed, node, SystemClock())
 
 

@@ -4,6 +4,9 @@ import datetime
 import secrets
 import time
 from typing import Any
+lazy import sqlite3
+
+lazy import apsw  # A server from the same installation uses this version of SQLite.
 
 from primacy.driver.attributes import LEGACY_TRANSACTION_CONTROL as LEGACY_TRANSACTION_CONTROL
 from primacy.driver.blob import Blob as Blob
@@ -79,12 +82,8 @@ def idempotency_key(text: str = "", *, created_at_s: float | None = None) -> str
 def __getattr__(name: str) -> Any:
     """The names of sqlite3 that need a SQLite library, which is loaded on first use."""
     if name in ("sqlite_version", "sqlite_version_info"):
-        import apsw  # A server from the same installation uses this version.
-
         version = apsw.sqlite_lib_version()
         return tuple(map(int, version.split("."))) if name.endswith("info") else version
     if name.startswith("SQLITE_") or name in ("PrepareProtocol", "complete_statement"):
-        import sqlite3
-
         return getattr(sqlite3, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

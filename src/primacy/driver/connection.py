@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from types import TracebackType
 from typing import Any, Literal, Self
+lazy import sqlite3
 
 from primacy.driver import bases, exceptions, stdlib
 from primacy.driver.attributes import (
@@ -258,8 +259,6 @@ class Connection(ConnectionAttributes, bases.ConnectionBase):
 
     @contextmanager
     def _local_copy(self, name: str = "main") -> Iterator[Any]:
-        import sqlite3
-
         if str(name).lower() == "temp":
             raise exceptions.NotSupportedError(
                 "the temporary database cannot be copied", hint="Read its tables with SELECT."

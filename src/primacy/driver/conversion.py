@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
+lazy import sqlite3
 
 from primacy.driver import stdlib
 from primacy.driver.exceptions import ProgrammingError
@@ -54,8 +55,6 @@ def adapts_plain_values() -> bool:
 
 def adapt(value: object, protocol: Any = _MISSING, /, default: Any = _MISSING) -> Any:
     """Apply the value's adapter or `__conform__` method. Without one, return `default` or raise."""
-    import sqlite3
-
     if protocol is _MISSING:
         protocol = sqlite3.PrepareProtocol
     if adapter := adapters.get((type(value), protocol)):

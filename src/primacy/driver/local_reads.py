@@ -20,7 +20,8 @@ import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic  # noqa: TID251 - compared with another process's reading of it.
-from typing import TYPE_CHECKING
+
+lazy import apsw
 
 from primacy.driver.core import Core
 from primacy.driver.effects import Pause, Steps
@@ -30,9 +31,8 @@ from primacy.runtime.systems import is_linux
 from primacy.sqlwire.local_status import STATUS_BYTES, STATUS_FILE, WAITING_FILE, decode_status
 from primacy.sqlwire.protocol import Greeting, Parameters
 from primacy.sqlwire.tokens import Token, token_in
-
-if TYPE_CHECKING:
-    from primacy.engines.sqlite.quick_reads import QuickReader
+lazy from primacy.engines.sqlite.quick_reads import QuickReader
+lazy from primacy.runtime.processes import boot_id
 
 STALE_AFTER_MS = 5000
 """Without `fresh_ms`. It is the default of `router.lag_max_s`."""
@@ -59,8 +59,6 @@ class LocalReads:
     def __init__(self, core: Core, greeting: Greeting) -> None:
         if not is_linux():
             raise InterfaceError("the option local needs Linux", hint="Remove it from the URL.")
-        from primacy.runtime.processes import boot_id  # Linux only, unlike the driver.
-
         self._core = core
         self._identity = (greeting.cluster, boot_id())
         self._directory = Path(core.target.local).absolute() / "data"
@@ -194,10 +192,6 @@ class LocalReads:
         """Open the status and the database. Returns False if they cannot be used at present."""
         if now_s < self._reopen_s or self.is_forbidden:
             return False
-        import apsw  # Only local reads need SQLite in the client.
-
-        from primacy.engines.sqlite.quick_reads import QuickReader
-
         self._reopen_s = now_s + REOPEN_EVERY_S
         path = self._directory / STATUS_FILE
         try:

@@ -14,7 +14,8 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast, overload
+from typing import Any, cast, overload
+lazy import asyncio
 
 from primacy.driver.connection import Connection, monotonic_s
 from primacy.driver.exceptions import (
@@ -27,10 +28,7 @@ from primacy.driver.exceptions import (
 from primacy.driver.parameters import Given
 from primacy.pauses import doubling
 from primacy.sqlwire import receipts
-
-if TYPE_CHECKING:
-    from primacy.driver.aio import AsyncConnection
-
+lazy from primacy.driver.aio import AsyncConnection
 
 RETRYABLE = (Unavailable, OutcomeUnknown, TransactionAborted)
 TIMEOUT_S = 60.0
@@ -61,8 +59,6 @@ class Attempts:
                 time.sleep(self._pause_after(error))  # noqa: TID251 - in the application's thread.
 
     async def run_async[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
-        import asyncio  # Blocking applications do not load it.
-
         while True:
             try:
                 return await attempt()

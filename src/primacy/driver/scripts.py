@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from itertools import chain
+lazy from sqlite3 import complete_statement
 
 from primacy.sqlwire.keywords import CHANGES_ROWS, SQLITE, blanks_end, first_word, is_blank
 from primacy.sqlwire.protocol import SQL_BYTES_MAX, Value
@@ -65,7 +66,5 @@ def bound(sql: str) -> tuple[str, list[Value]]:
 
 def is_complete(text: str) -> bool:
     """Whether the text ends with a semicolon outside any string, comment or trigger body."""
-    from sqlite3 import complete_statement  # Imported late, since most programs run no scripts.
-
     # Recent releases of SQLite take a comment that lacks its newline to be unfinished.
     return complete_statement(text.lstrip("\ufeff").encode(errors="replace").decode() + "\n")

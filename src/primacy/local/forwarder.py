@@ -3,7 +3,6 @@
 The forwarder plays the part of a load balancer: it passes each connection to the router of a node
 that is running and not frozen or partitioned, so that the URL survives the loss of any node.
 The nodes see only the forwarder's Unix user, so it checks that of each client in their place.
-It imports the configuration only for its first client, since that doubles its memory.
 """
 
 import asyncio
@@ -17,23 +16,23 @@ import sys
 from contextlib import ExitStack, closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from primacy.clock import SystemClock
+from primacy.config import CONFIG_NAME, Config, load
 from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
+from primacy.local.processes import kill_all, processes_under
 from primacy.model import Address
 from primacy.net.http_refusal import LINGER_S, HttpRefusal
 from primacy.net.network import BACKLOG
 from primacy.net.unix_users import GONE, UNIX_USERS_HINT
+from primacy.routing.refusals import Refusal
+from primacy.routing.sqlprotocol import failure_frame
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
 from primacy.runtime.processes import arguments_of
 from primacy.runtime.release import RELEASE
-
-if TYPE_CHECKING:
-    from primacy.config import Config
 
 PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
@@ -54,8 +53,6 @@ def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> 
 
 def replace_outdated(config: Config) -> None:
     """Restart a forwarder of another release, which does not know all settings and checks."""
-    from primacy.local.processes import kill_all, processes_under
-
     path = config.directory / PORTS_FILE
     if not path.exists():
         return
@@ -69,8 +66,6 @@ def served_ports(module: str, path: Path, count: int) -> list[int]:
 
     The module gets the path and the listening sockets as arguments, and forks into the background.
     """
-    from primacy.local.processes import processes_under
-
     with PortBlocks(random.Random(), claimant=path) as free:
         if not path.exists():
             replace_file(path, [json.dumps(free.take(count)).encode()])
@@ -110,8 +105,6 @@ def _start(module: str, path: Path, ports: list[int]) -> None:
 async def _forward(
     directory: Path, port: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    from primacy.config import CONFIG_NAME
-
     with closing(writer):
         path = directory / CONFIG_NAME
         config = _loaded(path, path.read_bytes())
@@ -135,9 +128,6 @@ async def _refuse(
     port: str, reason: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Send the refusal that a node's port would, and give the client time to read it."""
-    from primacy.routing.refusals import Refusal
-    from primacy.routing.sqlprotocol import failure_frame
-
     with suppress(OSError):
         async with asyncio.timeout(LINGER_S):
             if port in ("rw", "ro"):
@@ -160,8 +150,6 @@ def _routers(config: Config, port: str) -> list[Address]:
 @lru_cache(maxsize=1)
 def _loaded(path: Path, _content: bytes) -> Config:
     """Parse the file only when it has changed, not for each of thousands of clients."""
-    from primacy.config import load
-
     return load(path)
 
 

@@ -10,10 +10,16 @@ import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from primacy.config import Config
+lazy from primacy.clock import SystemClock
+lazy from primacy.config import CONFIG_NAME, Config, load
+lazy from primacy.gateway.postgresql.server import Settings, serve
+lazy from primacy.local.engines import DATABASE, password, user
+lazy from primacy.local.forwarder import served_ports
+lazy from primacy.local.network import LOOPBACK
+lazy from primacy.model import NodeId
+lazy from primacy.node.event_log import event_sink
+lazy from primacy.operations.sharding import sharded_url
 
 ENGINE = "postgresql"
 PORT_FILE = "gateway.json"
@@ -22,10 +28,6 @@ WORKERS = 2
 
 def postgres_url(shards: list[Config]) -> str | None:
     """Start the gateway if needed. Returns None if the shards have no login in common."""
-    from primacy.local.engines import DATABASE, password, user
-    from primacy.local.forwarder import served_ports
-    from primacy.local.network import LOOPBACK
-
     if len(logins := {f"{user(each)}:{password(each)}" for each in shards}) > 1:
         return None
     [port] = served_ports("primacy.local.gateway", shards[0].directory / PORT_FILE, 1)
@@ -35,13 +37,6 @@ def postgres_url(shards: list[Config]) -> str | None:
 def _serve(directory: Path, listener: socket.socket) -> None:
     # Wait for the first client.
     select.select([listener], [], [])
-    from primacy.clock import SystemClock
-    from primacy.config import CONFIG_NAME, load
-    from primacy.gateway.postgresql.server import Settings, serve
-    from primacy.model import NodeId
-    from primacy.node.event_log import event_sink
-    from primacy.operations.sharding import sharded_url
-
     url = replace(sharded_url(load(directory / CONFIG_NAME)), secret="").render()
     events = event_sink(SystemClock(), NodeId("gateway"), is_json=False)
     serve(Settings(url=url, workers=WORKERS), listener, events)

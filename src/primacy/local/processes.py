@@ -17,6 +17,7 @@ from primacy.errors import Unavailable
 from primacy.node.lifecycle import read_pid_file
 from primacy.runtime.process_tree import kill_together, signal_each
 from primacy.runtime.processes import ProcessName, arguments_of, family, find_processes, watch
+lazy from primacy.engines.mariadb.shutdown import prepare_without_agent
 
 EXIT_WITHIN_S = 30.0
 POLL_S = 0.05
@@ -150,6 +151,4 @@ async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> N
 
 async def _prepare_mysql(state_dir: Path) -> None:
     if (state_dir / "data" / "mysql").is_dir():  # Only MariaDB and MySQL have this directory.
-        from primacy.engines.mariadb.shutdown import prepare_without_agent  # It needs an extra.
-
         await prepare_without_agent(state_dir)

@@ -24,6 +24,7 @@ from primacy.local.network import (
 )
 from primacy.local.relay import Command, Cut, Delay, Done, Heal, Open, RelayPort
 from primacy.model import NodeId
+lazy from primacy.security import bundles
 
 NODES_MAX = 9
 ENDS_WITHIN_S = 5.0
@@ -60,8 +61,6 @@ class RelayNetwork:
 
     def certify(self, config: Config) -> None:
         """Issue node certificates that also name the relay's addresses, which differ each time."""
-        from primacy.security import bundles
-
         if not (config.directory / bundles.CA_KEY_FILE).exists():
             return
         hosts = [self.seen(*pair) for pair in itertools.permutations(config.members, 2)]

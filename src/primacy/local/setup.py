@@ -24,6 +24,9 @@ from primacy.node.adapter import adapter_for, new_host_problems
 from primacy.node.seeding import confirm_seed, stage, unconfirmed_seed
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.processes import ProcessName
+lazy from primacy.engines.mariadb.installation import check_access
+lazy from primacy.operations.backup.access import check_unused
+lazy from primacy.security import bundles
 
 MARKER = "local-cluster"
 """The file that distinguishes a local cluster's directory from a real deployment's."""
@@ -127,8 +130,6 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
     _check_free(directory, options)
     config = planned_config(directory, options)
     if config.backup.url:
-        from primacy.operations.backup.access import check_unused
-
         check_unused(config)
     if not directory.exists():
         make_open_folder(directory)
@@ -136,8 +137,6 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
     adapter = adapter_for(config)
     # A security profile such as AppArmor's may keep the server out of this directory.
     if server := adapter.confined_program(config):
-        from primacy.engines.mariadb.installation import check_access
-
         check_access(server, directory, server_owner(adapter.unix_user(config)), advised=directory)
     if options.source is not None:
         for warning in stage(
@@ -149,8 +148,6 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
         ):
             warn(warning)
     if config.tls.mode != "off":
-        from primacy.security import bundles
-
         bundles.create_certificates(config)
         bundles.create_secret(directory / bundles.TOKEN_FILE)
     usage = b"Start with `primacy up` and stop with `primacy down`.\n"

@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
+lazy from psycopg.sql import SQL, Identifier
 
 from primacy.coordination.api import Store
 from primacy.errors import NotFound, Rejected
@@ -22,6 +23,12 @@ from primacy.local.options import ClusterOptions
 from primacy.node.store.access import store_of
 from primacy.operations.sharding import sharded_url
 from primacy.sharding.map.storage import read_map
+lazy from primacy.local.engines.postgresql import superuser
+lazy from primacy.sharding.admin.shards import add_shard
+lazy from primacy.sharding.dumps.base import Step
+lazy from primacy.sharding.dumps.postgresql_roles import missing_roles
+lazy from primacy.sharding.restore.attaching import attach_shard, is_waiting
+lazy from primacy.sharding.restore.restoring import read_manifest
 
 NEXT_STEPS = {
     "primacy shard table accounts --key id --by hash": "declare a sharded table",
@@ -43,8 +50,6 @@ def member_name(index: int) -> str:
 
 def restored_names(source: Path, count: int | None = None) -> list[str]:
     """The shards in a directory that `primacy restore` has created. Empty for any other source."""
-    from primacy.sharding.restore.restoring import read_manifest
-
     manifest = read_manifest(source)
     if manifest is not None and count not in (None, len(manifest.shards)):
         hint = "Leave --shards out. You can add shards once these are running."
@@ -66,8 +71,6 @@ def created(group: Group, name: str) -> None:
 
 def join(group: Group, new: list[str]) -> None:
     """Enter the members `new` in the shard map, or attach them if they come from a restore."""
-    from primacy.sharding.admin.shards import add_shard
-    from primacy.sharding.restore.attaching import attach_shard, is_waiting
 
     async def add_all() -> None:
         url = sharded_url(group.first.config)
@@ -98,10 +101,6 @@ def _allow_moves(member: Cluster) -> None:
     """Let a PostgreSQL shard's user suspend triggers and foreign keys, which moving rows needs."""
     if member.config.cluster.engine != gateway.ENGINE:
         return
-    from psycopg.sql import SQL, Identifier
-
-    from primacy.local.engines.postgresql import superuser
-
     grant = SQL("GRANT SET ON PARAMETER session_replication_role TO {}")
     with superuser(member.config, member.primary, options="-c synchronous_commit=on") as admin:
         admin.execute(grant.format(Identifier(user(member.config))))
@@ -115,10 +114,6 @@ def _copy_roles(group: Group, name: str) -> None:
     first, new = group.first, group.members[name]
     if first.config.cluster.engine != gateway.ENGINE or name == member_name(0):
         return
-    from primacy.local.engines.postgresql import superuser
-    from primacy.sharding.dumps.base import Step
-    from primacy.sharding.dumps.postgresql_roles import missing_roles
-
     url = urlsplit(first.url)
     database = url.path.removeprefix("/")
     options = "-c search_path=pg_catalog -c TimeZone=UTC"

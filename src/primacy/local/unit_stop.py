@@ -11,9 +11,13 @@ import fcntl
 import subprocess
 import sys
 from pathlib import Path
+lazy import asyncio
 
 from primacy.errors import PrimacyError
 from primacy.runtime.stderr import print_error
+lazy from primacy.config import load
+lazy from primacy.daemon.systemd.units import launcher_socket
+lazy from primacy.local.shutdown import hand_over
 
 SWITCHOVER_WITHIN_S = 20.0
 
@@ -30,12 +34,6 @@ def _systemctl(*arguments: str) -> str:
 
 
 def _switch_over(path: Path, node: str, agent_unit: str) -> None:
-    import asyncio
-
-    from primacy.config import load
-    from primacy.daemon.systemd.units import launcher_socket
-    from primacy.local.shutdown import hand_over
-
     config = load(path)
     with launcher_socket(config.state_dir(node)).with_name("stop.lock").open("w") as lock:
         # Both units may be stopping, and neither may go on before the switchover has ended.

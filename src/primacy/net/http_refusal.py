@@ -3,11 +3,11 @@
 import asyncio
 import json
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from urllib.parse import quote
 
-if TYPE_CHECKING:
-    from h2.connection import H2Connection
+lazy from h2 import config, connection, events, exceptions
+lazy from h2.connection import H2Connection
 
 HTTP2_START = b"PRI"
 """The start of HTTP/2's connection preface, and so of every gRPC connection."""
@@ -41,8 +41,6 @@ class HttpRefusal(asyncio.Protocol):
             self._transport.write(answer.encode())
 
     def _answer_grpc(self, data: bytes) -> None:
-        from h2 import config, connection, events, exceptions
-
         if self._grpc is None:
             self._grpc = connection.H2Connection(config.H2Configuration(client_side=False))
             self._grpc.initiate_connection()

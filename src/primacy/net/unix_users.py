@@ -13,6 +13,7 @@ import errno
 import os
 from contextlib import suppress
 from pathlib import Path
+lazy import pwd
 
 import msgspec
 
@@ -83,8 +84,6 @@ def owners_of(directory: Path) -> tuple[int, ...]:
 
 
 def _name_of(uid: int) -> str:
-    import pwd
-
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -15,6 +15,7 @@ from primacy.model import NodeId
 from primacy.routing.route import RoutePolicy
 from primacy.runtime.hangs import HangLimits
 from primacy.telemetry import Sink
+lazy from primacy.node.store.external import external_store
 
 ATTEMPTS_PER_LEASE = 4
 """Limits each store attempt, so that one unresponsive member cannot use up a whole lease."""
@@ -63,8 +64,6 @@ def store_client(
 ) -> AbstractAsyncContextManager[DeclaredStore]:
     """Create the store client of the agent or router that runs on node `near`."""
     if config.store.url:
-        from primacy.node.store.external import external_store
-
         return external_store(config)
     attempt_s = config.lease_ttl_s / ATTEMPTS_PER_LEASE
     return StoreClient(

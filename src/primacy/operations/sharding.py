@@ -9,6 +9,11 @@ from primacy.coordination.jobs import Job, Step
 from primacy.node.components import Components
 from primacy.node.store.access import store_of, store_url
 from primacy.sharding.map.url import ShardedUrl, map_key
+lazy from primacy.operations import restore_points
+lazy from primacy.sharding.admin.monitor import monitor
+lazy from primacy.sharding.moves.job import MoveJobs
+lazy from primacy.sharding.transactions import resolver
+lazy from primacy.sharding.transactions.gates.upkeep import keep_gates
 
 
 def sharded_url(config: Config) -> ShardedUrl:
@@ -17,18 +22,11 @@ def sharded_url(config: Config) -> ShardedUrl:
 
 
 def job_steps(config: Config, store: DeclaredStore, job: Job) -> list[Step]:
-    from primacy.sharding.moves.job import MoveJobs
-
     return MoveJobs(store, sharded_url(config)).steps(job)
 
 
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
     """The `shards` service, which the agents start once the store holds a shard map."""
-    from primacy.operations import restore_points
-    from primacy.sharding.admin.monitor import monitor
-    from primacy.sharding.transactions import resolver
-    from primacy.sharding.transactions.gates.upkeep import keep_gates
-
     url = sharded_url(parts.config)
     async with store_of(parts.config) as store, asyncio.TaskGroup() as tasks:
         tasks.create_task(monitor(store, url, parts.clock))

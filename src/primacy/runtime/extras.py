@@ -3,12 +3,12 @@
 import shlex
 import shutil
 import sys
+lazy from importlib import metadata
+lazy from importlib.util import find_spec
 
 
 def install_command(*arguments: str) -> str:
     """Return the command that installs into this environment. One that uv has made has no pip."""
-    from importlib.util import find_spec
-
     if find_spec("pip") is None and shutil.which("uv"):
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
     return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
@@ -21,8 +21,6 @@ def install_hint(extra: str) -> str:
     be anyone's. For a feature that has no extra, it names the packages that every installation
     needs.
     """
-    from importlib import metadata
-
     try:
         # A requirement looks like `NAME>=1.0; extra == 'postgres'`.
         requirements = [each.partition(";") for each in metadata.requires("primacy") or ()]

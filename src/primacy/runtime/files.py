@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+lazy import fcntl  # Store clients import this module, also on Windows.
 lazy from concurrent.futures import ThreadPoolExecutor
 
 from primacy.errors import Conflict, Unavailable
@@ -179,8 +180,6 @@ def lock_directory(directory: Path) -> int:
     """
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
     try:
-        import fcntl  # Store clients import this module, also on Windows.
-
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(fd)

@@ -7,6 +7,12 @@ from collections.abc import Callable, Coroutine
 
 from primacy.runtime.priority import share_priority
 
+new_event_loop: Callable[[], asyncio.AbstractEventLoop]
+try:
+    from uvloop import new_event_loop
+except ImportError:
+    new_event_loop = asyncio.new_event_loop
+
 TIMER_SLACK_S = 0.0015
 """uvloop counts whole milliseconds, so its timers may fire this much too early."""
 
@@ -18,14 +24,6 @@ COLLECT_AFTER = 2000
 
 A closed TLS connection is a cycle of a few dozen objects, which holds 30 kB or more outside Python.
 """
-
-
-def new_event_loop() -> asyncio.AbstractEventLoop:
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
 
 
 def call_not_before(delay_s: float, callback: Callable[[], object]) -> asyncio.TimerHandle:

@@ -80,7 +80,7 @@ def _sockets(pid: int) -> Iterator[TcpSocket]:
     """List all TCP sockets in the process's network namespace, including other processes'."""
     for name in ("tcp", "tcp6"):
         try:
-            text = Path(f"/proc/{pid}/net/{name}").read_text(encoding="ascii")
+            text = Path(f"/proc/{pid}/net/{name}").read_text()
         except FileNotFoundError:
             continue  # A kernel without IPv6.
         yield from (parsed(line) for line in text.splitlines()[1:])

@@ -14,12 +14,10 @@ import signal
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import asyncio
 
 from primacy.runtime.pidfd import pidfd_open, pidfd_send_signal
-
-if TYPE_CHECKING:
-    import asyncio
 
 _STATE, _PARENT, _SESSION, _STARTED = 0, 1, 3, 19
 """Indices of fields 3, 4, 6 and 22 of /proc/PID/stat, counted from after the command name."""
@@ -44,7 +42,7 @@ class _Entry(NamedTuple):
 @cache
 def boot_id() -> bytes:
     """Return the kernel's 16-byte boot id, which cannot change while a process runs."""
-    text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+    text = Path("/proc/sys/kernel/random/boot_id").read_text()
     return bytes.fromhex(text.strip().replace("-", ""))
 
 
@@ -141,8 +139,6 @@ class Watched:
 
     async def exited(self) -> None:
         """Return when the process has exited. Any number of tasks may wait."""
-        import asyncio  # Imported lazily, because the guard must not load it.
-
         await asyncio.shield(self.exit_future(asyncio.get_running_loop()))
 
     def exit_future(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:

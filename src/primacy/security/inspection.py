@@ -8,14 +8,14 @@ import os
 import ssl
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from cryptography.x509 import Certificate
 
 from primacy.config import Config, Problem
 from primacy.errors import Rejected
 from primacy.net.tls import Identity, Kind, Tls, TlsSession
-
-if TYPE_CHECKING:
-    from cryptography.x509 import Certificate
+lazy from primacy.security.authority import may_accept_shared_keys, read_certificates
+lazy from primacy.security.successors import advance
 
 
 def tls_problems(config: Config, node: str) -> Iterator[Problem]:
@@ -49,8 +49,6 @@ def catch_up(tls: Tls | None) -> None:
     A successor is a later certificate for the same key, which was issued in advance.
     """
     if tls is not None and not is_valid(tls):
-        from primacy.security.successors import advance  # Slow to import at startup.
-
         advance(Path(tls.cert_file))
         advance(Path(tls.database.cert_file))
 
@@ -64,8 +62,6 @@ def shares_key(config: Config, node: str) -> bool:
     tls = config.network(node).tls
     if tls is None or config.engine.is_builtin or os.geteuid() != 0:
         return False
-    from primacy.security.authority import may_accept_shared_keys  # Slow to import at startup.
-
     has_own = Path(tls.database.cert_file).exists()
     lacks_own = node in config.data_nodes and not has_own
     return lacks_own or may_accept_shared_keys(certificates_in(Path(tls.ca_file)))
@@ -128,8 +124,6 @@ def admin_expiry_s(config: Config) -> float:
 
 def certificates_in(path: Path) -> list[Certificate]:
     """Return the certificates in a PEM file, or an empty list if it cannot be read."""
-    from primacy.security.authority import read_certificates  # Slow to import at startup.
-
     try:
         return read_certificates(path)
     except Rejected:

@@ -30,6 +30,7 @@ from primacy.security.records import (
 )
 from primacy.security.tokens import FILE_NAME, Tokens, read_tokens
 from primacy.telemetry import Event, Sink
+lazy from primacy.security.node_certificates import NodeCertificates
 
 RETRY_S = 0.5
 REFRESH_S = 30.0
@@ -50,8 +51,6 @@ class NodeSync:
         self._error = ""
         self._certificates = None
         if (tls := config.network(node).tls) is not None:
-            from primacy.security.node_certificates import NodeCertificates  # Slow to import.
-
             self._certificates = NodeCertificates(
                 tls, config.state_dir(node), is_builtin=config.engine.is_builtin
             )

@@ -8,17 +8,14 @@ import hmac
 import os
 from collections.abc import Callable, Collection
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from primacy.clock import Clock
 from primacy.coordination.api import NO_LEASE, LeaseId, Put, Store
 from primacy.model import NodeId, Revision
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
 
 PREFIX = "cluster/security/"
 USERS_KEY = PREFIX + "users"
@@ -68,9 +65,6 @@ class Records:
 
     @cached_property
     def _cipher(self) -> AESGCM:
-        # An agent that never meets such a record need not load this library.
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
         return AESGCM(self._key)
 
     def put(self, key: str, record: object, lease: LeaseId = NO_LEASE) -> Put:
@@ -84,8 +78,6 @@ class Records:
         items = (await self.store.range(key)).items
         if not items:
             return None, Revision(0)
-        from cryptography.exceptions import InvalidTag
-
         value = items[0].value
         mod = items[0].mod
         try:

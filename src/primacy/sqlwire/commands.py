@@ -9,6 +9,8 @@ from contextlib import closing
 from enum import Enum
 from functools import lru_cache
 
+lazy import apsw
+
 from primacy.errors import Rejected
 from primacy.sqlwire.keywords import PRAGMAS_WRITTEN, REMEMBERED_CHARS_MAX, first_word, is_blank
 
@@ -88,8 +90,6 @@ def _prepare(sql: str) -> tuple[str, str | None]:
 
     They are the operation and any savepoint's name, or a pragma's name and any value.
     """
-    import apsw  # Most clients never send such a statement.
-
     actions: list[tuple[str, str | None]] = []
     texts: list[str] = []
 

@@ -1,14 +1,11 @@
 """The pytest plugin, which provides the `primacy_cluster` fixture wherever primacy is installed."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
 
 from primacy import local_cluster
-
-if TYPE_CHECKING:
-    from primacy.local.cluster import Cluster
+lazy from primacy.local.cluster import Cluster
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -2,12 +2,14 @@
 
 import asyncio
 import gc
+import runpy
 import sys
 import weakref
 
 import pytest
 
-from primacy.runtime.loops import new_event_loop, run
+from primacy.runtime import loops
+from primacy.runtime.loops import run
 
 
 async def kind() -> str:
@@ -20,10 +22,7 @@ def test_uvloop_is_used_if_installed() -> None:
 
 def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvloop", None)
-    loop = new_event_loop()
-    loop.close()
-    assert isinstance(loop, asyncio.SelectorEventLoop)
-    assert run(kind()) == "asyncio"
+    assert runpy.run_path(loops.__file__)["run"](kind()) == "asyncio"
 
 
 def test_a_long_lived_process_collects_cycles_although_its_command_put_that_off() -> None:

@@ -49,6 +49,7 @@ from primacy.node.store.access import store_of
 from primacy.operations.backup import machines
 from primacy.operations.backup.request import create_backup
 from primacy.runtime.temporary import large_files_directory, large_files_in
+lazy from primacy.operations.restore_points import request_point
 
 ANNOUNCE_WITHIN_S = 2.0
 # How long `create` waits for a restore point of all shards.
@@ -78,8 +79,6 @@ def create(
 
     On the cluster that holds a shard map, this also records a restore point of all shards.
     """
-    from primacy.operations.restore_points import request_point
-
     cluster = configured(config)
     creating = create_backup(cluster, progress_printer(), new_archive=new_archive, is_full=full)
     data = run_to_end(creating).data

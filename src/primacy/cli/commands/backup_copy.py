@@ -27,6 +27,7 @@ from primacy.config.notify import read_url
 from primacy.errors import NotFound, Rejected
 from primacy.operations.backup.access import passphrase_of
 from primacy.operations.backup.copy_run import CopyRun, Outcome, Policy, Source
+lazy from primacy.health.notify.channels import send_heartbeat
 
 ATTEMPTS = 3
 
@@ -77,11 +78,8 @@ def copy(  # noqa: PLR0913 - one parameter per option.
         return run.run(policy, SystemClock().wall_s())
 
     outcome = _planned_again(attempt)
-    if heartbeat and not (dry_run or outcome.problems):
-        from primacy.health.notify.channels import send_heartbeat
-
-        if error := send_heartbeat(heartbeat):
-            outcome.problems.append(f"the heartbeat was not delivered: {error}")
+    if heartbeat and not (dry_run or outcome.problems) and (error := send_heartbeat(heartbeat)):
+        outcome.problems.append(f"the heartbeat was not delivered: {error}")
     _show(outcome, target, is_dry_run=dry_run, as_json=as_json)
     raise typer.Exit(1 if outcome.problems else 0)
 

@@ -27,6 +27,7 @@ from primacy.errors import Rejected
 from primacy.multiprimary.site import ConflictRecord, NotRestorable, Site
 from primacy.operations.links.control import site_control
 from primacy.sqlwire.protocol import INTEGER_MAX
+lazy from primacy.operations.links.mariadb import MariaDbSite
 
 app = typer.Typer(
     help="Set conflict rules and review conflicts between sites.", no_args_is_help=True
@@ -294,8 +295,6 @@ def clear(
 
 
 def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool) -> None:
-    from primacy.operations.links.mariadb import MariaDbSite  # PyMySQL is optional.
-
     records, total = MariaDbSite(lambda: config, "").list_conflicts(only, limit)
     if as_json:
         echo_json({"conflicts": records, "total": total})

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -25,13 +25,13 @@ from primacy.config import Config
 from primacy.errors import Conflict, Corrupt, NotFound, Rejected
 from primacy.runtime.extras import install_hint
 from primacy.textfile import read_first_line
-
-if TYPE_CHECKING:
-    from primacy.operations.importing.checks import Verdict
-    from primacy.operations.importing.cutover import Cutover
-    from primacy.operations.importing.record import Record
-    from primacy.operations.importing.servers import Target
-    from primacy.operations.importing.steps import Import, Status
+lazy from primacy.cli.admin_client import admin_socket
+lazy from primacy.operations.importing import checks, servers, steps
+lazy from primacy.operations.importing.checks import Verdict
+lazy from primacy.operations.importing.cutover import Cutover
+lazy from primacy.operations.importing.record import Record, read_record
+lazy from primacy.operations.importing.servers import Target, parse_source
+lazy from primacy.operations.importing.steps import Import, Status
 
 NAME_BYTES_MAX = 63
 NAMES_MAX = 1000
@@ -103,8 +103,6 @@ def import_(  # noqa: PLR0913 - one parameter per option.
     if (dry_run or offline or choices) and not begins:
         raise Rejected("these options apply only when an import begins", hint=_BEGIN)
     cluster = _postgresql_cluster(config)
-    from primacy.operations.importing import checks, servers, steps
-
     # The choices must equal those of an import that has begun, but --cancel suits either kind.
     choices |= {} if cancel else {"is_offline": offline}
     record, is_new = _record(cluster.directory, url, password_file, choices)
@@ -165,7 +163,7 @@ def _postgresql_cluster(path: Path | None) -> Config:
             hint="See `primacy adopt` and `primacy up --from`.",
         )
     try:
-        import psycopg  # noqa: F401 - only its presence is checked.
+        import psycopg  # noqa: F401, PLC0415 - only its presence is checked.
     except ImportError:
         raise Rejected("psycopg is not installed", hint=install_hint("postgresql")) from None
     return config
@@ -174,9 +172,6 @@ def _postgresql_cluster(path: Path | None) -> Config:
 @contextmanager
 def _target(config: Config, database: str) -> Iterator[Target]:
     """Yield the cluster as the import's target, reached as the superuser through a local socket."""
-    from primacy.cli.admin_client import admin_socket
-    from primacy.operations.importing.servers import Target
-
     section = config.postgresql
     with admin_socket(config) as socket:
         # The socket's name ends with the port, as in `.s.PGSQL.5432`. An empty `hostaddr` overrides
@@ -194,9 +189,6 @@ def _record(
     Once an import has begun, only the password and the TLS options can change. Other differences
     raise `Conflict`.
     """
-    from primacy.operations.importing.record import Record, read_record
-    from primacy.operations.importing.servers import parse_source
-
     password = {"password": read_first_line(password_file)} if password_file else {}
     if url is None:
         begun = read_record(directory)

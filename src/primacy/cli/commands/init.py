@@ -58,6 +58,7 @@ from primacy.runtime.files import create_file
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
 from primacy.textfile import read_first_line
+lazy from primacy.operations.backup.access import check_directory_unused
 
 PASSWORD = re.compile(r"[ -~]{1,128}")
 PASSWORD_RULE = "must have 1 to 128 printable ASCII characters in its first line"
@@ -264,8 +265,6 @@ def _create(
     text = rendered(options)
     config = checked(text, path.parent)
     if config.backup.url:
-        from primacy.operations.backup.access import check_directory_unused
-
         check_directory_unused(config)
     if source:
         for warning in stage(

@@ -10,6 +10,9 @@ import typer
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.options import JsonOption
 from primacy.errors import Rejected
+lazy from primacy.sim.lab import comparison
+lazy from primacy.sim.lab.detectors import compare_detectors
+lazy from primacy.web.lab.routes import serve
 
 SIZE_MIN = 3
 SIZE_MAX = 65
@@ -23,8 +26,6 @@ def lab(
     as_json: JsonOption = False,
 ) -> None:
     """Serve the election lab: step through Raft, Paxos, Bully and Ring in a browser."""
-    from primacy.web.lab.routes import serve
-
     try:
         listener = socket.create_server(("127.0.0.1", port))
     except OSError as error:
@@ -73,8 +74,6 @@ def _parse_sizes(text: str) -> list[int]:
 
 
 def _print_elections(sizes: list[int], seeds: int, *, as_json: bool) -> None:
-    from primacy.sim.lab import comparison
-
     rows: list[comparison.Row] = []
     for size in sizes:
         complain(f"simulating {size} nodes")
@@ -106,8 +105,6 @@ def _print_elections(sizes: list[int], seeds: int, *, as_json: bool) -> None:
 
 
 def _print_detectors(seeds: int, *, as_json: bool) -> None:
-    from primacy.sim.lab.detectors import compare_detectors
-
     rows = list(compare_detectors(seeds))
     if as_json:
         echo_json(msgspec.to_builtins(rows))

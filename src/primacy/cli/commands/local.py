@@ -44,6 +44,7 @@ from primacy.local.stop_record import record_stop
 from primacy.multiprimary.records import Topology
 from primacy.operations.links.engines import check_engine
 from primacy.runtime.files import lock_directory
+lazy from primacy.local.shards import restored_names
 
 DirectoryOption = Annotated[
     Path | None,
@@ -131,8 +132,6 @@ def up(
         raise Rejected("--topology needs --sites", hint="For example: --sites 3 --topology ring.")
     if source is not None and source.is_dir() and shards is None:
         # A directory of restored shards implies their number.
-        from primacy.local.shards import restored_names
-
         shards = len(restored_names(source)) or None
     if shards is not None and (sites or topology):
         raise Rejected("--shards and --sites cannot be combined", hint="Choose one of them.")

@@ -14,6 +14,8 @@ from primacy.config import load
 from primacy.local.backups import wait_for_archive
 from primacy.local.cluster import Cluster
 from primacy.textfile import read_text
+lazy from primacy.operations.backup.access import check_unused
+lazy from primacy.operations.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change
 
 
 def warn_unless_archived(cluster: Cluster, timeout_s: float) -> None:
@@ -26,9 +28,6 @@ def use_archive(cluster: Cluster, url: str | Path | None) -> None:
     """Make a running cluster back up to `url`, unless it does already."""
     if url is None or (url := parse_location(str(url)).url) == cluster.config.backup.url:
         return
-    from primacy.operations.backup.access import check_unused
-    from primacy.operations.config_apply import TEXT_BYTES_MAX, apply_plan, plan_change
-
     settings = cluster.config.backup.model_copy(update={"url": url})
     check_unused(cluster.config.model_copy(update={"backup": settings}))
     path = cluster.config_path

@@ -17,6 +17,7 @@ from primacy.errors import NotFound, OutcomeUnknown, Unavailable
 from primacy.local.group import Group, GroupRecord
 from primacy.local.options import ClusterOptions
 from primacy.local.stop_record import record_stop
+lazy from primacy.operations.restore_points import request_point
 
 ARCHIVE_WITHIN_S = 8.0
 POINT_WITHIN_S = 15.0
@@ -84,8 +85,6 @@ def _record_restore_point(group: Group, timeout_s: float) -> None:
     """Record a point to which all shards can be restored together. A failure only warns."""
     if group.record.kind != "shards" or not group.first.config.backup.url:
         return
-    from primacy.operations.restore_points import request_point
-
     try:
         run_to_end(request_point(group.first.config, timeout_s, progress_printer("waiting: ")))
     except (Unavailable, OutcomeUnknown) as error:

@@ -19,6 +19,11 @@ from primacy.cli.options import (
 from primacy.config import DEFAULT_ENGINE, ENGINES, path_of, warnings
 from primacy.node.preflight import check_router, check_run
 from primacy.runtime.temporary import use_spare_directory
+lazy from primacy.daemon.agent import run_node
+lazy from primacy.daemon.router import run_router
+lazy from primacy.demo.runner import DemoOptions, run_demo
+lazy from primacy.local.container import run_as_init
+lazy from primacy.local.volume import prepare_volume
 
 LauncherOption = Annotated[
     Path | None,
@@ -49,13 +54,9 @@ def run(
     does SIGTERM when this is the first process of a container.
     """
     if bundle:
-        from primacy.local.volume import prepare_volume
-
         prepare_volume(path_of(config, or_local=False).absolute(), node, Path(bundle))
         sys.orig_argv += ["--bundle", ""]  # The agent is started again with these arguments.
     if os.getpid() == 1:  # This is the first process of a container.
-        from primacy.local.container import run_as_init
-
         path = path_of(config).absolute()
         raise typer.Exit(run_as_init(path, node, is_json=as_json, note=complain))
     cluster = loaded(config)
@@ -64,8 +65,6 @@ def run(
     check_run(cluster, node)
     for each in warnings(cluster):
         complain(f"note: {each}")
-    from primacy.daemon.agent import run_node
-
     run_node(cluster, node, path=path_of(config), launcher=launcher, is_json=as_json)
 
 
@@ -73,8 +72,6 @@ def router(*, node: NodeOption, config: ConfigOption = None, as_json: JsonOption
     """Run a node's connection router. `primacy run` starts it automatically."""
     cluster = loaded(config)
     check_router(cluster, node)
-    from primacy.daemon.router import run_router
-
     run_router(cluster, node, path=path_of(config), is_json=as_json)
 
 
@@ -115,8 +112,6 @@ def demo(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Inject faults into a temporary cluster and check that no write is lost."""
-    from primacy.demo.runner import DemoOptions, run_demo
-
     options = DemoOptions(
         engine=engine,
         fault=fault,

@@ -19,6 +19,7 @@ from primacy.coordination.recipes.keys import DEFAULT_TTL_S
 from primacy.coordination.recipes.registry import Instance, Registry
 from primacy.errors import Rejected
 from primacy.model import Address
+lazy from primacy.coordination.recipes.registry_dns import DnsServer, Zone
 
 app = typer.Typer(help="Register services and find them, also over DNS.", no_args_is_help=True)
 
@@ -115,8 +116,6 @@ def dns(
     as_json: JsonOption = False,
 ) -> None:
     """Answer A, AAAA and SRV queries for the registered services."""
-    from primacy.coordination.recipes.registry_dns import DnsServer, Zone  # Slow to import.
-
     own = _instance("dns", listen)
     zone = Zone(domain)
     address = Address(own.host, own.port)

@@ -32,6 +32,7 @@ from primacy.clock import SystemClock
 from primacy.errors import Rejected
 from primacy.runtime.temporary import large_files_in
 from primacy.sharding import MAP_KEY
+lazy from primacy.cli.commands.restore_in_place import restore_in_place
 
 OutputOption = Annotated[
     Path | None, typer.Option("--output", "-o", help="The SQLite file or directory to create.")
@@ -108,8 +109,6 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         epoch=epoch, sequence=sequence, time_s=time_s, base_id=base, accepts_loss=accept_loss
     )
     if output is None:
-        from primacy.cli.commands.restore_in_place import restore_in_place
-
         restore_in_place(config, goal, yes=yes, dry_run=dry_run, as_json=as_json)
         return
     # If the URL is a destination of `backup copy`, choose the copy that covers the time.

@@ -22,6 +22,7 @@ from primacy.config.backup import Backup
 from primacy.errors import NotFound, Rejected
 from primacy.operations.backup.access import storage_of
 from primacy.sharding.restore.points import POINTS, list_points
+lazy from primacy.sharding.restore.restoring import DatabaseRestore, Source
 
 FOLDERS_MAX = 300
 
@@ -112,8 +113,6 @@ def restore_database(
 
     `shards` has a NAME=URL for each shard whose archive is not at its usual place.
     """
-    from primacy.sharding.restore.restoring import DatabaseRestore, Source
-
     urls = dict(map(_parse_shard, shards))
 
     def source_of(shard: str) -> Source:

@@ -6,7 +6,7 @@ for as long as it still fails. The result is a file of *choices*, which `replay`
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -14,10 +14,11 @@ from primacy.cli.format import Json, complain, echo, echo_json
 from primacy.cli.options import JsonOption
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
-
-if TYPE_CHECKING:
-    from primacy.sim.core.choices import Choices
-    from primacy.sim.report import Report, Verdict
+lazy from primacy.cli.commands.shrink_progress import ShrinkProgress
+lazy from primacy.sim import run as simulator
+lazy from primacy.sim.core.choices import Choices, decoded
+lazy from primacy.sim.report import Report, Verdict
+lazy from primacy.sim.run import run_seeds
 
 PROGRESS_EVERY = 25
 """Seeds per progress line, which gives a few lines per minute."""
@@ -45,8 +46,6 @@ def run(
     as_json: JsonOption = False,
 ) -> None:
     """Simulate a batch of seeds. Exits with code 1 if an invariant is violated."""
-    from primacy.sim.run import run_seeds
-
     done = 0
 
     def report_progress(verdict: Verdict) -> None:
@@ -87,8 +86,6 @@ def replay(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Repeat the run of one seed exactly, or the run saved in a choices file."""
-    from primacy.sim import run as simulator
-
     saved_choices = None if choices is None else _choices_in(choices, seed)
     report_progress = complain if as_json else echo
     verdict = simulator.replay(
@@ -132,8 +129,6 @@ def shrink(  # noqa: PLR0913 - one parameter per option.
     as_json: JsonOption = False,
 ) -> None:
     """Reduce a failing seed to the faults, clients and nodes that the failure needs."""
-    from primacy.cli.commands.shrink_progress import ShrinkProgress
-
     path = out or Path(f"seed-{seed}.choices.json")
     shrinking = ShrinkProgress(
         seed, path, SystemClock(), within_s=within_s, replay=_replay_command(seed, path)
@@ -147,8 +142,6 @@ def shrink(  # noqa: PLR0913 - one parameter per option.
 
 
 def _choices_in(path: Path, seed: int) -> Choices:
-    from primacy.sim.core.choices import decoded
-
     choices = decoded(path.read_bytes(), str(path))
     if choices.seed != seed:
         raise Rejected(

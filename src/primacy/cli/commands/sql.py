@@ -37,6 +37,10 @@ from primacy.node.tags import tag_url, tagged
 from primacy.sharding import MAP_KEY
 from primacy.sqlwire.shards import FENCE_TABLE
 from primacy.textfile import decode_text, read_first_line, read_stream, stray_space_hint
+lazy from primacy.cli.admin_client import run_admin_client
+lazy from primacy.cli.commands.shard.shell import ShardedShell
+lazy from primacy.cli.native_clients import ClientOptions, run_client
+lazy from primacy.operations.sharding import sharded_url
 
 DEFAULT_URL = "primacy://127.0.0.1/"
 STORE_TIMEOUT_S = 3.0
@@ -121,8 +125,6 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
             )
         _run_as_admin(loaded(config), database, command or [])
     if url is None and (cluster := _cluster_with_own_client(config, tag)):
-        from primacy.cli.native_clients import ClientOptions, run_client
-
         if as_json:
             raise Rejected("the database's own client prints no JSON", hint="Leave --json out.")
         run_client(
@@ -160,9 +162,6 @@ def _run(shell: Shell, connection: Connection, url: str, commands: list[str]) ->
 
 
 def _run_as_admin(config: Config, database: str, commands: list[str]) -> NoReturn:
-    from primacy.cli.admin_client import run_admin_client
-    from primacy.cli.native_clients import ClientOptions
-
     _refuse_store_only(config)
     if config.engine.is_builtin:
         raise Rejected(
@@ -236,8 +235,6 @@ def _resolve_url(url: str | None, config: Path | None, user: str, *, is_read: bo
         return adapter_for(cluster).url(cluster, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
-    from primacy.operations.sharding import sharded_url
-
     sharded = sharded_url(cluster)
     return (replace(sharded, user=user, secret="") if user else sharded).render()
 
@@ -256,8 +253,6 @@ async def _holds_shard_map(config: Config) -> bool | None:
 def _shell(connection: object, *, is_json: bool) -> Shell:
     if isinstance(connection, Connection):
         return Shell(connection, is_json=is_json)
-    from primacy.cli.commands.shard.shell import ShardedShell
-
     return ShardedShell(connection, is_json=is_json)
 
 
@@ -326,7 +321,7 @@ def _standard_input() -> str:
 
 def _run_interactive(shell: Shell) -> None:
     """Prompt for statements until the end of input, continuing after errors."""
-    import readline  # Importing it changes how standard input behaves.
+    import readline  # noqa: PLC0415 - importing it changes how standard input behaves.
 
     runner = ScriptRunner(shell)
     history = HISTORY.expanduser()

@@ -36,6 +36,7 @@ from primacy.config import Config
 from primacy.errors import Rejected
 from primacy.model import ORIGIN, Role
 from primacy.verification.display import unchecked_names
+lazy from primacy.deploy.servers import server_of
 
 WATCH_EVERY_S = 1.0
 """Fast enough for a reader. Each refresh costs the store's leader a round of messages."""
@@ -85,8 +86,6 @@ def status(
 
 
 def _print_direct_urls(config: Config, *, is_json: bool) -> None:
-    from primacy.deploy.servers import server_of
-
     urls = server_of(config).direct_urls(config)
     if not config.router.direct_clients:
         complain("note: the primary refuses other hosts until router.direct_clients lists them.")

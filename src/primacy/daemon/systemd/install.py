@@ -28,6 +28,8 @@ from primacy.daemon.systemd.units import (
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.files import replace_file, sync_directory
+lazy from primacy.daemon import app_router
+lazy from primacy.gateway.postgresql import service_file
 
 UNIT_DIR = Path("/etc/systemd/system")
 NEEDRESTART_FILE = Path("/etc/needrestart/conf.d/primacy.conf")
@@ -92,18 +94,14 @@ def plan_install(paths: UnitPaths, unit_dir: Path, *, server_units: Sequence[str
 
 def plan_app_router(file: Path, unit_dir: Path) -> Plan:
     """Plan the one unit of an application's router. Raises `Conflict` as `plan_install` does."""
-    from primacy.daemon.app_router import load_file
-
-    router = load_file(file)
+    router = app_router.load_file(file)
     unit = unit_dir / f"primacy-{router.cluster}-app-router.{router.name}.service"
     return _plan_single(unit, "router for the applications on this host", "app-router run", file)
 
 
 def plan_gateway(file: Path, unit_dir: Path) -> Plan:
     """Plan the one unit of a gateway to shards. Raises `Conflict` as `plan_install` does."""
-    from primacy.gateway.postgresql.service_file import load_file
-
-    unit = unit_dir / f"primacy-{load_file(file).cluster}-shards.gateway.service"
+    unit = unit_dir / f"primacy-{service_file.load_file(file).cluster}-shards.gateway.service"
     return _plan_single(unit, "gateway to PostgreSQL shards", "shard serve --file", file)
 
 

@@ -23,8 +23,10 @@ from primacy.gateway.postgresql.place import Place
 from primacy.gateway.postgresql.place import Settings as Settings
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.hangs import CHECK_EVERY_S, HangLimits, Reply, Unanswered, judge
+from primacy.runtime.imports import resolve_lazy_imports
 from primacy.runtime.systemd_watchdog import Reporter
 from primacy.telemetry import Event, Sink
+lazy from primacy.gateway.postgresql.worker import Worker
 
 OPEN_FILES = 65_536
 HANG_LIMITS = HangLimits(blocked_checks=8, cpu_s=30.0)
@@ -57,6 +59,7 @@ class _Child:
 def serve(settings: Settings, listener: socket.socket, events: Sink) -> None:
     """Run until SIGTERM or SIGINT. The workers end with this process, even if it is killed."""
     allow_open_files(OPEN_FILES)
+    resolve_lazy_imports()  # A worker may have to be replaced after an upgrade.
     counts = memoryview(mmap.mmap(-1, 4 * settings.workers)).cast("i")
     inboxes = [socket.socketpair(type=socket.SOCK_DGRAM) for _ in range(settings.workers)]
     lifeline = os.pipe()
@@ -112,8 +115,6 @@ def _work(place: Place, lifeline: tuple[int, int], heartbeat: mmap.mmap) -> NoRe
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.close(lifeline[1])
         threading.Thread(target=beat_until_parent_ends, daemon=True).start()
-        from primacy.gateway.postgresql.worker import Worker
-
         Worker(place).serve()
     except PrimacyError as error:
         place.events(Event("gateway-worker-failed", {"reason": str(error)}))

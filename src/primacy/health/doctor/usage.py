@@ -5,6 +5,7 @@ import os
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+lazy from importlib.metadata import version
 
 from primacy.clock import Clock
 from primacy.cluster.diagnostics import Usage
@@ -51,8 +52,6 @@ class UsageMeter:
 
 @cache
 def own_version() -> str:
-    from importlib.metadata import version
-
     return version("primacy")
 
 

@@ -4,11 +4,15 @@ from pkgutil import resolve_name
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+lazy import psycopg
+lazy import pymysql
+
 from primacy.config.engines import DEFAULT_ENGINE, ENGINE_KEYS, engine_of_scheme
 from primacy.net.keepalive import (
     libpq_keepalive,
 )
 from primacy.net.tunnels import routed_url
+lazy from primacy.driver import connect
 
 TIMEOUT_S = 30
 
@@ -24,16 +28,12 @@ def open_connection(url: str) -> Any:
 
 
 def connect_postgresql(url: str) -> Any:
-    import psycopg
-
     options: dict[str, Any] = {"connect_timeout": TIMEOUT_S, **libpq_keepalive()}
     options.update(psycopg.conninfo.conninfo_to_dict(url))
     return psycopg.connect(autocommit=True, **options)
 
 
 def connect_mysql(url: str) -> Any:
-    import pymysql
-
     parts = urlsplit(url)
     ca = dict(parse_qsl(parts.query)).get("ssl_ca")
     return pymysql.connect(
@@ -50,6 +50,4 @@ def connect_mysql(url: str) -> Any:
 
 
 def connect_sqlite(url: str) -> Any:
-    from primacy.driver import connect
-
     return connect(url, autocommit=True)

@@ -26,14 +26,20 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import cache, partial, wraps
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from pathlib import Path
+lazy from tempfile import NamedTemporaryFile
+lazy from urllib.parse import parse_qsl, unquote, urlsplit
 
 from primacy.integrations.redirection import file_access
 from primacy.integrations.redirection.classes import stand_in_for, stand_in_for_connection
 from primacy.integrations.redirection.other_files import OtherFiles, warn
-
-if TYPE_CHECKING:
-    from primacy.integrations.redirection.cluster_file import ClusterFile
+lazy from primacy.driver.exceptions import InterfaceError, NotSupportedError
+lazy from primacy.driver.target import target_of
+lazy from primacy.integrations.redirection import placeholder
+lazy from primacy.integrations.redirection.cluster_file import ClusterFile
+lazy from primacy.integrations.redirection.placeholder import MOVE_AWAY, TEXT
+lazy from primacy.integrations.redirection.preparation import prepare
 
 VARIABLE = "PRIMACY_REDIRECTIONS"
 """A JSON array with the `path`, `url` and working `directory` of each redirection.
@@ -83,9 +89,6 @@ class Redirection:
         self.undo()
 
     def file(self) -> ClusterFile:
-        from primacy.driver.exceptions import NotSupportedError
-        from primacy.integrations.redirection.cluster_file import ClusterFile
-
         if not self._url:
             raise NotSupportedError(
                 f"{self.path} is redirected to a cluster in a parent process, but not in this one",
@@ -102,13 +105,6 @@ def redirect(path: str | bytes | os.PathLike[str], url: str) -> Redirection:
     calls this too. Raises `InterfaceError` for an invalid URL, or if a database exists at the path.
     The result's `undo()` ends the redirection.
     """
-    from pathlib import Path
-
-    from primacy.driver.exceptions import InterfaceError
-    from primacy.driver.target import target_of
-    from primacy.integrations.redirection import placeholder
-    from primacy.integrations.redirection.preparation import prepare
-
     target_of(url)
     if os.fsdecode(path) in ("", ":memory:"):
         raise InterfaceError("only a file can be redirected", hint="Give the file's path.")
@@ -127,8 +123,6 @@ def redirect(path: str | bytes | os.PathLike[str], url: str) -> Redirection:
 
 def inherited_with(redirections: list[dict[str, str]]) -> dict[str, str]:
     """The environment variables that make a new Python process apply these redirections too."""
-    from pathlib import Path
-
     own = str(Path(__file__).parents[1] / "startup")
     others = os.environ.get("PYTHONPATH", "")  # noqa: TID251 - it is passed on.
     search_path = [others] if others.split(os.pathsep)[0] == own else [own, others]
@@ -163,8 +157,6 @@ def _warn_if_written_locally(path: str) -> None:
 
     That is possible until the placeholder has been written.
     """
-    from primacy.integrations.redirection.placeholder import MOVE_AWAY, TEXT
-
     if _size_of(path) not in (0, len(TEXT)):
         warn(f"{path!r} was written outside the redirection, and is not replicated. {MOVE_AWAY}")
 
@@ -198,8 +190,6 @@ def _copying_from_cluster(original: Callable[..., Any]) -> Callable[..., Any]:
         copies_link = not follow_symlinks and os.path.islink(src)  # noqa: PTH114 - as above.
         if not paths or copies_link or _ACTIVE[paths[0]].file().is_missing():
             return original(src, dst, follow_symlinks=follow_symlinks)
-        from tempfile import NamedTemporaryFile
-
         with NamedTemporaryFile() as snapshot:  # A failure must not destroy an earlier copy.
             _ACTIVE[paths[0]].file().vacuum_into(snapshot.name)
             return original(snapshot.name, dst)
@@ -248,8 +238,6 @@ def _file_of(database: Any, *, is_uri: bool) -> tuple[str, dict[str, str]]:
         return "", {}
     name, parameters = os.fsdecode(database), {}
     if name.startswith("file:") and (is_uri or _always_parses_uris()):
-        from urllib.parse import parse_qsl, unquote, urlsplit
-
         uri = urlsplit(name)
         name, parameters = unquote(uri.path, errors="surrogateescape"), dict(parse_qsl(uri.query))
     is_in_memory = parameters.get("mode") == "memory" or parameters.get("vfs") == "memdb"
@@ -281,8 +269,6 @@ def _check_local_database(database: object) -> None:
     """Refuse SQLite's own open of a redirected path, and watch any other writable file."""
     path, parameters = _file_of(database, is_uri=True)
     if path in _ACTIVE:
-        from primacy.driver.exceptions import NotSupportedError
-
         raise NotSupportedError(
             f"{path} is redirected to a cluster, but this call would open the local file",
             hint="Open it with sqlite3.connect(), and pass a subclass as its factory.",

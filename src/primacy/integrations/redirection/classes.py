@@ -16,6 +16,9 @@ from functools import cache, wraps
 from types import MethodDescriptorType, WrapperDescriptorType
 from typing import Any
 
+lazy from primacy.driver import bases
+lazy from primacy.driver.exceptions import NotSupportedError
+
 _ORIGINALS: dict[type, type] = {}
 """The class for which each stand-in stands."""
 
@@ -41,11 +44,9 @@ class _StandIn(ABCMeta):
 
     def __call__(cls, *arguments: Any, **options: Any) -> Any:
         """Create the driver's object for a cluster's connection or for a redirected path."""
-        if arguments and isinstance(arguments[0], _driver_class("Connection")):
-            from primacy.driver import bases
-
-            if issubclass(cls, bases.CursorBase):
-                return bases.new_cursor(cls, _driver_class("Cursor"), *arguments, **options)
+        is_for_cluster = arguments and isinstance(arguments[0], _driver_class("Connection"))
+        if is_for_cluster and issubclass(cls, bases.CursorBase):
+            return bases.new_cursor(cls, _driver_class("Cursor"), *arguments, **options)
         if cls in _OPENERS and (connection := _OPENERS[cls](None, arguments, options)) is not None:
             return connection
         return super().__call__(*arguments, **options)
@@ -71,8 +72,6 @@ def stand_in_for_connection(original: Any, opener: Opener) -> type:
 
     def backup(self: Any, /, target: Any, **options: Any) -> None:
         if isinstance(target, _driver_class("Connection")):
-            from primacy.driver.exceptions import NotSupportedError
-
             raise NotSupportedError(
                 "backup() cannot replace the database of a cluster",
                 hint="Use `primacy restore`, or start a new cluster with `primacy up --from FILE`.",

@@ -14,12 +14,13 @@ can affect: only its `RESULT`, the `PRIMARY` by locking or writing, or also the 
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import CompoundSelect, Connection, Dialect, Engine, Pool, Select, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
 from primacy.integrations.replicas.equivalence import (
     NAMES_MAX,
@@ -31,9 +32,6 @@ from primacy.integrations.replicas.equivalence import (
 from primacy.integrations.replicas.policy import ReadPolicy, TokenSlot, unscoped
 from primacy.integrations.replicas.positions import SQLITE_POSITION, positions_of
 from primacy.integrations.replicas.statements import Effects, effects_of
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
 
 STATEMENTS_MAX = 1000
 """How many statements are remembered, so that they need not be compiled twice."""

@@ -3,16 +3,17 @@
 This module is the `LocalEngine` of MariaDB, for `primacy up`. MySQL uses its functions too.
 """
 
-from typing import TYPE_CHECKING
 from urllib.parse import quote
+
+lazy import pymysql
+lazy from pymysql.cursors import Cursor
 
 from primacy.config import Config
 from primacy.errors import Unavailable
 from primacy.local.engines import DATABASE, password, reset_imported_password, user
 from primacy.local.forwarder import stable_address
-
-if TYPE_CHECKING:
-    from pymysql.cursors import Cursor
+lazy from primacy.engines.mariadb.accounts import agent_user
+lazy from primacy.engines.mariadb.password_hashes import native_hash
 
 ALLOW_TRIGGERS = {"log_bin_trust_function_creators": 1}
 """Lets the application's user create triggers, which moving rows between shards needs."""
@@ -33,8 +34,6 @@ def credentials(config: Config, cursor: Cursor, secret: str) -> str:
     MariaDB would log the password on every node, so it gets the hash. That is not possible with a
     plugin that validates passwords.
     """
-    from primacy.engines.mariadb.password_hashes import native_hash
-
     validators = (
         "SELECT 1 FROM information_schema.PLUGINS WHERE PLUGIN_TYPE = 'PASSWORD VALIDATION'"
     )
@@ -44,10 +43,6 @@ def credentials(config: Config, cursor: Cursor, secret: str) -> str:
 
 
 def prepare(config: Config, primary: str) -> None:
-    import pymysql
-
-    from primacy.engines.mariadb.accounts import agent_user
-
     socket = str(config.state_dir(primary) / "run" / "db.sock")
     account = (user(config), "127.%")
     address = stable_address(config, is_read=False)

@@ -5,8 +5,11 @@ This module is the `LocalEngine` of PostgreSQL, for `primacy up`.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
+
+lazy import psycopg
+lazy from psycopg.sql import SQL, Identifier
 
 from primacy.config import Config
 from primacy.engines.postgresql.config_file import conninfo
@@ -15,9 +18,7 @@ from primacy.local.engines import DATABASE, password, reset_imported_password, u
 from primacy.local.forwarder import stable_address
 from primacy.model import NodeId
 from primacy.node.adapters.postgresql import postgres_settings
-
-if TYPE_CHECKING:
-    import psycopg
+lazy from primacy.engines.postgresql.connection import SESSION, socket_login
 
 SETTINGS = {
     "postgresql": {
@@ -41,10 +42,6 @@ def superuser(
     config: Config, node: str, database: str = "postgres", *, options: str = ""
 ) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
     """Connect to a node over its Unix socket. Database errors are raised as `Unavailable`."""
-    import psycopg
-
-    from primacy.engines.postgresql.connection import socket_login
-
     try:
         with (
             socket_login(postgres_settings(config, NodeId(node))) as login,
@@ -62,11 +59,6 @@ def superuser(
 
 
 def prepare(config: Config, primary: str) -> None:
-    import psycopg
-    from psycopg.sql import SQL, Identifier
-
-    from primacy.engines.postgresql.connection import SESSION
-
     options = f"{SESSION['options']} -c synchronous_commit=on"
     with superuser(config, primary, options=options) as admin:
         # The server may log these statements, so they carry only a hash.

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from primacy.config import Config
 from primacy.node.adapter import adapter_for
+lazy from primacy.driver import connect
 
 SETTINGS: dict[str, object] = {}
 
@@ -31,8 +32,6 @@ def prepare(config: Config, _primary: str) -> None:
 
     With a users file, the check is skipped, since no password is known here.
     """
-    from primacy.driver import connect
-
     if config.users_path is None:
         with closing(connect(url(config, is_read=False))) as connection:
             connection.execute("SELECT 1")

@@ -20,7 +20,7 @@ from dataclasses import asdict, fields, replace
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from primacy.backup.keys import companion
 from primacy.config import Config, Problem
@@ -59,9 +59,13 @@ from primacy.routing.mysql import error_packet
 from primacy.routing.refusals import Refusal
 from primacy.runtime.tasks import background
 from primacy.security.redaction import Redactor
-
-if TYPE_CHECKING:
-    from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
+lazy from primacy.cluster.suspects import record_unreplicated
+lazy from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
+lazy from primacy.engines.mariadb.backup.source import MariaDbBackupSource
+lazy from primacy.engines.mariadb.in_place import is_shard
+lazy from primacy.engines.mariadb.outbound import find_outbound, isolate
+lazy from primacy.verification.statements.restored import judge
+lazy from primacy.verification.statements.service import CheckService
 
 WAN_PEER_S = 6.0
 """Logging in to another server with TLS and reading its history takes about ten round trips."""
@@ -108,9 +112,6 @@ class MariaDbAdapter:
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
         """Create the engine, and serve clones and check statements until the block ends."""
-        from primacy.cluster.suspects import record_unreplicated
-        from primacy.verification.statements.service import CheckService
-
         settings = replace(self.settings(config, node), launcher=context.launcher)
         store, clock, events = context.store, context.clock, context.events
         engine = resolve_name(self.engine_class)(settings, clock, events, store)
@@ -186,14 +187,10 @@ class MariaDbAdapter:
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
         """List the ways in which the seed's data could act outside its cluster."""
-        from primacy.engines.mariadb.outbound import find_outbound
-
         return find_outbound(self.restorer(config), seed, report)
 
     def isolate_seed(self, config: Config, seed: Path, report: Report) -> list[str]:
         """Turn off what would act outside the cluster by itself. There are no notes to return."""
-        from primacy.engines.mariadb.outbound import isolate
-
         isolate(self.restorer(config), seed, report)
         return []
 
@@ -239,23 +236,16 @@ class MariaDbAdapter:
         return self.section(config).user
 
     def is_shard(self, config: Config, node: NodeId) -> bool:
-        from primacy.engines.mariadb.in_place import is_shard
-
         return is_shard(self.settings(config, node))
 
     def in_place_restorer(self, config: Config) -> Restorer:
         return self.restorer(config)
 
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
-        from primacy.engines.mariadb.backup.source import MariaDbBackupSource
-
         return MariaDbBackupSource(self.settings(config, node))
 
     def restorer(self, config: Config | None) -> MariaDbRestorer:
         """Return a restorer with the cluster's programs, or without `config` those on PATH."""
-        from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
-        from primacy.verification.statements.restored import judge
-
         if config is not None:
             of_series = partial(self.programs_of, config)
             section = self.section(config)

@@ -9,7 +9,6 @@ import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from primacy.config import Config, Problem
 from primacy.config.mariadb import BinlogServer
@@ -22,9 +21,8 @@ from primacy.engines.programs import server_owner
 from primacy.model import NodeId
 from primacy.node.adapters.mariadb import MariaDbAdapter, is_installed
 from primacy.node.programs import output_of
-
-if TYPE_CHECKING:
-    from primacy.engines.mysql.backup import MySqlRestorer
+lazy from primacy.engines.mysql.backup import MySqlBackupSource, MySqlRestorer
+lazy from primacy.verification.statements.restored import judge
 
 VERSION_MIN = (8, 4, 0)
 INSTALL = (
@@ -51,14 +49,9 @@ class MySqlAdapter(MariaDbAdapter):
         return Programs(server=server, binlog=binlog or config.mysql.binlog)
 
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
-        from primacy.engines.mysql.backup import MySqlBackupSource
-
         return MySqlBackupSource(self.settings(config, node))
 
     def restorer(self, config: Config | None) -> MySqlRestorer:
-        from primacy.engines.mysql.backup import MySqlRestorer
-        from primacy.verification.statements.restored import judge
-
         if config is not None:
             of_series = partial(self.programs_of, config)
             section = self.section(config)

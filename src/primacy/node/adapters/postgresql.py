@@ -53,6 +53,12 @@ from primacy.node.programs import output_of, start_problem
 from primacy.routing.postgresql import error_response
 from primacy.routing.refusals import Refusal
 from primacy.security.redaction import shown_setting
+lazy from primacy.engines.postgresql.backup.restorer import PostgresRestorer
+lazy from primacy.engines.postgresql.backup.source import PostgresBackupSource
+lazy from primacy.engines.postgresql.engine import PostgresEngine
+lazy from primacy.engines.postgresql.in_place import is_shard
+lazy from primacy.engines.postgresql.outbound import ARCHIVING, find_outbound, isolate
+lazy from primacy.engines.postgresql.risks import file_warnings
 
 SENDERS_PER_NODE = 2
 _CONTROL_BYTES = 8192
@@ -78,8 +84,6 @@ class PostgresAdapter:
     async def engine(
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
-        from primacy.engines.postgresql.engine import PostgresEngine
-
         settings = replace(postgres_settings(config, node), launcher=context.launcher)
         engine = PostgresEngine(settings, context.clock, context.events)
         async with engine.serve():
@@ -97,9 +101,6 @@ class PostgresAdapter:
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
         """Copy an existing data directory, and return warnings about its settings and files."""
         copy_seed(source, target, report)
-        from primacy.engines.postgresql.outbound import ARCHIVING
-        from primacy.engines.postgresql.risks import file_warnings
-
         warnings = [
             "postgresql.conf and pg_hba.conf are not taken over. Put what you need in"
             " [postgresql.settings] and postgresql.hba in primacy.toml"
@@ -129,14 +130,10 @@ class PostgresAdapter:
 
     def find_outbound(self, config: Config, seed: Path, report: Report) -> Outbound:
         """List the ways in which the seed's data could act outside its cluster."""
-        from primacy.engines.postgresql.outbound import find_outbound
-
         return find_outbound(_of_this_host(config), seed, report)
 
     def isolate_seed(self, config: Config, seed: Path, report: Report) -> list[str]:
         """Turn off what would act outside the cluster by itself, and return notes on that."""
-        from primacy.engines.postgresql.outbound import isolate
-
         return isolate(_of_this_host(config), seed, report)
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
@@ -202,23 +199,17 @@ class PostgresAdapter:
         return config.postgresql.user
 
     def is_shard(self, config: Config, node: NodeId) -> bool:
-        from primacy.engines.postgresql.in_place import is_shard
-
         return is_shard(_without_credentials(config, node))
 
     def in_place_restorer(self, config: Config) -> Restorer:
         return self.restorer(config)
 
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
-        from primacy.engines.postgresql.backup.source import PostgresBackupSource
-
         return PostgresBackupSource(
             _without_credentials(config, node), lambda: postgres_settings(config, node)
         )
 
     def restorer(self, config: Config | None) -> Restorer:
-        from primacy.engines.postgresql.backup.restorer import PostgresRestorer
-
         if config is None:
             return PostgresRestorer()
         settings = _of_this_host(config)

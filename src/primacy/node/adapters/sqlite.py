@@ -12,7 +12,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 import apsw
@@ -33,9 +32,17 @@ from primacy.net.network import Network
 from primacy.node.adapter import HEALTH_SHARE, EngineContext
 from primacy.routing.refusals import Refusal
 from primacy.telemetry import Event
-
-if TYPE_CHECKING:
-    from primacy.engines.archiving import BackupSource, Restorer
+lazy from primacy.driver.target import SCHEME
+lazy from primacy.engines.archiving import BackupSource, Restorer
+lazy from primacy.engines.sqlite.backup.restorer import SqliteRestorer
+lazy from primacy.engines.sqlite.backup.source import SqliteSource
+lazy from primacy.engines.sqlite.directory import Directory
+lazy from primacy.engines.sqlite.engine import SqliteEngine
+lazy from primacy.engines.sqlite.in_place import InPlaceRestorer, is_shard
+lazy from primacy.engines.sqlite.storage.importing import import_file
+lazy from primacy.multiprimary.lineage import prepare_epoch
+lazy from primacy.routing.sqlprotocol import failure_frame
+lazy from primacy.security.inspection import is_valid
 
 LIBRARY_MIN = (3, 50)
 """The oldest SQLite release with which the storage layer is tested."""
@@ -51,8 +58,6 @@ class SqliteAdapter:
     log_files = ("server.json",)
 
     def encode_refusal(self, refusal: Refusal, message: str) -> bytes:
-        from primacy.routing.sqlprotocol import failure_frame
-
         return failure_frame(refusal, message)
 
     def page(self, config: Config, node: NodeId) -> Path:
@@ -64,9 +69,6 @@ class SqliteAdapter:
         self, config: Config, node: NodeId, context: EngineContext
     ) -> AsyncIterator[Engine]:
         """Create the node's engine, and serve clone requests until the context exits."""
-        from primacy.engines.sqlite.engine import SqliteEngine
-        from primacy.multiprimary.lineage import prepare_epoch
-
         settings = replace(sqlite_settings(config, node), launcher=context.launcher)
         engine = SqliteEngine(settings, context.clock, context.events)
         if context.store is not None:
@@ -86,8 +88,6 @@ class SqliteAdapter:
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
         """Return a URL that lists all routers. Without a user, it logs in by certificate."""
-        from primacy.driver.target import SCHEME
-
         nodes = [config.node(name) for name in config.members]
         addresses = ",".join(str(each.ro if is_read else each.rw) for each in nodes)
         login = f"{quote(user, safe='')}@" if user else ""
@@ -101,29 +101,19 @@ class SqliteAdapter:
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
         """Import the database file `source` as the initial data of a new cluster."""
-        from primacy.engines.sqlite.storage.importing import import_file
-
         settings = _settings(config, config.data_nodes[0], secret=b"")
         return import_file(source, target, settings.storage, report)
 
     def is_shard(self, config: Config, node: NodeId) -> bool:
-        from primacy.engines.sqlite.in_place import is_shard
-
         return is_shard(sqlite_settings(config, node))
 
     def in_place_restorer(self, config: Config) -> Restorer:
-        from primacy.engines.sqlite.in_place import InPlaceRestorer
-
         return InPlaceRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
 
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
-        from primacy.engines.sqlite.backup.source import SqliteSource
-
         return SqliteSource(sqlite_settings(config, node))
 
     def restorer(self, config: Config | None) -> Restorer:
-        from primacy.engines.sqlite.backup.restorer import SqliteRestorer
-
         if config is None:
             return SqliteRestorer(StorageSettings())
         return SqliteRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
@@ -171,8 +161,6 @@ def export_settings(config: Config) -> SqliteSettings:
     A node's certificate is preferred, because release 0.2.0 admits no other to its clone port.
     Those in the administrator's directory are not renewed, so they may have become invalid.
     """
-    from primacy.security.inspection import is_valid
-
     settings = sqlite_settings(config, config.data_nodes[0])
     if settings.network.client_tls is None:
         return settings
@@ -257,8 +245,6 @@ def users_problems(path: Path) -> Iterator[Problem]:
 
 
 def _directory_problems(config: Config, node: NodeId) -> Iterator[Problem]:
-    from primacy.engines.sqlite.directory import Directory
-
     key = f"nodes.{node}.state_dir"
     shown = repr(str(config.state_dir(node)))
     try:

@@ -24,6 +24,7 @@ from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import EPOCH_KEY
 from primacy.telemetry import Event, Sink
+lazy from primacy.coordination.backends.etcd_version import check_url
 
 OWNER_KEY = "primacy/owner"
 AGENTS_PREFIX = "cluster/agents/"
@@ -83,11 +84,9 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
 
 async def check_leases(config: Config) -> None:
     """Raise `Rejected` if the store can end leases early, unless its URL accepts that."""
-    if config.store.service == "etcd":
-        from primacy.coordination.backends.etcd_version import check_url
-
-        if not (url := parse_url(config.store.url)).accepts_lost_leases:
-            await check_url(url)
+    url = parse_url(config.store.url) if config.store.service == "etcd" else None
+    if url and not url.accepts_lost_leases:
+        await check_url(url)
 
 
 async def announce(config: Config, node: NodeId, store: Store, clock: Clock) -> None:

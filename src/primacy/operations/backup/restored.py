@@ -25,6 +25,9 @@ from primacy.node.components import Components
 from primacy.replication.records import EPOCH_KEY
 from primacy.runtime.files import sync_directory
 from primacy.runtime.member.storage import MemberStorage
+lazy from primacy.engines.mariadb.variables import FOR_CLIENTS, trusted
+lazy from primacy.engines.postgresql.backup.parameters import RECORDED
+lazy from primacy.engines.postgresql.initial_settings import DECIDE_RESULTS
 
 RETRY_S = 0.5
 SHARDING_PREFIX = "sharding/"
@@ -50,10 +53,6 @@ def restored_tables(source: str | Path | None) -> dict[str, Any]:
 
     The file could name any setting, so only those that an archive may record are taken.
     """
-    from primacy.engines.mariadb.variables import FOR_CLIENTS, trusted
-    from primacy.engines.postgresql.backup.parameters import RECORDED
-    from primacy.engines.postgresql.initial_settings import DECIDE_RESULTS
-
     copy = None if source is None else read_companion(Path(source))
     if copy is None or copy.engine == "sqlite":
         return {}

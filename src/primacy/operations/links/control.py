@@ -51,6 +51,8 @@ from primacy.replication.records import (
     encoded,
 )
 from primacy.security.records import Records
+lazy from primacy.engines.mariadb.gtid import parse_list
+lazy from primacy.engines.mariadb.sites.identity import SERVER_ID_BASE
 
 LINKS_MAX = 31
 EFFECT_WITHIN_S = 60.0
@@ -95,9 +97,6 @@ def check_site(config: Config, policy: DurabilityPolicy | None = None) -> None:
 async def is_site(store: Store, config: Config) -> bool:
     """Whether the cluster has links, or is a MariaDB copy that already writes like a site."""
     if config.engine.links_use_binlog:
-        from primacy.engines.mariadb.gtid import parse_list
-        from primacy.engines.mariadb.sites.identity import SERVER_ID_BASE
-
         node, _ = await read(store, NODES_PREFIX + config.data_nodes[0], NodeStatus)
         # A site writes under a server id above `SERVER_ID_BASE`, which no ordinary node has.
         latest = parse_list(node.position_text if node else "")

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
+lazy import tomlkit
 
 from primacy.config import Config, ConfigRejected
 from primacy.operations.config_sync import parsed
@@ -76,8 +77,6 @@ def edited(text: str, nodes: Mapping[str, Table | None], durability: Table | Non
     `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect. The
     edit is also made to a plain dictionary, against which the text from tomlkit is checked.
     """
-    import tomlkit  # The agent imports this module, and does not edit the file.
-
     document = tomlkit.parse(text)
     expected = tomllib.loads(text)
     for each in (document, expected):

@@ -10,6 +10,8 @@ from functools import lru_cache
 from pathlib import Path
 
 import msgspec
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes
 
 from primacy.net.tls import Tls, TlsSession, is_client_hello
 from primacy.routing.link import Link
@@ -81,9 +83,6 @@ def _certificate_hash(_context: ssl.SSLContext, path: str) -> bytes | None:
 
     `_context` is only a part of the cache's key, since a new certificate comes with a new context.
     """
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes
-
     certificate = x509.load_pem_x509_certificates(Path(path).read_bytes())[0]
     algorithm = certificate.signature_hash_algorithm
     if algorithm is None:

@@ -30,6 +30,7 @@ from primacy.sharding.sessions.results import (
     complete_or_failing,
 )
 from primacy.sqlwire.lexer import first_word
+lazy from primacy.sharding.client.bulk_load import chunks_of, load
 
 Source = IO[bytes] | IO[str] | Iterable[bytes | str]
 
@@ -132,8 +133,6 @@ class ShardedConnection:
         `source` is an open file, or an iterable of `bytes` or `str` that may be divided anywhere.
         Returns the number of rows.
         """
-        from primacy.sharding.client.bulk_load import chunks_of, load
-
         return self._call(load, self._executor, sql, partial(chunks_of, source))
 
     def begin(self, *, read_only: bool = False) -> None:

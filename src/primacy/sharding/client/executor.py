@@ -19,7 +19,7 @@ locks. The *mover* is the job that moves rows between shards and raises their fe
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from primacy import errors
@@ -52,10 +52,9 @@ from primacy.sharding.sessions.errors import (
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters, Row
 from primacy.sharding.transactions.coordinator import Coordinator
-
-if TYPE_CHECKING:
-    from primacy.sharding.sessions.postgresql import PostgresSession
-
+lazy from primacy.sharding.admin.schema import publish_schema
+lazy from primacy.sharding.admin.tables import distribute
+lazy from primacy.sharding.sessions.postgresql import PostgresSession
 
 CATALOG_LOCK_WAIT_S = 5.0
 """A second session that reads the catalog could be waiting for the transaction itself."""
@@ -503,8 +502,6 @@ class Executor:
         return self.sessions.url.user
 
     def distribute(self, table: Table) -> None:
-        from primacy.sharding.admin.tables import distribute
-
         self.with_store(lambda store: distribute(store, self.sessions.url, table))
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 
@@ -513,8 +510,6 @@ class Executor:
 
         With `is_in_doubt`, first wait for all transactions, since one may be changing the schema.
         """
-        from primacy.sharding.admin.schema import publish_schema
-
         self.with_store(partial(publish_schema, url=self.sessions.url, is_in_doubt=is_in_doubt))
         self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
 

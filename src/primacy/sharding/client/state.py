@@ -21,7 +21,7 @@ import re
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from primacy.driver.exceptions import NotSupportedError, StatementRefused
 from primacy.sharding.client import settings
@@ -37,9 +37,7 @@ from primacy.sharding.sessions.errors import LocksLost
 from primacy.sharding.sessions.qualified import qualified
 from primacy.sharding.sessions.results import Parameters, Row
 from primacy.sharding.transactions.coordinator import Step
-
-if TYPE_CHECKING:
-    from primacy.sharding.sessions.postgresql import PostgresSession
+lazy from primacy.sharding.sessions.postgresql import PostgresSession
 
 SETTINGS_MAX = 200
 

@@ -29,6 +29,7 @@ from primacy.sharding.dumps.postgresql_roles import Globals, Names, alter_role
 from primacy.sharding.query.sql.lexer import find, identifier, postgresql_literal, top_level
 from primacy.sharding.sessions import ShardSession
 from primacy.sharding.sessions.base import CONNECT_TIMEOUT_S
+lazy from primacy.engines.postgresql.programs import find_bin_dir
 
 LOCK_WAIT_S = 10
 
@@ -186,8 +187,6 @@ def _set_trigger_mode(table: str, constraint: str, mode: str) -> str:
 
 
 def _program() -> str:
-    from primacy.engines.postgresql.programs import find_bin_dir
-
     try:
         return shutil.which("pg_dump") or str(find_bin_dir() / "pg_dump")
     except Rejected:

@@ -15,16 +15,15 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from primacy.coordination.url import URL_CHARACTERS_MAX, parse_url
 from primacy.errors import Rejected
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.map.model import Shard
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 SCHEME = "primacy+shards"
 _CONNECTION_OPTIONS = frozenset(
@@ -149,8 +148,6 @@ class ShardedUrl:
             )
 
     def _unseal(self, shard: Shard) -> str:
-        from cryptography.exceptions import InvalidTag
-
         nonce = shard.sealed_password[:_NONCE_BYTES]
         sealed = shard.sealed_password[_NONCE_BYTES:]
         try:
@@ -162,8 +159,6 @@ class ShardedUrl:
             ) from None
 
     def _cipher(self) -> AESGCM:
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
         return AESGCM(hashlib.sha256(self.secret.encode()).digest())
 
 

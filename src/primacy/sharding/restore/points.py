@@ -7,7 +7,6 @@ transaction was partly committed (`transactions/barrier.py`), and the shard map 
 """
 
 import re
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,9 +14,7 @@ from primacy.backup.archive import Archive
 from primacy.backup.storage import Storage
 from primacy.runtime.features import check_version
 from primacy.sharding.map.model import ShardMap
-
-if TYPE_CHECKING:  # Every restore imports this module, and few need the drivers.
-    from primacy.sharding.sessions import ShardSession
+lazy from primacy.sharding.sessions import ShardSession
 
 FORMAT = 1
 POINTS = "points/"

@@ -32,6 +32,8 @@ from primacy.multiprimary.status import site_status
 from primacy.replication.records import NODES_PREFIX, NodeStatus
 from primacy.verification.display import as_of_now
 from primacy.verification.records import NodeResult, read_summary
+lazy from primacy.sharding import MAP_KEY
+lazy from primacy.sharding.status import Section, read_status
 
 ROWS_MAX = 200
 ARCHIVE_LATE_S = 120
@@ -164,8 +166,6 @@ async def links(context: ControlContext) -> list[Table]:
 
 
 async def shards(context: ControlContext) -> list[Table]:
-    from primacy.sharding.status import Section, read_status
-
     try:
         status = await read_status(context.store)
     except NotFound:
@@ -314,8 +314,6 @@ async def _has_copies(context: ControlContext) -> bool:
 
 
 async def _has_shards(context: ControlContext) -> bool:
-    from primacy.sharding import MAP_KEY
-
     return bool((await context.store.range(MAP_KEY)).items)
 
 

@@ -5,7 +5,7 @@ and runs nothing. A *judge* gives the verdict on each statement.
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
@@ -16,9 +16,13 @@ from primacy.cli.options import ConfigOption, JsonOption
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
 from primacy.sharding.map.storage import read_map
-
-if TYPE_CHECKING:
-    from primacy.sharding.check.report import CheckReport
+lazy from primacy.gateway.postgresql.judge import GatewayJudge
+lazy from primacy.sharding.check.imagined import ImaginedShards
+lazy from primacy.sharding.check.judge import Judge
+lazy from primacy.sharding.check.report import CheckReport, check_statements
+lazy from primacy.sharding.check.sources import read_statements
+lazy from primacy.sharding.client.options import options_of
+lazy from primacy.sharding.sessions import open_session
 
 PROGRESS_EVERY_S = 5.0
 SHOWN_CHARS_MAX = 400
@@ -43,14 +47,6 @@ def check(
     It plans them with the declared tables, also if there is only one shard so far. It runs none
     of them, and shows none of their values. It exits with 1 if a statement would be refused.
     """
-    from primacy.gateway.postgresql.judge import GatewayJudge
-    from primacy.sharding.check.imagined import ImaginedShards
-    from primacy.sharding.check.judge import Judge
-    from primacy.sharding.check.report import check_statements
-    from primacy.sharding.check.sources import read_statements
-    from primacy.sharding.client.options import options_of
-    from primacy.sharding.sessions import open_session
-
     options = options_of(database_url(url, config).render(), {})
     current = with_store(options.url, read_map)
     # A table that has been declared but not created has no columns.

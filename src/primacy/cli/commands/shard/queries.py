@@ -10,6 +10,8 @@ from primacy.cli.commands.shard.options import UrlOption, database_url
 from primacy.cli.format import echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.errors import Rejected
+lazy from primacy.sharding.client.connection import ShardedConnection
+lazy from primacy.sharding.client.schema import inspect_schema
 
 
 def explain(
@@ -23,8 +25,6 @@ def explain(
     as_json: JsonOption = False,
 ) -> None:
     """Show which shards a statement uses, what they are sent, and how results are combined."""
-    from primacy.sharding.client.connection import ShardedConnection
-
     with closing(ShardedConnection(database_url(url, config).render())) as connection:
         steps = connection.explain(sql, values or None)
     if as_json:
@@ -56,8 +56,6 @@ def schema(
 
     Exits with 1 if the schemas differ or a change is unfinished.
     """
-    from primacy.sharding.client.schema import inspect_schema
-
     if resume and abandon:
         raise Rejected("--resume and --abandon were both given", hint="Use one of them.")
     pending, drift = inspect_schema(

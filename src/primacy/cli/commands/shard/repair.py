@@ -16,6 +16,9 @@ from primacy.cli.format import echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.errors import Rejected
 from primacy.sharding.map.url import ShardedUrl
+lazy from primacy.sharding.admin.catalogs import plan_repair, repair_catalogs
+lazy from primacy.sharding.client.copies import repair_copies
+lazy from primacy.sharding.control import operate
 
 
 def repair(
@@ -44,8 +47,6 @@ def repair(
     With --catalog, it shows the statements that make each shard's catalog equal to the first
     shard's, and asks before it runs them. It exits with 1 if a difference remains.
     """
-    from primacy.sharding.client.copies import repair_copies
-
     if catalog and tables:
         raise Rejected("--catalog repairs the whole catalog", hint="Leave the tables out.")
     if catalog:
@@ -63,9 +64,6 @@ def repair(
 
 
 def _repair_catalogs(database: ShardedUrl, *, is_approved: bool, as_json: bool) -> None:
-    from primacy.sharding.admin.catalogs import plan_repair, repair_catalogs
-    from primacy.sharding.control import operate
-
     show = reporter(as_json=as_json)
     plan = remainder = with_store(database, lambda store: operate(store, database, plan_repair))
     for line in plan.lines():

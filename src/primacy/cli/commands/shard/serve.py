@@ -22,6 +22,7 @@ from primacy.net.tls import Tls
 from primacy.node.event_log import event_sink
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import read_map
+lazy from primacy.sharding.client.options import options_of
 
 WORKERS_DEFAULT_MAX = 8
 
@@ -52,8 +53,6 @@ def serve(
     as_json: JsonOption = False,
 ) -> None:
     """Serve the PostgreSQL protocol in front of PostgreSQL shards, in the foreground."""
-    from primacy.sharding.client.options import options_of
-
     # The options take the form of the file, in which "" and 0 mean that nothing was given.
     given = GatewayFile(
         cluster="",

@@ -19,6 +19,7 @@ from primacy.coordination.api import Store
 from primacy.sharding.admin.monitor import observe
 from primacy.sharding.control import operate
 from primacy.sharding.status import ShardingStatus, read_status
+lazy from primacy.sharding.client.copies import compare_copies
 
 
 def status(
@@ -34,8 +35,6 @@ def status(
 
     Exits with 1 if a shard is down, a job has failed, or schemas or copies of a table differ.
     """
-    from primacy.sharding.client.copies import compare_copies
-
     database = database_url(url, config)
     work = partial(observe, count_rows=counts, drift=True)
 

@@ -55,6 +55,7 @@ from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Corrupt, Rejected, Unavailable
 from primacy.runtime.files import replace_file, sync_tree
 from primacy.runtime.processes import arguments_of
+lazy from primacy.engines.postgresql.backup import amcheck
 
 # A `datconnlimit` of -2 marks a database whose DROP was interrupted.
 _DATABASES = (
@@ -179,8 +180,6 @@ class PostgresRestorer:
 
     def check(self, output: Path, report: Report) -> Checked:
         """Verify checksums, tables and indexes. Raises `Corrupt` if the data cannot be read."""
-        from primacy.engines.postgresql.backup import amcheck  # A plain restore needs no driver.
-
         server = self._server(output)
         tables = 0
         checked = amcheck.Outcome()

@@ -18,7 +18,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from primacy.engines.archiving import Settings, library_hint
 from primacy.engines.postgresql.backup import parameters
@@ -27,9 +26,7 @@ from primacy.engines.postgresql.programs import data_version
 from primacy.engines.postgresql.text import decoded, encoded
 from primacy.engines.programs import DIRECTORY, Sandbox, run_blocking, start_blocking
 from primacy.errors import Rejected, Unavailable
-
-if TYPE_CHECKING:  # Importing the driver would take a tenth of a small restore.
-    from primacy.engines.postgresql.readers import Access
+lazy from primacy.engines.postgresql.readers import Access
 
 _OPTIONS = (
     "--config-file=/dev/null",
@@ -106,8 +103,6 @@ class ScratchServer:
     @contextmanager
     def serving(self, superuser: str) -> Iterator[Access]:
         """Run a server with several connections, on a socket that only `owner` can reach."""
-        from primacy.engines.postgresql.readers import Access
-
         with ExitStack() as stack:
             outer = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
             (private := outer / "run").mkdir(mode=0o700)

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
 
+lazy import regex  # Unlike `re`, it has a timeout and lets the server's other threads run.
+
 TEXT_CHARS_MAX = 8 << 20
 PATTERN_CHARS_MAX = 10_000
 MATCH_WITHIN_S = 1.0
@@ -16,8 +18,6 @@ MATCH_WITHIN_S = 1.0
 @lru_cache(maxsize=64)
 def _compile(pattern: str) -> Any:
     """Compile a pattern, unless that would take too much time or memory."""
-    import regex  # Unlike `re`, it has a timeout and lets the server's other threads run.
-
     parse = re._parser.parse  # type: ignore[attr-defined]  # noqa: SLF001 - no public equivalent.
     if len(pattern) > PATTERN_CHARS_MAX or _unrolled_size(parse(pattern)) > 10 * PATTERN_CHARS_MAX:
         raise ValueError("the pattern is too long or has too many repetitions")

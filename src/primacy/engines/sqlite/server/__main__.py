@@ -19,6 +19,7 @@ from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.errors import Corrupt, PrimacyError, Rejected
 from primacy.net import names
 from primacy.runtime import loops
+from primacy.runtime.imports import resolve_lazy_imports
 from primacy.telemetry import Event, log_time
 
 EXIT_FAILED = 1
@@ -38,6 +39,7 @@ def main(arguments: list[str]) -> int:
         spec = read_spec(Path(arguments[0]))
         if spec.allowed_path:
             names.use_file(Path(spec.allowed_path).parent)  # Both are in the state directory.
+        resolve_lazy_imports()
         if spec.account is not None:
             drop_privileges(spec.account, Path(spec.page_path))
         reason = loops.run(serve(spec))

@@ -13,6 +13,7 @@ the previous client's are set on the connection.
 from collections.abc import Callable, Iterator
 
 import apsw
+lazy from apsw import ext
 
 from primacy.engines.sqlite.storage import pragmas
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
@@ -197,7 +198,6 @@ class ClientContext:
 
     def _replace_table(self, name: str, value: Callable[[], int]) -> None:
         """Define `pragma_NAME` as a virtual table whose only row has the client's value."""
-        from apsw import ext  # Slow to import, and rarely needed.
 
         def rows() -> Iterator[tuple[int]]:
             yield (value(),)

@@ -6,6 +6,7 @@ While SQLite prepares a statement, its authorizer reports the tables and functio
 """
 
 import apsw
+lazy from apsw.ext import query_info
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import Params
@@ -72,8 +73,6 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
 
 def describe(connection: apsw.Connection, rules: Authorizer, sql: str) -> Description:
     """The parameters and result columns of a statement, which is not run."""
-    from apsw.ext import query_info  # Slow to import, and few clients need it.
-
     if is_blank(sql) or control_of(sql) is not None:
         return Description([], [], [], is_readonly=True, is_explain=False)
     name, argument = pragma_of(sql) or ("", None)

@@ -16,7 +16,6 @@ for merging.
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from primacy.engines.sqlite.storage.authorizer import Caller
 from primacy.engines.sqlite.storage.images import Params
@@ -27,9 +26,8 @@ from primacy.engines.sqlite.storage.statements import Facts, Form, Plan
 from primacy.errors import Rejected
 from primacy.sqlwire.feed import LINEAGE_FILE
 from primacy.sqlwire.keywords import first_word
-
-if TYPE_CHECKING:
-    from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
+lazy from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
+lazy from primacy.engines.sqlite.storage.merge.requests import handle
 
 SITE_CALL = "CALL primacy_site(?)"
 """Its parameter is an encoded `merge.messages.Request`, and its result an encoded `Reply`."""
@@ -115,8 +113,6 @@ class SiteRunner(Runner):
 
     def _attach(self) -> LinkedWriter:
         """Create the `LinkedWriter`, which from now on observes every transaction."""
-        from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
-
         linked = self._linked = LinkedWriter(
             self._connection,
             self._recording,
@@ -131,8 +127,6 @@ class SiteRunner(Runner):
 
     def _call(self, params: Params) -> Result:
         """Carry out a `SITE_CALL`, and return its reply as one row."""
-        from primacy.engines.sqlite.storage.merge.requests import handle
-
         linked = self._linked or self._attach()
         # Cached plans depend on the merge rules and the schema, which the request may replace.
         merge_rules, schema = linked.metadata.rules, self._recording.schema

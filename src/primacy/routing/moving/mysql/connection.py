@@ -24,7 +24,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -54,10 +53,7 @@ from primacy.routing.proxyprotocol import Purpose
 from primacy.routing.remote import protocol
 from primacy.routing.route import Destination, ToPeer
 from primacy.routing.session import Arrival, SessionContext
-
-if TYPE_CHECKING:
-    from primacy.routing.moving.mysql.inspector import Inspector
-
+lazy from primacy.routing.moving.mysql.inspector import Inspector
 
 FIRST_ID = 1 << 30
 """The router's connection IDs are random numbers from here to twice as much."""

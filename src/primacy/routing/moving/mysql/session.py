@@ -65,6 +65,7 @@ from primacy.routing.remote.client import RemoteCluster
 from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.route import Destination, Intent
 from primacy.routing.session import Arrival, SessionContext
+lazy from primacy.routing.moving.mysql import inspector
 
 FOLLOW_UP_S = 0.05
 """How long a drain waits for a question about the previous statement that was not announced."""
@@ -80,8 +81,6 @@ class MySqlMode(ConnectionMode):
     def for_node(
         cls, secret: bytes, _network: Network, _custom: Collection[str] | None, state_dir: Path
     ) -> Self:
-        from primacy.routing.moving.mysql import inspector  # Only a node has PyMySQL.
-
         return cls(inspector.Inspector(state_dir, secret))
 
     @classmethod

@@ -10,7 +10,7 @@ the row FOR UPDATE, and sets a short idle timeout, so that the server disconnect
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from primacy.driver.exceptions import Error, Unavailable
 from primacy.engines.mariadb import gtid
@@ -21,9 +21,7 @@ from primacy.sharding.sessions import Branch, LockTimeout, ShardSession
 from primacy.sharding.transactions.gates.base import MARKER, Gate, Reading, branches_named
 from primacy.sqlwire.gate import GATE_WAIT_S
 from primacy.sqlwire.shards import DECISIONS_TABLE, FENCE_TABLE
-
-if TYPE_CHECKING:
-    from primacy.sharding.sessions.mysql import MySqlSession
+lazy from primacy.sharding.sessions.mysql import MySqlSession
 
 _TIMED_OUT = {1969, 3024}
 _TABLE_DEFINITION_CHANGED = 1412

@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 import apsw
+lazy from apsw.ext import query_info
 
 from primacy.engines.sqlite.storage.images import Cell
 from primacy.sqlwire.keywords import SQLITE
@@ -195,8 +196,6 @@ def key_columns(sql: str) -> list[str]:
 
 def check_definition(connection: apsw.Connection, sql: str) -> None:
     """Raise `apsw.SQLError` unless this is one valid CREATE INDEX, VIEW or TRIGGER."""
-    from apsw.ext import query_info  # Slow to import.
-
     is_create = [each for each in normalized(sql)[:3] if each != "unique"][:2] in _CREATES
     if not is_create or query_info(connection, sql).query_remaining:
         raise apsw.SQLError(f"{sql[:80]!r} does not define one index, view or trigger")
