@@ -78,7 +78,6 @@ class HttpAccess:
         progress: Progress | None = None,
     ) -> AnswerT:
         del progress  # After a failure, the agent's error lists the restarted nodes.
-        # A body may omit its defaults, because an older agent refuses fields that it does not know.
         fields = msgspec.to_builtins(body)
         if operation.method == "GET":
             query = {name: str(value) for name, value in fields.items() if value is not None}

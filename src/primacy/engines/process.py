@@ -85,7 +85,7 @@ class ServerProcess:
         (`guard/shutdown_trap.py`).
         """
         self.program_stamp = ""
-        """Identifies the file that was started. Empty if an earlier release started it."""
+        """Identifies the file that was started. Empty if that could not be recorded."""
 
     def exit_error(self) -> str:
         """Return the last output of a server that had started and has then exited by itself."""

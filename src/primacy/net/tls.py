@@ -30,8 +30,7 @@ SNIFF_BYTES = 5
 class Kind(Enum):
     """What the holder of a certificate is. The value is the OU field of the subject.
 
-    A database server's certificate has its value in the title field. Its OU is a node's, which
-    the routers of earlier releases require of a server.
+    A database server's certificate has its value in the title field. Its OU is a node's.
     """
 
     NODE = "primacy-node"

@@ -18,7 +18,7 @@ from primacy.runtime.processes import arguments_of, find_processes, own_name, pr
 STARTED = "started="
 """Precedes the start time in a pid file, which is needed because pids are reused.
 
-Files of earlier releases and of database servers lack it.
+The files of database servers lack it.
 """
 
 

@@ -29,7 +29,7 @@ class Reply(Enum):
     DROPPED = auto()
     """It closed the connection without an answer, for lack of file descriptors."""
     NO_SOCKET = auto()
-    """It is starting or stopping, its disk is full, or it is of an earlier release."""
+    """It is starting or stopping, or its disk is full."""
 
 
 class Usage(NamedTuple):

@@ -76,8 +76,6 @@ class NodeCertificates:
             if request.database_chain:  # First, so that the server never gets the node's new key.
                 pem = request.database_chain + key_pem(self._next_database_key)
                 write_file(self._database_file, pem)
-            else:  # The command is of an earlier release, and may retire this certificate's CA.
-                self._database_file.unlink(missing_ok=True)
             write_credentials(tls, request.chain + key_pem(self._next_key))
             self._next_key, self._next_database_key = new_key(), new_key()
         for path in filter(Path.exists, (Path(tls.cert_file), self._database_file)):

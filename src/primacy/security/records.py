@@ -51,7 +51,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     public_key: bytes = b""
     """The public key for its next certificate."""
     database_key: bytes = b""
-    """The public key for its database server's next certificate, if that can have its own."""
+    """The public key for its database server's next certificate. SQLite's server has none."""
     problem: str = ""
 
 

@@ -43,7 +43,7 @@ class Rotation:
         authority = bundles.authority_of(config)
         trusted = read_certificates(config.directory / config.tls.ca_file)
         if new_ca:
-            authority = await self._new_authority(previous=authority)
+            authority = Authority.create(config.cluster.name, authority, has_separate_keys=True)
             trusted.append(authority.certificate)
         self.report(f"asking {', '.join(nodes)} for new keys")
         reports = await self._ask(dict.fromkeys(nodes, _NO_CHAINS), trusted)
@@ -71,7 +71,7 @@ class Rotation:
         They keep their certificates, because nothing could make a client trust new ones yet.
         """
         config = self.config
-        authority = await self._new_authority(previous=None)
+        authority = Authority.create(config.cluster.name, has_separate_keys=True)
         trusted = read_certificates(config.directory / config.tls.ca_file)
         await self._ask(
             dict.fromkeys(config.members, _NO_CHAINS), [*trusted, authority.certificate]
@@ -96,16 +96,6 @@ class Rotation:
         bundles.write_file(config.directory / config.tls.admin_file, authority.issue(bundles.ADMIN))
         await self._ask(dict.fromkeys(config.members, _NO_CHAINS), [authority.certificate])
         bundles.write_file(config.directory / bundles.CA_KEY_FILE, authority.pem())
-
-    async def _new_authority(self, previous: Authority | None) -> Authority:
-        """Create a CA, marked as having separate database keys if all nodes offer such a key.
-
-        A node of an earlier release would give its new key to its database server again.
-        """
-        members = self.config.members
-        able = await self.records.reports(members, lambda each: bool(each.database_key), 0)
-        is_separate = len(able) == len(members)
-        return Authority.create(self.config.cluster.name, previous, has_separate_keys=is_separate)
 
     async def _ask(
         self, chains: Mapping[NodeId, _Chains], trusted: Sequence[x509.Certificate]

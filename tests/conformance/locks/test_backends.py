@@ -202,18 +202,18 @@ def test_redis_errors_that_pass_are_retried(service, name, setting, value):
 
 
 @on(["redis"])
-def test_redis_counters_expire_only_on_request_and_without_setting_tokens_back(service, name):
-    expiring = f"{service.url}{'&' if '?' in service.url else '?'}expire_counters=true"
+def test_redis_counters_expire_without_setting_tokens_back(service, name):
+    keeping = f"{service.url}{'&' if '?' in service.url else '?'}expire_counters=false"
     with redis_client(service) as client:
-        kept = renewed_token(service.url, f"{name}-kept")
-        assert renewed_token(expiring, f"{name}-kept") > kept
-        assert client.ttl(f"primacy:token:{name}-kept") == -1  # Release 0.2.0 relies on it.
-        token = renewed_token(expiring, name)
+        kept = renewed_token(keeping, f"{name}-kept")
+        assert renewed_token(service.url, f"{name}-kept") > kept
+        assert client.ttl(f"primacy:token:{name}-kept") == -1
+        token = renewed_token(service.url, name)
         assert client.ttl(f"primacy:token:{name}") > 0
         client.delete(f"primacy:token:{name}")
-        assert renewed_token(service.url, name) > token
-        renewed_token(expiring, f"{name}-mixed")
+        assert renewed_token(keeping, name) > token
         renewed_token(service.url, f"{name}-mixed")
+        renewed_token(keeping, f"{name}-mixed")
         assert client.ttl(f"primacy:token:{name}-mixed") == -1
 
 

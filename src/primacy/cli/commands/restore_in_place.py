@@ -115,20 +115,15 @@ def _preview_lines(config: Config, goal: Goal, preview: Preview) -> Iterator[str
 def discard_lines(preview: Preview) -> Iterator[str]:
     """Describe what a restore in place or a rollback discards."""
     end = f"{format_time(preview.end_s)} ({preview.end})"
-    # The cases are a target in the current history, the rollback of an upgrade, a target in a
-    # history that an earlier restore has discarded, and the same as previewed by an earlier
-    # release.
     if not preview.is_earlier_history:
         yield f"This discards everything after that point, which is now up to {end}:"
     elif not preview.backup:
         yield f"This discards everything since the upgrade, which is now up to {end}:"
-    elif preview.is_from_target:
+    else:  # The target is in a history that an earlier restore has discarded.
         yield (
             "This discards everything that the database has gained since that point, before and"
             f" after the restores or upgrades in between, up to {end}:"
         )
-    else:
-        yield f"This discards more than this list of the current history, which ends at {end}:"
     count = f"{preview.transactions:,} transaction{'s' if preview.transactions != 1 else ''}"
     first_note = f", the first at {format_time(preview.first_s)}" if preview.first_s else ""
     if preview.is_complete and not preview.is_earlier_history:

@@ -1,8 +1,7 @@
 """Redis locks: `SET NX PX` on the key that redis-py's `Lock` uses, and a counter for the token.
 
-A new counter starts from the highest token of any lock, which is kept in one shared key. With the
-option `expire_counters` it expires a day after its last use. That is not the default, because
-release 0.2.0 does not read the shared key and would start again from 1.
+A new counter starts from the highest token of any lock, which is kept in one shared key. It
+expires a day after its last use, unless the option `expire_counters` is false.
 
 Redis can forget a lock whose holder still relies on it, in three ways:
 
@@ -77,8 +76,8 @@ _REFUSALS = {
 
 # KEYS are the lock and its counter. ARGV are the owner, the TTL in milliseconds, whether a new
 # counter expires, and the uptime in seconds that the server must exceed, or 0 for no checks.
-# A counter stays for ever if the user may not use the shared key. A client without
-# `expire_counters` removes an expiry, with SET because its user may lack the right to PERSIST.
+# A counter stays for ever if the user may not use the shared key. A client that turns
+# `expire_counters` off removes an expiry, with SET because its user may lack the right to PERSIST.
 _IF_OWNER = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return false end "
 _KEEP_COUNTER = f"""if (tonumber(redis.pcall('pttl', KEYS[2])) or 0) > 0 then
   if ARGV[3] == 'true' then
@@ -294,7 +293,7 @@ class _Candidate(Candidate):
         arguments = (
             self.request.identity,
             int(self.ttl_s * 1000),
-            url.options.get("expire_counters", "false"),
+            url.options.get("expire_counters", "true"),
             0 if url.accepts_lost_leases else TTL_MAX_S,
         )
         return await self._locks.call("EVAL", script, 2, *keys, *arguments) or None

@@ -17,7 +17,7 @@ so that the node cannot acknowledge commits.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -38,7 +38,7 @@ from primacy.engines.mariadb.accounts import (
     write_secrets,
 )
 from primacy.engines.mariadb.connection import Connection, Row, Session, Target, is_mariadb, rows
-from primacy.engines.mariadb.errors import LOCKED, code_of, is_about_the_account, translated
+from primacy.engines.mariadb.errors import LOCKED, code_of, translated
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status, unless_missing
 from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, LocalServer, maintenance_session
@@ -133,17 +133,6 @@ class AccountRepair:
             return False
         self._report(f"the server refused the agent ({reason})")
         return True
-
-    async def repair_if_refused(self, probe: Callable[[], Awaitable[object]]) -> None:
-        """Repair the accounts if the server refuses `probe`.
-
-        This is for a server that was started by an earlier release, which granted fewer privileges.
-        """
-        try:
-            await probe()
-        except PrimacyError as error:
-            if is_about_the_account(error):
-                await self._repair()
 
     async def _check(self, status: Status) -> None:
         """Read the accounts, and repair them if necessary. The cases, in order:

@@ -188,7 +188,6 @@ class BinlogEngine(ABC):
             await self.stop()  # The next start completes what the previous agent began.
             return False
         if is_found:
-            await self._upkeep.accounts.repair_if_refused(self._server.health)
             with suppress(Rejected):  # A server that still refuses the agent counts as hung.
                 if await self._answers():
                     self._needs_salvage = await self._receiver.has_unapplied_relay_log()

@@ -432,7 +432,7 @@ class Lifecycle:
         if mark is None or not mark.pending_gtid:
             return
         sequence = sequence_of(mark.pending_gtid)
-        # The start file has done this, unless an earlier release of the agent started the server.
+        # The start file has done this, unless an interrupted start had left a log.
         if sequence_of((await self._server.status()).logged_text) < sequence:
             await self._server.execute(*_beginning_log_at(mark.pending_gtid))
         base = (await self._server.exact_status()).position_of(sequence)

@@ -42,7 +42,7 @@ class RelayControl:
 
     @property
     def address(self) -> Address | None:
-        """Where the running server's relay listens. An earlier release's guard has none."""
+        """Where the running server's relay listens, if it has one."""
         guarded = self._process.guarded
         if guarded is None:
             return None
@@ -73,10 +73,7 @@ class RelayControl:
 
     @property
     def _current_target(self) -> Address | None:
-        """The target, or None if there is none or its name no longer has the relay's IP address.
-
-        `_ip` may also be the name itself, which an earlier release has given to the relay.
-        """
+        """The target, or None if there is none or its name no longer has the relay's IP address."""
         if (target := self._target) is None:
             return None
         return target if self._ip in (target.host, *known(target.host).addresses) else None

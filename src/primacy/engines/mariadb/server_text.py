@@ -50,3 +50,4 @@ def _decode(data: Any, _errors: str = "strict") -> tuple[str, int]:
 
 _CODEC = codecs.CodecInfo(codecs.utf_8_encode, _decode, name=_ENCODING)
 codecs.register(lambda name: _CODEC if name == _ENCODING else None)
+codecs.lookup(_ENCODING)  # The first lookup searches the disk for a module of that name.

@@ -215,8 +215,7 @@ class MySqlFollower(Follower):
     def _acknowledging_id(self) -> int:
         """Return the server ID with which the running server was started.
 
-        MySQL counts acknowledgements by server ID, so any other would count this node twice. An
-        earlier release may have started the server with another ID than this one would.
+        MySQL counts acknowledgements by server ID, so any other would count this node twice.
         """
         return int(started_options(self._settings)["server_id"])
 

@@ -20,7 +20,7 @@ def check_processes(evidence: Evidence) -> Iterator[Finding]:
         for finding in (*vitals.start_problems, *vitals.restarts):
             yield replace(finding, node=vitals.node)
         for each in vitals.outdated:
-            release = f"release {each.release}" if each.release else "an earlier release"
+            release = f"release {each.release}" if each.release else "an unknown release"
             message = f"{vitals.node}: its {each.process} still runs {release}"
             yield warning(message, _replacement_remedy(evidence, vitals, each))
         # `failed_tasks` are the agent's own, and `impaired` those of the node's other processes.

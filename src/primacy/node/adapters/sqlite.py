@@ -158,8 +158,8 @@ class SqliteAdapter:
 def export_settings(config: Config) -> SqliteSettings:
     """The settings with which a command on this host downloads a copy of the database.
 
-    A node's certificate is preferred, because release 0.2.0 admits no other to its clone port.
-    Those in the administrator's directory are not renewed, so they may have become invalid.
+    It uses a node's certificate or the administrator's, whichever this host has. The nodes'
+    certificates in the administrator's directory are not renewed, so they may have become invalid.
     """
     settings = sqlite_settings(config, config.data_nodes[0])
     if settings.network.client_tls is None:

@@ -39,8 +39,6 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True):
     emptied: list[str] = []
     """The first of the tables whose rows are in no backup."""
     emptied_count: int = 0
-    is_from_target: bool = False
-    """False from a node of an earlier release, which counts only in the current history."""
 
 
 class Staged(msgspec.Struct, frozen=True, kw_only=True):

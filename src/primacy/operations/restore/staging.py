@@ -122,7 +122,6 @@ class Staging:
             more_statements=statements.has_more,
             emptied=emptied[:TABLES_MAX],
             emptied_count=len(emptied),
-            is_from_target=True,
         )
 
     def restore(self, output: Path) -> Staged:
