@@ -1,10 +1,8 @@
-"""Replicated SQL databases with automatic failover, and distributed locks and elections.
+"""Replicated SQL databases with automatic failover, and distributed locks and elections."""
 
-Every import is lazy, because the guard imports this package and must stay small.
-"""
-
+# Every import is lazy, because the guard imports this package and must stay small.
+from typing import TYPE_CHECKING, Any, cast
 lazy from contextlib import AbstractContextManager
-lazy from typing import Any, cast
 
 lazy from primacy import driver, errors, recipes
 lazy from primacy.coordination.client import election, lock
@@ -55,14 +53,17 @@ lazy from primacy.driver import (
     threadsafety,
     transactional,
 )
-lazy from primacy.driver import aio as _aio
+lazy from primacy.driver.aio import AsyncConnection
+lazy from primacy.driver.aio import connect_async as _connect_async
 lazy from primacy.driver.feed import PositionLost, PositionPurged, changes
 lazy from primacy.errors import Rejected
 lazy from primacy.integrations.redirection import redirect
-lazy from primacy.local import cluster as _local
 lazy from primacy.runtime.systems import require_linux
 lazy from primacy.sharding.client import aio as _sharded_aio
 lazy from primacy.sharding.client.connection import ShardedConnection
+
+if TYPE_CHECKING:  # `help(primacy)` resolves every lazy name, and this one needs Linux.
+    from primacy.local.cluster import Cluster
 
 __all__ = [
     "BINARY",
@@ -143,18 +144,20 @@ def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> Co
 
 async def connect_async(
     url: str, *, isolation_level: str | None = "", **options: Any
-) -> _aio.AsyncConnection:
+) -> AsyncConnection:
     """Open an asyncio connection to a SQLite cluster or a sharded database."""
     if str(url).startswith(_SHARDED):
         sharded = await _sharded_aio.connect_async(url, isolation_level=isolation_level, **options)
-        return cast("_aio.AsyncConnection", sharded)
-    return await _aio.connect_async(url, isolation_level=isolation_level, **options)
+        return cast("AsyncConnection", sharded)
+    return await _connect_async(url, isolation_level=isolation_level, **options)
 
 
-def local_cluster(**options: Any) -> AbstractContextManager[_local.Cluster]:
+def local_cluster(**options: Any) -> AbstractContextManager[Cluster]:
     """Run a real cluster for a `with` block; see `primacy.local.cluster.local_cluster`."""
     require_linux("a local cluster")
-    return _local.local_cluster(**options)
+    from primacy.local import cluster  # noqa: PLC0415 - as for `Cluster` above.
+
+    return cluster.local_cluster(**options)
 
 
 def __getattr__(name: str) -> Any:

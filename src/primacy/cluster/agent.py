@@ -64,7 +64,7 @@ from primacy.cluster.view_builder import Records, ViewBuilder
 from primacy.codes import ReasonCode
 from primacy.coordination.api import Store
 from primacy.coordination.pagination import read_all
-from primacy.engines.api import Engine
+from primacy.engines.api import COPIED, Engine
 from primacy.engines.safeguards import ReadsSafeguards
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
@@ -428,7 +428,9 @@ class Agent:
 
     def _status_view(self) -> tuple[View, Activity]:
         doing = self._executor.progress or self._reason
-        return self._view(), replace(self._activity, doing=doing, code=self._code)
+        # A primary must not take commits that wait for this node's restart for a deadlock.
+        donor = None if doing == COPIED.label else self._activity.donor
+        return self._view(), replace(self._activity, doing=doing, code=self._code, donor=donor)
 
     async def _plan_and_act(self) -> None:
         while True:

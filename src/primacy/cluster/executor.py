@@ -50,7 +50,7 @@ from primacy.cluster.view import Transition, View
 from primacy.cluster.view_builder import Records, ViewBuilder
 from primacy.codes import Reason
 from primacy.coordination.api import Store, Txn
-from primacy.engines.api import Engine, Guardian, Progress
+from primacy.engines.api import COPIED, Engine, Guardian, Progress
 from primacy.engines.handover import StopsForHandover
 from primacy.engines.in_force import LowersLimits
 from primacy.engines.upgrading import Upgrades
@@ -211,7 +211,8 @@ class Executor:
             done_mb = progress.done_bytes >> 20
             total_mb = progress.total_bytes >> 20
             of_total = f" of {total_mb}" if total_mb else ""
-            self.progress = f"{progress.label}: {done_mb}{of_total} MB"
+            amount = "" if progress == COPIED else f": {done_mb}{of_total} MB"
+            self.progress = progress.label + amount
 
         donor = view.store.nodes.get(action.donor)
         if donor is not None and donor.version and isinstance(self._engine, Upgrades):

@@ -141,6 +141,7 @@ def _load_code(config: Config) -> None:
     """Import the router's code before the fork, so that it takes memory only once."""
     adapter_for(config)
     resolve_name(config.engine.router_session)
+    loops.new_event_loop().close()
 
 
 def _own(events: Sink) -> Sink:

@@ -239,6 +239,9 @@ class Progress(msgspec.Struct, frozen=True):
 
 ProgressSink = Callable[[Progress], None]
 
+COPIED = Progress("replacing its data with the copy", 0, 0)
+"""The step of a clone that no longer needs the donor."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Diverged:

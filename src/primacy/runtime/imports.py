@@ -5,8 +5,8 @@ another release. A process therefore either resolves its lazy imports when it st
 rarely needed ones refused once its files have been replaced.
 """
 
-import encodings.idna  # noqa: F401 - `socket` would import this on first use, and `pathlib` the next.
-import glob  # noqa: F401
+import encodings.idna  # noqa: F401 - `socket` would import it on first use.
+import glob  # noqa: F401 - `pathlib` would import it on first use.
 import sys
 from contextlib import suppress
 from types import LazyImportType

@@ -5,13 +5,9 @@ import concurrent.futures
 import gc
 from collections.abc import Callable, Coroutine
 
-from primacy.runtime.priority import share_priority
+lazy import uvloop
 
-new_event_loop: Callable[[], asyncio.AbstractEventLoop]
-try:
-    from uvloop import new_event_loop
-except ImportError:
-    new_event_loop = asyncio.new_event_loop
+from primacy.runtime.priority import share_priority
 
 TIMER_SLACK_S = 0.0015
 """uvloop counts whole milliseconds, so its timers may fire this much too early."""
@@ -24,6 +20,13 @@ COLLECT_AFTER = 2000
 
 A closed TLS connection is a cycle of a few dozen objects, which holds 30 kB or more outside Python.
 """
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    try:
+        return uvloop.new_event_loop()
+    except ImportError:
+        return asyncio.new_event_loop()
 
 
 def call_not_before(delay_s: float, callback: Callable[[], object]) -> asyncio.TimerHandle:

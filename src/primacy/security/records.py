@@ -7,7 +7,6 @@ read a password verifier or add a user, even in a cluster that runs without TLS.
 import hmac
 import os
 from collections.abc import Callable, Collection
-from functools import cached_property
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -61,11 +60,7 @@ class Records:
     def __init__(self, store: Store, secret: bytes, clock: Clock) -> None:
         self.store = store
         self._clock = clock
-        self._key = hmac.digest(secret, b"security-records", "sha256")
-
-    @cached_property
-    def _cipher(self) -> AESGCM:
-        return AESGCM(self._key)
+        self._cipher = AESGCM(hmac.digest(secret, b"security-records", "sha256"))
 
     def put(self, key: str, record: object, lease: LeaseId = NO_LEASE) -> Put:
         """Return the operation that stores a record. It can be decrypted only under this key."""

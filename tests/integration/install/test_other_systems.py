@@ -28,7 +28,8 @@ for line in sys.argv[1:]:
 print(json.dumps(results))
 """
 APPLICATION = """
-import asyncio, sys, primacy, primacy.recipes
+import asyncio, pydoc, sys, primacy, primacy.recipes
+assert "local_cluster" in pydoc.render_doc(primacy)
 url, store_url = sys.argv[1:]
 with primacy.lock(store_url, "report") as lock, primacy.connect(url) as db:
     lock.check()

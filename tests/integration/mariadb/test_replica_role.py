@@ -10,7 +10,7 @@ import pytest
 from tests.integration.mariadb.blocking import blocked_applier
 from tests.integration.mariadb.conftest import SECRET, TIMING, A, B, C, Node, Trio
 
-from primacy.engines.api import Branch, Progress, ServerState
+from primacy.engines.api import COPIED, Branch, Progress, ServerState
 from primacy.engines.clone_transport import Ends, donor_connection, new_nonce
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.binlog.files import relay_logs
@@ -175,7 +175,7 @@ async def test_clone_follows_from_donor_position(trio: Trio) -> None:
         shown: list[Progress] = []
         async with trio[A].engine.serve():
             await trio[C].engine.clone(A, shown.append)
-        assert shown[-1].label == "preparing"
+        assert [each.label for each in shown[-2:]] == ["preparing", COPIED.label]
         assert max(each.done_bytes for each in shown) > 0
         seen = await trio[C].engine.observe()
         assert seen.state is ServerState.STOPPED

@@ -92,8 +92,5 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"primacy {version('primacy')}\n"
 
 
-def test_an_agent_loads_no_cipher_before_it_meets_an_encrypted_record() -> None:
-    begin = "import primacy.daemon.agent; from primacy.security.node_sync import Records; "
-    create = "records = Records(None, b'secret', None)"
-    assert "cryptography" not in modules_after(create, begin)
-    assert "cryptography" in modules_after(f"{create}; records.put('key', 1)", begin)
+def test_an_agent_starts_before_it_loads_cryptography() -> None:
+    assert "cryptography" not in modules_after("import primacy.daemon.agent", "")

@@ -37,6 +37,7 @@ from primacy.codes import FindingCode
 from primacy.coordination.api import Store
 from primacy.engines.activity import Activity
 from primacy.engines.api import (
+    COPIED,
     Branch,
     Capabilities,
     Checks,
@@ -516,6 +517,7 @@ class BinlogEngine(ABC):
             if COMPLAINT.search(error.what):  # The backup program checks each page.
                 raise damaged_copy(donor, error.what) from error
             raise
+        progress(COPIED)
         await self._lifecycle.stop()
         if save is not None:
             await save()
