@@ -274,6 +274,10 @@ class StampsWhileLeading(LeaseStamps):
             renewed = [lease for lease in renewed if lease not in self._renewed_s]
         super().applied(now_s, index, renewed)
 
+    def lead(self, *, has_renewals_in_memory: bool) -> None:
+        self.noted.forget(lambda _: True)
+        super().lead(has_renewals_in_memory=False)
+
     def ended(self, now_s: float) -> list[Any]:
         self._rebuild()
         return super().ended(now_s)
@@ -294,6 +298,7 @@ class StampsFromTheGrave(LeaseStamps):
         super().installed(now_s, table)
         self._renewed_s = {each.lease: now_s - each.ttl_s for each in table}
         self._appended_s = dict.fromkeys(self._appended_s, -math.inf)
+        self.noted.unknown_until_s = -math.inf
         self._rebuild()
 
 
