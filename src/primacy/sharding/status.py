@@ -44,6 +44,8 @@ class ShardState(msgspec.Struct, kw_only=True):
     """By table, if they were counted."""
     # The lowest version of the map that the shard serves, if it is known.
     fence: int | None = None
+    # What its own URL should refuse and does not, if that was checked.
+    unguarded: list[str] = []
 
 
 class Observations(msgspec.Struct, omit_defaults=True):
@@ -165,6 +167,7 @@ async def read_status(store: Store, seen: Observations | None = None) -> Shardin
         copies=seen.copies,
         problems=[
             *(f"shard {name}: {each.error}" for name, each in shards.items() if each.error),
+            *(f"shard {name}: {it}" for name, each in shards.items() for it in each.unguarded),
             *(f"job {job.id} failed: {job.detail}" for job in jobs if job.state == "failed"),
             *(passwords if has_gateway else []),
             *(f"schema drift: {each}" for each in seen.drift),

@@ -9,6 +9,7 @@ from tests.integration.sharding.clusters import engines, patient_settings
 from tests.integration.sharding.moving import Database
 
 import primacy
+from primacy.errors import Rejected
 from primacy.local.shards import local_shards
 from primacy.sharding.admin.monitor import observe
 from primacy.sharding.control import operate
@@ -74,6 +75,16 @@ def test_separately_created_cluster_needs_the_password_and_the_privileges(engine
         status = db.with_store(read_observed(db))
         listed = status.problems if engine == "postgresql" else status.notes
         assert any("another password on s2" in each for each in listed)
+
+
+@pytest.mark.parametrize("engine", engines()[1:])
+def test_shard_whose_routers_only_forward_bytes_is_refused(engine):
+    settings = patient_settings(engine, router={"mode": "tcp"})
+    with (
+        pytest.raises(Rejected, match="s1: its own URL would serve a part of a table"),
+        local_shards(2, engine=engine, nodes=1, settings=settings, partitions=False),
+    ):
+        pass
 
 
 def read_observed(db):

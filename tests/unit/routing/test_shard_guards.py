@@ -8,7 +8,9 @@ from primacy.routing.moving.mysql import shard_names, sql_text
 from primacy.routing.moving.mysql.code import reader_for
 from primacy.routing.moving.mysql.questions import GuardedNames
 from primacy.routing.moving.mysql.unreplicated import ReplicationGuard
-from primacy.routing.moving.postgresql.shard_copy import copied_table
+from primacy.routing.moving.postgresql import shard_copy
+from primacy.routing.moving.postgresql.tracker import Tracker
+from primacy.routing.pgwire import messages
 
 GUARDED = GuardedNames({b"app": {b"orders": (False, "part"), b"plans": (True, "copy")}})
 
@@ -62,15 +64,26 @@ async def test_guarded_names_expire_and_survive_a_question_without_an_answer():
 
 
 @pytest.mark.parametrize(
-    ("text", "table"),
+    ("text", "found"),
     [
-        (b"COPY public.orders (id, total) TO stdout;", b"public.orders"),
-        (b'/* nightly */ copy"a b"."c""d"("e)")to stdout', b'"a b"."c""d"'),
-        (b"COPY BINARY orders TO '/tmp/orders'", b"orders"),
-        (b"COPY orders FROM stdin", b""),
-        (b"COPY (SELECT * FROM orders) TO stdout", b""),
-        (b"SELECT 'COPY orders TO stdout'", b""),
+        (b"COPY Public . orders (id, total) TO stdout;", ((b'"public"."orders"',), True)),
+        (b'/* nightly */ copy"a b"."c""d"("e)")to stdout', ((b'"a b"."c""d"',), True)),
+        (b"COPY BINARY orders TO '/tmp/orders'", ((b'"orders"',), True)),
+        (b"COPY a TO stdout; SELECT ';'; COPY b TO stdout", ((b'"a"', b'"b"'), False)),
+        (b"COPY orders FROM stdin", None),
+        (b"COPY (SELECT * FROM orders) TO stdout", None),
+        (b"SELECT '; COPY orders TO stdout'", None),
     ],
 )
-def test_table_of_postgresql_copy_is_found(text, table):
-    assert copied_table(text) == table
+def test_tables_of_postgresql_copy_are_found(text, found):
+    assert shard_copy.find(text, is_first=True, has_escapes=False) == found
+
+
+def test_postgresql_copy_in_a_batch_is_held_and_then_replaced():
+    tracker, first = Tracker(), messages.parse(b"", b"SELECT 1")
+    rest = messages.parse(b"s", b"COPY t TO stdout") + messages.SYNC
+    assert tracker.from_client(first + rest) == first
+    assert (tracker.copy, tracker.held_bytes) == (((b'"t"',), False), len(rest))
+    tracker.copy_refusals[tracker.copy] = refusal = b"DO 'a text that is longer'"
+    assert tracker.from_client(rest) == messages.parse(b"s", refusal) + messages.SYNC
+    assert tracker.request == 1

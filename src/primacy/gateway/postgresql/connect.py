@@ -26,6 +26,7 @@ from primacy.routing.pgwire.queries import decode_notice
 from primacy.routing.postgresql_wire import SSL_REQUEST
 from primacy.sharding.sessions.errors import Disconnected
 from primacy.sqlwire.scram import postgresql_saslprep
+from primacy.sqlwire.shards import ONE_SHARD_SETTING
 
 ROW_BYTES_MAX = 256 << 20
 _TEMPORARY_CLASSES = ("08", "57")
@@ -140,6 +141,7 @@ def _log_in(
             raise refusal("28000", "the shard does not ask for a password; change its pg_hba.conf")
         if backend.parameters.get(b"in_hot_standby") == b"on":
             raise ConnectionRefusedError("the server is not the primary")
+        backend.parameters.pop(ONE_SHARD_SETTING.encode(), None)  # It is not for the clients.
         connected.settimeout(None)
         peer = connected.getpeername()[:2]
     except BaseException:

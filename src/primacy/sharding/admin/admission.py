@@ -22,6 +22,17 @@ SAME_PASSWORD = (
     "Copy the first cluster's NAME.password into this cluster's directory, and run `primacy deploy"
     " --reset-password` there. Without `primacy deploy`, also change the password in the database."
 )
+NO_SESSION_MODE = (
+    "its own URL would serve a part of a table as the whole, since no router checks it"
+)
+SET_SESSION_MODE = 'Set router.mode = "session" there, and register the addresses of its routers.'
+
+
+def check_routers(control: Control, shard: Shard) -> None:
+    """Raise `Rejected` unless all shards, with the new one, can enforce their guards."""
+    for name in (*control.map.shards, shard.name):
+        if not control.session(name).refuses_reads():
+            raise Rejected(f"{name}: {NO_SESSION_MODE}; nothing was changed", hint=SET_SESSION_MODE)
 
 
 def check_login(control: Control, shard: Shard, timeout_s: float) -> None:

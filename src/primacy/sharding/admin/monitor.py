@@ -27,10 +27,11 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.lock import Claim
 from primacy.errors import PrimacyError
-from primacy.sharding.admin.admission import differing_passwords
+from primacy.sharding.admin.admission import NO_SESSION_MODE, SET_SESSION_MODE, differing_passwords
 from primacy.sharding.admin.catalogs import compare_catalogs
 from primacy.sharding.admin.schema import protect
 from primacy.sharding.control import Control, operate
+from primacy.sharding.guards import NEEDS_OWNER, unguarded
 from primacy.sharding.map.model import Shard
 from primacy.sharding.map.storage import PREFIX, level_of_store, read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
@@ -53,7 +54,7 @@ ABORTS_AT_ONCE_MAX = 200_000
 def observe(control: Control, *, count_rows: bool = False, drift: bool = False) -> Observations:
     """Ask all shards at once. A shard that fails is reported with its error.
 
-    `count_rows` also counts the rows of every table, and `drift` compares the shards' catalogs.
+    `count_rows` also counts the rows of every table, and `drift` checks catalogs and guards.
     """
     current = control.map
     in_doubt = list[InDoubt]()
@@ -66,6 +67,8 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
             state.fence = session.fence()
             state.size_bytes = rows.size_bytes()
             in_doubt.extend(InDoubt(b.id, name, b.decider, b.started_s) for b in session.prepared())
+            if drift and len(current.shards) > 1:
+                state.unguarded = _unguarded(control, name)
             if count_rows:
                 rows = rows_of(control.connect(shard))
                 with suppress(PrimacyError):  # A move has just ended, or the schema has drifted.
@@ -95,6 +98,15 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
         except PrimacyError as error:
             observations.notes = [f"the catalogs were not compared: {error.what}"]
     return observations
+
+
+def _unguarded(control: Control, shard: str) -> list[str]:
+    """Say what the shard's own URL fails to refuse. A running job changes the guards."""
+    tables = [] if control.map.job else unguarded(control, shard)
+    remedy = f"{NEEDS_OWNER} Then run `primacy shard schema --resume`."
+    problems = [f"its own URL does not refuse {name}. {remedy}" for name in tables]
+    is_routed = control.session(shard).refuses_reads()
+    return problems if is_routed else [*problems, f"{NO_SESSION_MODE}. {SET_SESSION_MODE}"]
 
 
 def forget_aborts(control: Control) -> None:

@@ -10,7 +10,6 @@ CA certificates in the store.
 
 import re
 import secrets
-from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -20,7 +19,7 @@ from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
 from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Revision
-from primacy.sharding.admin.admission import check_login, check_privileges
+from primacy.sharding.admin.admission import check_login, check_privileges, check_routers
 from primacy.sharding.admin.schema import protect, publish_schema
 from primacy.sharding.control import Control, operate, require_idle
 from primacy.sharding.engines import DIALECTS
@@ -86,13 +85,22 @@ def _install(shard: Shard, report: Report, control: Control) -> None:
             raise Rejected(f"that cluster runs {engine}", hint="All shards run the same engine.")
     if control.map.shards:
         check_login(control, shard, CONNECT_WITHIN_S)
+        check_routers(control, shard)
         check_privileges(control, shard, report)
     session.install()
     # The fence, the lowest map version that a shard serves, is 0 until a map has used it.
     if session.fence():
         raise Rejected("that database is or was a shard already", hint="Add a new, empty one.")
-    with suppress(Rejected):  # Only consistent reads need it, and they report what is missing.
-        gate_of(control.map.engine).install(session)
+    # From the second shard on, the gate is needed. It takes the same privileges as a guard.
+    gate = gate_of(control.map.engine)
+    for name in (*control.map.shards, shard.name):
+        try:
+            if not gate.is_installed(control.session(name)):
+                gate.install(control.session(name))
+        except Rejected as error:
+            if control.map.shards:
+                hint = "Let its registered user create triggers, and repeat the command."
+                raise Rejected(f"{name} cannot be set up: {error.what}", hint=hint) from error
     table = _identity_table(control)
     session.execute(f"CREATE TABLE IF NOT EXISTS {table} (name varchar(64) PRIMARY KEY)")
     with session.transaction():

@@ -145,7 +145,9 @@ class PostgresGuards(Guards):
         trigger = {
             f"{name}_write": f"CREATE TRIGGER {name}_write BEFORE {events} ON {table}"
             f" WHEN (({IS_ONE_SHARD}) IS NOT TRUE)"
-            f" EXECUTE FUNCTION primacy_shard.refuse_write({message})"
+            f" EXECUTE FUNCTION primacy_shard.refuse_write({message});"
+            # This fails for a user who could create the trigger, but could not drop it again.
+            f" COMMENT ON TRIGGER {name}_write ON {table} IS NULL"
         }
         scan = {name: f"{statistics}refuse_scan({message})) FROM {table}"}
         return trigger if kind is Kind.COPY else trigger | scan

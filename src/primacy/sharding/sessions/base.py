@@ -483,6 +483,10 @@ class ShardSession(ABC):
         """Whether the user has the privileges for `raise_fence`, as far as the engine tells."""
         return True
 
+    def refuses_reads(self) -> bool:
+        """Whether the shard can refuse all reads of a guarded table. Some need its routers."""
+        return True
+
     def obstacle_to_gateway(self) -> str:
         """Why the gateway, which passes on only a password, could not use this login, or ""."""
         return ""

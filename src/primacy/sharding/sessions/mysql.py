@@ -540,6 +540,10 @@ class MySqlSession(ServerSession):
         )
         self.prepared()  # On MySQL this needs XA_RECOVER_ADMIN.
 
+    def refuses_reads(self) -> bool:
+        """A router in session mode greets with an ID of its own."""
+        return self.query("SELECT CONNECTION_ID()") != [(self._connection.thread_id(),)]
+
     def is_synchronous(self) -> bool:
         """Whether commits currently wait for a replica."""
         names = "'Rpl_semi_sync_master_status', 'Rpl_semi_sync_source_status'"

@@ -62,7 +62,7 @@ from primacy.sharding.sessions.results import (
 )
 from primacy.sharding.sessions.server import ServerSession
 from primacy.sqlwire.lexer import REMEMBERED_CHARS_MAX
-from primacy.sqlwire.shards import ONE_SHARD_OPTION
+from primacy.sqlwire.shards import ONE_SHARD_OPTION, ONE_SHARD_SETTING
 
 _DEFAULTS = {
     "connect_timeout": CONNECT_TIMEOUT_S,
@@ -453,6 +453,10 @@ class PostgresSession(ServerSession):
 
     def may_raise_fence(self) -> bool:
         return bool(self.query(fence_sql.MAY_RAISE)[0][0])
+
+    def refuses_reads(self) -> bool:
+        self.query("SELECT")
+        return bool(self._connection.info.parameter_status(ONE_SHARD_SETTING))
 
     def obstacle_to_gateway(self) -> str:
         """Why the gateway, which passes on only a password, could not log in like this, or ""."""

@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 import psycopg
 import pymysql
 import pytest
+from psycopg.pq import ExecStatus
+from tests.integration.sharding.administering import administrator
 from tests.integration.sharding.clusters import engines, patient_settings
 from tests.polling import until
 from tests.servers import program
@@ -275,6 +277,55 @@ def test_dump_of_one_shard_needs_the_way_in(group, db):
     allowed = subprocess.run(**{"args": dump} | way_in, capture_output=True, text=True, check=True)
     [(key,)] = on_shard(group, "s1", "SELECT min(id) FROM accounts")
     assert re.search(rf"\b{key}[\t,]10\b", allowed.stdout)
+
+
+@pytest.mark.only_on("postgresql", reason="the engine has no COPY")
+@pytest.mark.parametrize(
+    ("before", "sql"),
+    [
+        ("SELECT", "COPY accounts TO STDOUT"),
+        ("SELECT", "SELECT 1; COPY public.accounts TO STDOUT"),
+        ("SET search_path = ''", "RESET search_path; COPY accounts TO STDOUT"),
+        ("BEGIN; SELECT 1 / 0", "ROLLBACK; COPY accounts TO STDOUT"),
+    ],
+)
+@pytest.mark.usefixtures("db")
+def test_own_url_refuses_copy_in_any_request(group, before, sql):
+    refusal = "transaction is aborted" if "ROLLBACK" in sql else "spans shards"
+    for setting, expected in (("SELECT", refusal), (WAY_IN["postgresql"], "COPY_OUT")):
+        with closing(psycopg.connect(group.first.url, autocommit=True)) as own:
+            own.execute(setting)
+            with suppress(psycopg.DataError):
+                own.execute(before)
+            if ";" in sql:
+                own.pgconn.send_query(sql.encode())
+            else:
+                own.pgconn.send_query_params(sql.encode(), None)
+            results = iter(own.pgconn.get_result, None)
+            passed = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+            last = next(each for each in results if each.status not in passed)
+            assert expected in f"{last.error_message} {ExecStatus(last.status).name}"
+
+
+@pytest.mark.only_on("postgresql", reason="the engine's tables have no owner")
+def test_table_that_cannot_be_guarded_is_refused_or_reported(group, db):
+    def problems():
+        return command(group, "status", "--no-counts")["problems"]
+
+    db.execute("CREATE TABLE borrowed (id int PRIMARY KEY)")
+    with administrator(group.first) as run:
+        run("CREATE ROLE lender; ALTER TABLE borrowed OWNER TO lender")
+        run("GRANT ALL ON borrowed TO app")
+        arguments = ["table", "borrowed", "--key", "id", "--url", group.url]
+        refusal = CliRunner().invoke(app, arguments)
+        assert "borrowed cannot be guarded on s1" in f"{refusal.output} {refusal.exception}"
+        assert command(group, "status")["tables"]["borrowed"]["scheme"] == "unsharded"
+        run("ALTER TABLE borrowed OWNER TO app; DROP ROLE lender")
+        command(group, "table", "borrowed", "--key", "id")
+        run("ALTER TABLE borrowed DISABLE TRIGGER USER")
+    assert "shard s1: its own URL does not refuse borrowed" in problems()[0]
+    command(group, "schema", "--resume")
+    assert problems() == []
 
 
 def test_own_url_serves_a_table_only_while_it_has_all_rows(group, db):

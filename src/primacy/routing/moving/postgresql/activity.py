@@ -120,6 +120,12 @@ class Activity:
                 self._recent.traits.discard(Trait(Kind.OTHER_STATE, function + b"()"))
                 self._other_state.pop(function + b"()", None)
 
+    def has_set(self, name: bytes) -> bool:
+        """Whether the session has ever set this custom setting."""
+        self.fold()
+        recent = (each.name for each in self._recent.traits if each.kind is Kind.SETS)
+        return name in self.settings or name in recent
+
     def on_discard_all(self) -> None:
         """Forget the settings and sequence values, which DISCARD ALL clears."""
         self.fold()

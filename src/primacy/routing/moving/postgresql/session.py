@@ -57,6 +57,7 @@ from primacy.routing.remote.protocol import ClusterSettings
 from primacy.routing.route import Destination, ToPeer
 from primacy.routing.session import Arrival, Outcome, SessionContext
 from primacy.runtime.wait import wait_until
+from primacy.sqlwire.shards import ONE_SHARD_OPTION
 
 VIEW_LAG_S = 0.1
 """How long after a server's refusal the view may show that the server is changing its role."""
@@ -221,6 +222,9 @@ class PostgresMovableSession(MovableSession):
         if self._is_started:
             await self._restore(found)
             return
+        if ONE_SHARD_OPTION.encode() in self._startup.parameters.get(b"options", b""):
+            # This tells the sharded driver that a router in session mode guards the shard.
+            self._login.greeting.append(messages.Message(b"S", shard_copy.SETTING + b"\0on\0"))
         self._login.confirm()
         self._tracker.parameters.update(backend.parameters)
         self._requests.on_parameters(backend.parameters)
@@ -523,9 +527,7 @@ class PostgresMovableSession(MovableSession):
         """
         tracker, wanted = self._tracker, self._requests.wanted
         if wanted is None:
-            return (
-                bool(tracker.copied_table) and tracker.is_settled and await self._check_copy(server)
-            )
+            return tracker.copy is not None and await self._check_copy(server, tracker.copy)
         if not tracker.is_settled:
             server.write(tracker.barrier())
             return False
@@ -541,18 +543,27 @@ class PostgresMovableSession(MovableSession):
             self._is_preparing = False
         return True
 
-    async def _check_copy(self, server: Link) -> bool:
-        """Decide about the held COPY TO.
+    async def _check_copy(self, server: Link, copy: shard_copy.Copy) -> bool:
+        """Decide about the held COPY TO, or return False if that has to wait.
 
         In a failed transaction, the server refuses it anyway. A replication connection cannot run
         the router's query, and copies a shard's rows as the start of that shard's change feed.
         """
-        tracker = self._tracker
-        tracker.is_copy_refused = False
-        if tracker.status != b"E" and self._can_move:  # Only a replication connection cannot.
+        tracker, activity, refusal = self._tracker, self._requests.activity, b""
+        if not self._can_move:  # Only a replication connection cannot.
+            pass
+        elif not copy.is_alone:
+            if not activity.has_set(shard_copy.SETTING):
+                with suppress(OSError):  # A server that is no shard must not be refused for this.
+                    async with self._inspecting() as other:
+                        refusal = await shard_copy.refusal(other, copy)
+        elif not tracker.is_settled:
+            return False
+        elif tracker.status != b"E":
             self._borrow(server)
             async with self._probing() as own:
-                tracker.is_copy_refused = await shard_copy.is_guarded(own, tracker.copied_table)
+                refusal = await shard_copy.refusal(own, copy)
+        tracker.copy_refusals = {copy: refusal}
         return True
 
     # ---- cancel requests

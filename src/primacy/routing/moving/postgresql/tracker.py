@@ -106,9 +106,9 @@ class Tracker:
         """Whether a drain lets through a request for the key of the row just inserted."""
         # How many bytes at the end of the client's last chunk must be offered again.
         self.held_bytes = 0
-        self.copied_table = b""
-        """The table of a COPY TO that is held until the session has set `is_copy_refused`."""
-        self.is_copy_refused: bool | None = None
+        self.copy: shard_copy.Copy | None = None
+        """A COPY TO that is held until the session has entered it in `copy_refusals`."""
+        self.copy_refusals: dict[shard_copy.Copy, bytes] = {}
         self.has_quit = False
         self.is_over = False
         """The client has said goodbye, or has been sent a fatal error."""
@@ -157,7 +157,7 @@ class Tracker:
         begin a transaction.
         """
         self.held_bytes = kept = 0
-        self.requests.wanted, self.copied_table = None, b""
+        self.requests.wanted = self.copy = None
         if self._partial:
             kept = len(self._partial)
             self._partial += data
@@ -174,12 +174,14 @@ class Tracker:
             kind, length = _UNPACK(data, offset)
             end = offset + length + 1
             if kind in _READ and 4 <= length < KEPT_BYTES_MAX and end <= size:
-                if self.is_read_only and kind in (_QUERY, _PARSE):
-                    data = self._kept_read_only(kind, data, offset + 5, end)
-                if kind == _QUERY and (table := shard_copy.copied_table(data[offset + 5 : end])):
-                    if not (checked := self._checked_copy(table, data, offset + 5, end)):
-                        return self._hold(data, offset, kept)
-                    data = checked
+                if kind in (_QUERY, _PARSE):
+                    if self.is_read_only:
+                        data = self._kept_read_only(kind, data, offset + 5, end)
+                    if b"copy" in data[offset:end].lower():
+                        if not (checked := self._checked_copy(data[offset:end])):
+                            return self._hold(data, offset, kept)
+                        data = data[:offset] + checked + data[end:]
+                        size, end = len(data), offset + len(checked)
                 is_taken = self._read(kind, data[offset + 5 : end])
                 if kind == _BIND and is_taken and data.startswith(_RUN_PORTAL, end):
                     end += self._run_portal()
@@ -194,15 +196,18 @@ class Tracker:
             offset = end
         return data
 
-    def _checked_copy(self, table: bytes, data: bytes, start: int, end: int) -> bytes:
-        """Return `data`, with its COPY replaced if that is refused, or nothing if it must wait."""
-        is_refused, self.is_copy_refused = self.is_copy_refused, None
-        if is_refused is None and self._batch is _NONE:
-            self.copied_table = table
+    def _checked_copy(self, message: bytes) -> bytes:
+        """Return a Query or Parse, or its refusal, or nothing if it has a COPY that must wait."""
+        kind, body = message[:1], message[5:]
+        text = body.split(b"\0", 2)[kind == b"P" and b"\0" in body]
+        has_escapes = self.parameters.get(b"standard_conforming_strings") == b"off"
+        copy = shard_copy.find(text, is_first=self._batch is _NONE, has_escapes=has_escapes)
+        if copy is None:
+            return message
+        if (refusal := self.copy_refusals.pop(copy, None)) is None:
+            self.copy = copy
             return b""
-        if not is_refused:
-            return data
-        return data[:start] + shard_copy.failing_query(table, end - start) + data[end:]
+        return shard_copy.with_text(kind, body, refusal) if refusal else message
 
     def _kept_read_only(self, kind: int, data: bytes, start: int, end: int) -> bytes:
         has_escapes = self.parameters.get(b"standard_conforming_strings") == b"off"
