@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 ACTIONS = "ON DELETE CASCADE ON UPDATE CASCADE"
 SCHEMA = f"""
-    DROP TABLE IF EXISTS leaf, child, parent, t, heap, parts;
+    DROP TABLE IF EXISTS note, profile, leaf, child, parent, t, heap, parts;
     CREATE TABLE t(id INT PRIMARY KEY, v INT);
     CREATE TABLE heap(id INT, v INT);
     CREATE TABLE parts(id INT PRIMARY KEY, v INT)
@@ -24,8 +24,11 @@ SCHEMA = f"""
     CREATE TABLE parent(name VARCHAR(9) PRIMARY KEY);
     CREATE TABLE child(id INT PRIMARY KEY, v CHAR(9) REFERENCES parent(name) {ACTIONS});
     CREATE TABLE leaf(id INT PRIMARY KEY, v INT REFERENCES child(id) ON DELETE SET NULL);
+    CREATE TABLE profile(name CHAR(9) PRIMARY KEY REFERENCES parent(name) {ACTIONS});
+    CREATE TABLE note(id INT PRIMARY KEY, v CHAR(9) REFERENCES profile(name) {ACTIONS});
     INSERT INTO t VALUES (1, 1);
-    INSERT INTO parent VALUES ('a'), ('b');
+    INSERT INTO parent VALUES ('a'), ('b'), ('p'), ('q');
+    INSERT INTO profile VALUES ('p'), ('q');
     INSERT INTO child VALUES (1, 'a')
 """
 
@@ -99,6 +102,11 @@ ROW_CONFLICTS = {
         "UPDATE child SET v = 'b'",
         *("child", ["1 a"], ["1 b"]),
     ),
+    "cascaded-key": (
+        "DELETE FROM parent WHERE name = 'p'; UPDATE parent SET name = 'p' WHERE name = 'q'",
+        "INSERT INTO note VALUES (1, 'p')",
+        *("note", [], ["1 p"]),
+    ),
     "grandparent": (
         "DELETE FROM parent WHERE name = 'a'; INSERT INTO child VALUES (1, 'b')",
         "INSERT INTO leaf VALUES (1, 1)",
@@ -139,7 +147,7 @@ def test_table_that_cannot_be_repaired_by_row_stops_the_link(sites, statement, t
 def test_resolving_a_parent_names_the_tables_of_its_cascades(sites, capsys):
     write_apart(sites, *(f"UPDATE parent SET name = '{it}' WHERE name = 'a'" for it in "xy"))
     resolve(sites, "site1")
-    assert "app.child, app.leaf" in " ".join(capsys.readouterr().err.split())
+    assert "app.child, app.leaf, app.note, app.profile" in " ".join(capsys.readouterr().err.split())
     copy_table(sites[0], "child")
     assert contents(sites, "child") == [["1 x"]] * 2
 

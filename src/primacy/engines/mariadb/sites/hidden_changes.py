@@ -10,7 +10,8 @@ log, but not in the peer's. Between any two sites that disagree on the order, so
   because it lacks the parent when the write arrives. It does not if the parent's key exists again
   by then. So a transaction that *supplies* a key, by an insert or an update, conflicts with each
   unseen row that refers to it. That row had a parent here, which must have been removed since. The
-  rule therefore also covers a parent that was itself removed by a cascade.
+  rule therefore also covers a parent that was itself removed by a cascade. An update also
+  supplies the keys to which its own cascade carries the new value.
 
 The rows of a `TRUNCATE` and of a cascade become ordinary conflicts. For other statements, and in a
 table without a key, it is not known which rows were affected, so the conflict names the table.
@@ -54,6 +55,8 @@ class Cascade(NamedTuple):
     child: TableName
     parent_columns: tuple[str, ...]
     child_columns: tuple[str, ...]
+    is_indirect: bool = False
+    """Whether it stands for a chain of foreign keys, along which an update passes these columns."""
 
 
 class _Cause(NamedTuple):
@@ -69,6 +72,21 @@ def cascades(sql: Connection) -> list[Cascade]:
     for (_, *names), group in groupby(columns, lambda each: each[:5]):
         pairs = zip(*(each[5:] for each in group), strict=True)
         found.append(Cascade(TableName(*names[:2]), TableName(*names[2:]), *pairs))
+    return found
+
+
+def _with_chains(keys: list[Cascade]) -> set[Cascade]:
+    found, pending = set(keys), list(keys)
+    while pending:
+        first = pending.pop()
+        sources = dict(zip(map(str.lower, first.child_columns), first.parent_columns, strict=True))
+        for then in (each for each in keys if each.parent == first.child):
+            pairs = zip(map(str.lower, then.parent_columns), then.child_columns, strict=True)
+            if passed := {child: sources[name] for name, child in pairs if name in sources}:
+                columns = tuple(passed.values()), tuple(passed)
+                chain = Cascade(first.parent, then.child, *columns, is_indirect=True)
+                pending += {chain} - found
+                found.add(chain)
     return found
 
 
@@ -201,13 +219,14 @@ class HiddenChanges:
                     continue
                 key = self._versions.indexes(table, cascade.parent_columns)
                 for before, after in event.changes():
-                    if after and (not before or any(before[at] != after[at] for at in key)):
+                    is_changed = before and after and any(before[at] != after[at] for at in key)
+                    if after and (is_changed or not (before or cascade.is_indirect)):
                         yield cascade, table, after
 
     @cached_property
     def _by_parent(self) -> dict[TableName, list[Cascade]]:
         found = defaultdict(list)
-        for each in cascades(self._own.sql):
+        for each in _with_chains(cascades(self._own.sql)):
             found[each.parent].append(each)
         return found
 
