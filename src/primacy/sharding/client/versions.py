@@ -85,7 +85,7 @@ class OneVersion:
             return lambda _: False
         if any(each.is_sharded for each in self._tables):
             name = self._executor.transaction.name
-            return snapshots.when_settled(lambda barrier: barrier.watch(name))
+            return snapshots.when_settled(lambda barrier: barrier.watch(name, snapshots.ticks))
         counts = snapshots.when_settled(self._write_counts)
         return lambda barrier: self._write_counts(barrier) != counts
 

@@ -83,6 +83,8 @@ _ROUTER_LOCK = "primacy_router_"
 _SCHEMA_LOCK = "primacy_schema_"
 SCHEMA_LOCK_WAIT_S = 15
 _XID_PART_BYTES = 64
+_TICK = "DO UUID_SHORT()"
+"""Shows readers that there has been a commit. See `transactions/gates/mysql.py`."""
 _TIME_ZONE = (
     "SELECT @@time_zone, TIMESTAMPDIFF(MINUTE, '2026-01-01', FROM_UNIXTIME(1767225600)),"
     " TIMESTAMPDIFF(MINUTE, '2026-07-01', FROM_UNIXTIME(1782864000))"
@@ -108,7 +110,8 @@ class MySqlSession(ServerSession):
     _quote_mark = "`"
     _now = "UNIX_TIMESTAMP()"
     _pass_gate = (
-        f"SELECT count(*) INTO @_primacy FROM {DECISIONS_TABLE} WHERE id='gate' LOCK IN SHARE MODE"
+        "SELECT count(*) + UUID_SHORT() INTO @_primacy"
+        f" FROM {DECISIONS_TABLE} WHERE id='gate' LOCK IN SHARE MODE"
     )
     _reset = "SET timestamp = DEFAULT"
 
@@ -252,7 +255,7 @@ class MySqlSession(ServerSession):
         is_wrapped = bool(version) and (write or stream) and not self.in_transaction
         before = self._preamble(version, begins=is_wrapped or self.in_transaction)
         if version and not self.in_transaction:
-            commit = f"{self._pass_gate};COMMIT" if write else "COMMIT"
+            commit = f"{self._pass_gate};COMMIT;{_TICK}" if write else "COMMIT"
             text += f"\n;{commit if is_wrapped else self._check(version)}"
         try:
             self._send(cursor, before, text)
@@ -411,14 +414,15 @@ class MySqlSession(ServerSession):
         A branch gets here if no other shard has written. It needs no decision: if it is left
         prepared, the client has had no confirmation, and the resolver rolls it back.
         """
+        tick = last_statement and _TICK
         if last_statement:  # A commit row must not be dated by an earlier statement's time.
             last_statement = ";".join([*self._time_change(), last_statement])
         if self._branch is None:
-            return self._run(last_statement, "COMMIT")
+            return self._run(last_statement, "COMMIT", tick)
         xid = self._xid
         try:
             return self._run(
-                last_statement, f"XA END {xid}", f"XA PREPARE {xid}", f"XA COMMIT {xid}"
+                last_statement, f"XA END {xid}", f"XA PREPARE {xid}", f"XA COMMIT {xid}", tick
             )
         except pymysql.Error as error:
             if _code(error) == _UNKNOWN_XID:

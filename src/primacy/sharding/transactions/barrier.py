@@ -17,6 +17,7 @@ has opened early.
 
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from weakref import WeakValueDictionary, finalize
@@ -255,16 +256,27 @@ class Barrier:
             has_commit_row |= {Branch(each, decider): True for (each,) in rows}
         return has_commit_row
 
-    def watch(self, ignored: str) -> Callable[[Barrier], bool]:
+    def watch(self, ignored: str, own_ticks: Counter[str]) -> Callable[[Barrier], bool]:
         """Once settled, return a test of whether anything has been committed since.
 
-        Without stamps, it finds only commits across shards. `ignored` is as below.
+        Without stamps, `ignored` is as below, and `own_ticks` counts the caller's `Gate.tick`.
         """
-        if not self.gate.has_stamps:
-            began_s = self.locked_s
-            return lambda barrier: barrier.has_decided_since(began_s, ignored)
-        stamps = self.peek()
-        return lambda barrier: barrier.peek() != stamps
+        if self.gate.has_stamps:
+            stamps = self.peek()
+            return lambda barrier: barrier.peek() != stamps
+        began_s, ticks = self.locked_s, self.ticks_of_others(own_ticks)
+        return lambda barrier: (
+            barrier.ticks_of_others(own_ticks) != ticks
+            or barrier.has_decided_since(began_s, ignored)
+        )
+
+    def ticks_of_others(self, own_ticks: Counter[str]) -> Stamps:
+        ticks: Stamps = {}
+        for name in self.sessions.map.shards:
+            with self.using(name) as session:
+                ticks[name] = self.gate.tick(session) - own_ticks[name]
+            own_ticks[name] += 1
+        return ticks
 
     def has_decided_since(self, began_s: float, ignored: str) -> bool:
         """Whether a commit row may have been added since `began_s`, on the monotonic clock.

@@ -18,7 +18,7 @@ There are three protocols, between which `client/consistent.py` chooses:
    it take them all under one barrier, after which it is *aligned*. On MariaDB and MySQL that level
    is the default, and most transactions need only one shard. There, a transaction may take an
    *early snapshot* on one shard without the barrier. If it needs another shard later, `align_late`
-   takes the rest, and checks that nothing was decided in between.
+   takes the rest, and checks that the early one would be the same if it were taken now.
 3. At READ COMMITTED, every statement gets a new snapshot, and must also see its transaction's
    writes. `run_holding_barrier` therefore keeps the gates locked for the whole query.
 
@@ -29,6 +29,7 @@ barrier notices that when it unlocks, discards the result, and makes another *at
 import math
 import re
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 
@@ -83,7 +84,10 @@ class Snapshots:
         self.pool: BarrierPool | None = None
         self.early_snapshots: dict[str, Callable[[], float]] = {}
         """The shards on which the transaction may have taken a snapshot by itself. Each has a
-        function that gives the time up to which that snapshot lacks no decided transaction."""
+        function that gives the time up to which that snapshot lacks no decided transaction,
+        or minus infinity if it may lack another commit."""
+        self.ticks = Counter[str]()
+        """For `Barrier.watch`."""
         self._sessions = sessions
         self._deadlock_timeout_s = deadlock_timeout_s
         self._default_level = ""
@@ -245,19 +249,19 @@ class Snapshots:
             self.align(transaction)
             return
         try:
-            may_have_prepared = self.gate.look_for_prepared(session)
+            may_lack_commit = self.gate.watch_snapshot(session)
         except Error as error:
             name_shard(error, shard)
             raise
-        self.early_snapshots[shard] = lambda: -math.inf if may_have_prepared() else now_s
+        self.early_snapshots[shard] = lambda: -math.inf if may_lack_commit() else now_s
 
     def align_late(self, transaction: Coordinator) -> None:
         """Align a repeatable transaction that may have run statements.
 
-        This succeeds if it has no early snapshot, or if no other transaction has been decided since
-        the oldest one. Otherwise it raises `Conflict`, and for `ALIGN_EARLY_S` this process aligns
-        its transactions at their first read, so that a retry succeeds. It also fails if that
-        snapshot is so old that the records of later decisions may have been deleted.
+        This succeeds if it has no early snapshot, or if nothing has since been committed on those
+        shards or decided on any. Otherwise it raises `Conflict`, and for `ALIGN_EARLY_S` this
+        process aligns its transactions at their first read, so that a retry succeeds. It also fails
+        if a snapshot is so old that the records of later decisions may have been deleted.
         """
         if not transaction.participants:  # Those of an earlier transaction.
             self.early_snapshots.clear()
@@ -312,7 +316,7 @@ class Snapshots:
             if overruns_left == 0:
                 raise TooSlow
             barrier.settle()
-            has_changed = barrier.watch(transaction.name)
+            has_changed = barrier.watch(transaction.name, self.ticks)
             result = query()
             if monotonic_s() - barrier.locked_s > GATE_HOLD_S:
                 overruns_left -= 1

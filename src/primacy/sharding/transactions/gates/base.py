@@ -69,10 +69,15 @@ class Gate(ABC):
         """Take a reading without the lock. Only a gate that has stamps needs to."""
         raise NotImplementedError
 
-    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
-        """Look before a transaction's next request. Afterwards, the result says if any may exist.
+    def tick(self, session: ShardSession) -> int:
+        """Without stamps, advance a counter that commits of one shard advance too, and read it."""
+        raise NotImplementedError
 
-        Only an engine without `writes_take_snapshot` needs this.
+    def watch_snapshot(self, session: ShardSession) -> Callable[[], bool]:
+        """Call it before the request with which a transaction may take its snapshot.
+
+        The result tests, once, whether that may lack a commit of this shard alone, or a transaction
+        that was prepared then. Only an engine without `writes_take_snapshot` needs this.
         """
         raise NotImplementedError
 

@@ -6,6 +6,12 @@ form waits for dumps and backups.
 `base.py` says what a gate is for. Its row is in the table of decisions, with the id 'gate'. A
 trigger takes the shared lock for a commit row, and the session for any other commit. `lock` selects
 the row FOR UPDATE, and sets a short idle timeout, so that the server disconnects a frozen holder.
+
+The log position cannot show whether anything has been committed, because heartbeats advance it too.
+A commit of one shard therefore calls UUID_SHORT(), the server's only counter that takes no write.
+Such a *tick* comes at the gate, and again before the client hears of the commit. So a commit that
+was invisible at one reading of the counter has ticked by the time that another can depend on it.
+Each reading is a tick too, so other readers can make a shard look changed, but never unchanged.
 """
 
 from collections.abc import Callable
@@ -35,6 +41,8 @@ _UNLOCK = (
     f"SELECT (SELECT MAX(version) FROM {FENCE_TABLE}) {_ROW};"
     " COMMIT; SET SESSION wait_timeout = DEFAULT"
 )
+_MARK = "SET @_primacy_tick = UUID_SHORT()"
+_TICKS_SINCE_MARK = "SELECT UUID_SHORT() - @_primacy_tick"
 _EVICTABLE = "DO GET_LOCK(CONCAT('primacy_router_', CONNECTION_ID()), 0)"
 """Takes the user lock by which a move finds the connections that it may end."""
 _PIN = f"SELECT version INTO @_primacy FROM {FENCE_TABLE} WHERE id = 1 LOCK IN SHARE MODE"
@@ -90,12 +98,16 @@ class MySqlGate(Gate):
             raise Unavailable("the gate has been deleted", hint="Try again.")
         return Reading(*rows[0])
 
-    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
-        """It takes a request of its own, because the user may lack the privilege."""
+    def tick(self, session: ShardSession) -> int:
+        return int(session.query("SELECT UUID_SHORT()")[0][0])
+
+    def watch_snapshot(self, session: ShardSession) -> Callable[[], bool]:
+        """Listing the prepared ones takes a request of its own, as the user may lack the right."""
         may_exist = True
         with suppress(Rejected):
             may_exist = bool(session.prepared())
-        return lambda: may_exist
+        cast("MySqlSession", session).send_ahead([_MARK])
+        return lambda: may_exist or session.query(_TICKS_SINCE_MARK) != [(1,)]
 
     def open_snapshot(self, session: ShardSession, *, is_block: bool, pin: bool) -> list[Branch]:
         statements = [
@@ -128,9 +140,13 @@ class MySqlGate(Gate):
 
 
 class MariaDbGate(MySqlGate):
-    def look_for_prepared(self, session: ShardSession) -> Callable[[], bool]:
-        results = cast("MySqlSession", session).send_ahead(["XA RECOVER"])
-        return lambda: not results or bool(branches_named(row[3] for row in results[0]))
+    def watch_snapshot(self, session: ShardSession) -> Callable[[], bool]:
+        results = cast("MySqlSession", session).send_ahead(["XA RECOVER", _MARK])
+        return lambda: (
+            not results
+            or bool(branches_named(row[3] for row in results[0]))
+            or session.query(_TICKS_SINCE_MARK) != [(1,)]
+        )
 
     def log_position(self, session: ShardSession) -> int:
         """Read the position, and commit the `MARKER` row to wait until the replicas have it."""
