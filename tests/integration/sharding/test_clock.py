@@ -31,6 +31,7 @@ SCHEMAS = {
           seen timestamptz, noted stamp, kind text);
         CREATE TABLE log (id int, created timestamptz DEFAULT CURRENT_TIMESTAMP);
         CREATE VIEW stamped AS SELECT id, now() AS at FROM events;
+        CREATE VIEW entries AS SELECT id FROM log;
         CREATE VIEW present AS SELECT now() AS at""",
 }
 MYSQL_SCHEMA = """
@@ -145,6 +146,7 @@ def test_transaction_has_one_time(client, first, level):
             found = values(client, f"SELECT kind FROM events WHERE id = {key} AND seen = 'now'")
             assert found == {"now"}
         client.execute("INSERT INTO log VALUES (1)")
+        client.execute("EXPLAIN (ANALYZE) INSERT INTO log VALUES (3)")
         client.execute("INSERT INTO log (id) SELECT '2' WHERE 1 IS DISTINCT FROM 2")
         client.execute("WITH added AS (INSERT INTO log DEFAULT VALUES) SELECT 1")
         assert values(client, "SELECT created FROM log UNION SELECT at FROM present") == {time}
@@ -154,6 +156,28 @@ def test_transaction_has_one_time(client, first, level):
         assert [each[0] for each in cursor.description] == ["now", "localtime", "age"]
         client.execute("ROLLBACK")
         assert min(values(client, "SELECT now()")) > time
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    ("sql", "word", "reason"),
+    [
+        ("UPDATE events SET seen = greatest(now(), %s)", "now", "needs a type"),
+        ("SELECT id FROM events WHERE created::date = %s", "today", "needs a type"),
+        ("SELECT id FROM events WHERE id = 1 AND seen < %s", "tomorrow 9:00", "needs a type"),
+        ("INSERT INTO events (id, noted) VALUES (3, %s)", "now", "needs a type"),
+        ("INSERT INTO entries VALUES (%s)", "1", "cannot give the view entries"),
+        ("EXPLAIN ANALYZE UPDATE events SET kind = %s", "a", "a statement for one shard"),
+    ],
+)
+def test_statement_that_would_read_a_shard_s_clock_is_refused(db, client, sql, word, reason):
+    db.sql(ROWS)
+    client.execute("BEGIN")
+    client.execute("UPDATE events SET kind = 'Today' WHERE id = 101")
+    assert values(client, "SELECT id FROM events WHERE lower(kind) = %s", ("today",)) == {101}
+    with pytest.raises((primacy.NotSupportedError, psycopg.NotSupportedError), match=reason):
+        client.execute(sql, (word,))
+    client.execute("ROLLBACK")
 
 
 @on_postgresql

@@ -9,7 +9,7 @@ from primacy.sharding.map.model import Column
 from primacy.sharding.query.analysis.clock import reads_clock, with_time
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.writes.clock_defaults import with_clock_defaults
-from primacy.sharding.sessions.clock import Times
+from primacy.sharding.sessions.clock import ShardClock, Times
 
 T = "CAST('T' AS pg_catalog.timestamptz)"
 
@@ -23,8 +23,8 @@ def catalog_of(engine):
     return catalog
 
 
-def timed(engine, text):
-    return with_time(catalog_of(engine), text, {}, lambda: Times("T", "S"))
+def timed(engine, text, check=lambda _: None):
+    return with_time(catalog_of(engine), text, {}, ShardClock(lambda: Times("T", "S"), check))
 
 
 @pytest.mark.parametrize(
@@ -77,9 +77,23 @@ def test_postgresql_condition_gets_a_constant(condition, expected):
 
 
 @pytest.mark.parametrize(
+    ("condition", "checked"),
+    [
+        ("f(at, 'Today')", ["f(at, 'xyz')"]),
+        ("at > 'tomorrow 9:00'", ["at > 'xyz 9:00'"]),
+        ("day <@ '[today,)'::daterange", ["day <@ '[xyz,)'::daterange"]),
+        ("kind = 'today' OR f('now'::text, 'not now')", []),
+    ],
+)
+def test_server_is_asked_about_a_string_that_may_be_a_time(condition, checked):
+    start, asked = "DELETE FROM t WHERE ", []
+    assert timed("postgresql", start + condition, asked.append) == start + condition
+    assert asked == [start + each for each in checked]
+
+
+@pytest.mark.parametrize(
     "text",
     [
-        "SELECT f(at, 'now') FROM t",
         "UPDATE t SET (id, at) = (1, DEFAULT)",
         "MERGE INTO t USING s ON false WHEN NOT MATCHED THEN INSERT (id) VALUES (1)",
     ],

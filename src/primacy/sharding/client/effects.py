@@ -120,6 +120,7 @@ def _run(
         return _set_sequence(executor, run, *effects.setval)
     if shard is None:
         return executor.run_plan(statement, parameters)
+    run.needs_views_expanded(statement.plan, shard, can_expand=False)
     # In a transaction, a lost connection is an error and cannot go unnoticed between the steps.
     with nullcontext() if executor.transaction.is_open else executor.atomic():
         result = executor.on_shard(*run.request(shard, template.text), write=writes)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import apsw
 
+from primacy.driver.exceptions import DataError
 from primacy.errors import Rejected
 from primacy.sharding.engines import DIALECTS, Dialect
 from primacy.sharding.map.model import ShardMap, Table
@@ -27,9 +28,9 @@ from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.catalog.sqlite import empty_copy
 from primacy.sharding.query.ids import IdAllocator
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.lexer import name_key, quote, words
+from primacy.sharding.query.sql.lexer import name_key, quote, top_level, words
 from primacy.sharding.query.sql.parameters import Values, marker, render
-from primacy.sharding.sessions.clock import Times
+from primacy.sharding.sessions.clock import ShardClock
 from primacy.sharding.sessions.errors import explain, is_denied
 from primacy.sharding.sessions.results import FOR_WRITE
 from primacy.sqlwire.lexer import first_word
@@ -87,7 +88,7 @@ class Plan(ABC):
     """The views whose owners decide which policies apply. Their tables cannot replace them."""
 
     clock_views: Sequence[str] = ()
-    """The views that it uses and that read the clock."""
+    """The views that it uses and that read the clock, if only in the defaults of their tables."""
     expands_views = False
     """Whether `execute` replaces views with their queries, even if one shard has all the rows."""
     reaches_clock: bool | None = None
@@ -130,7 +131,7 @@ class ClockRules(NamedTuple):
 
     reaches_clock: Callable[[Catalog, str], bool]
     names_time: Callable[[object], str]
-    with_shared_time: Callable[[Catalog, str, Values, Callable[[], Times]], str]
+    with_shared_time: Callable[[Catalog, str, Values, ShardClock], str]
 
 
 @dataclass
@@ -172,6 +173,7 @@ class Context:
         """Whether a statement that reads or writes rows may depend on the current time."""
         reaches_clock, names_time, _ = self.clock_rules
         if plan.reaches_clock is None:
+            text = text[analyzed_start(text, self.engine) :]
             is_data_access = first_word(text, self.engine) in _DATA_ACCESS
             plan.reaches_clock = is_data_access and reaches_clock(self.catalog, text)
         given = (value for each in executions for value in each.values())
@@ -229,11 +231,28 @@ class Run:
 
     def _with_shared_time(self, shard: str, text: str) -> str:
         catalog, times = self.context.catalog, partial(self.shards.clock.times, shard)
+        start = analyzed_start(text, catalog.engine)
         if self.context.is_mysql:
             times()  # The sessions send it from now on.
-        elif first_word(text, catalog.engine) in _DATA_ACCESS:
-            return self.context.clock_rules.with_shared_time(catalog, text, self.values, times)
+        elif first_word(text[start:], catalog.engine) in _DATA_ACCESS:
+            clock = ShardClock(times, partial(self._check_no_time, shard))
+            rewrite = self.context.clock_rules.with_shared_time
+            return text[:start] + rewrite(catalog, text[start:], self.values, clock)
         return text
+
+    def _check_no_time(self, shard: str, text: str) -> None:
+        refusal = refused(
+            "on several shards, a string with now, today, tomorrow or yesterday needs a type here",
+            "Write now() or current_date for a time, and cast any other value to its type.",
+        )
+        if first_word(text, "postgresql") == "CALL":  # It cannot be explained.
+            raise refusal
+        request = Request(shard, *render(f"EXPLAIN {text}", self.values, "postgresql"))
+        try:
+            with self.shards.bookkeeping():
+                self.shards.read([request])
+        except DataError as error:
+            raise refusal from error.__cause__
 
     def with_one_time(
         self, text: str, plan: Plan, *executions: Values
@@ -261,7 +280,7 @@ class Run:
         """
         plan = plan or self.context.plan(text)
         shard = plan.single_shard(self.values)
-        if shard is None or self._needs_views_expanded(plan, shard):
+        if shard is None or self.needs_views_expanded(plan, shard, can_expand=plan.expands_views):
             if strict := _STRICT_WRITES.get(self.context.engine):
                 self._is_strict |= bool(strict.match(text))
             with self.with_one_time(text, plan, self.values):
@@ -271,11 +290,14 @@ class Run:
             self.shards.write(requests) if plan.writes else self.shards.read(requests, stream=True)
         )[0]
 
-    def _needs_views_expanded(self, plan: Plan, shard: str) -> bool:
-        """Whether a view would read the shard's own clock, although it must not."""
+    def needs_views_expanded(self, plan: Plan, shard: str, *, can_expand: bool) -> bool:
+        """Whether a view would read the shard's own clock, although it must not.
+
+        That is refused unless the caller `can_expand` it.
+        """
         if not plan.clock_views or self.context.is_mysql or not self.shards.clock.overrides(shard):
             return False
-        if not plan.expands_views:
+        if not can_expand:
             raise refused(
                 f"on several shards, this statement cannot give the view {plan.clock_views[0]},"
                 " which reads the clock, the time of its transaction",
@@ -364,6 +386,16 @@ class Run:
             f"{self.context.memory_bytes / 2**20:g} MB",
             "Add a filter, join on the shard key, or raise query_memory_mb.",
         )
+
+
+def analyzed_start(text: str, engine: str) -> int:
+    """Where the statement begins that EXPLAIN ANALYZE runs, or 0 for any other text."""
+    if first_word(text, engine) != "EXPLAIN":
+        return 0
+    tokens = top_level(text, engine)
+    starts = (each.start for each in tokens if each.keyword and each.keyword in _DATA_ACCESS)
+    start = next(starts, 0)
+    return start if words(text[:start], engine) & {"analyze", "analyse"} else 0
 
 
 def close_all(results: Iterable[Result]) -> None:

@@ -28,7 +28,7 @@ from primacy.sharding.query.analysis.code import Uses, named, reach, scan
 from primacy.sharding.query.analysis.expansion import expanded
 from primacy.sharding.query.analysis.names import Names
 from primacy.sharding.query.api import Result
-from primacy.sharding.query.context import ClockRules, Context, Plan, Run, Step
+from primacy.sharding.query.context import ClockRules, Context, Plan, Run, Step, analyzed_start
 from primacy.sharding.query.ddl.plan import Broadcast, Maintenance, SchemaChange
 from primacy.sharding.query.reads.copy_locks import CopyLocks, locked_copies, unlockable
 from primacy.sharding.query.reads.plan import ReadPlan
@@ -40,7 +40,7 @@ from primacy.sharding.query.routines.safety import check_block, check_statement
 from primacy.sharding.query.sql.lexer import find, top_level, words
 from primacy.sharding.query.sql.parameters import Values, displayed
 from primacy.sharding.query.sql.syntax import Unparsable, is_within
-from primacy.sharding.query.writes.clock_defaults import with_shared_time
+from primacy.sharding.query.writes.clock_defaults import clock_defaults, with_shared_time
 from primacy.sharding.query.writes.confined import LockThenWrite, OneShard, locking_subquery
 from primacy.sharding.query.writes.insert import InsertPlan
 from primacy.sharding.query.writes.insert_syntax import parse_insert
@@ -161,9 +161,7 @@ def plan_statement(context: Context, text: str) -> Plan:
         return SchemaChange(text)
     _check_not_blocked(context, text)
     if verb == "EXPLAIN" and dml_index < len(tokens):
-        if find(tokens[:dml_index], *_DDL, "DECLARE", "EXECUTE") < dml_index:
-            raise refused("only a query or a change of rows can be explained", "Explain its query.")
-        return Explain(context.plan(text[tokens[min(dml_index, find(tokens, "WITH"))].start :]))
+        return _plan_explain(context, text, tokens, dml_index)
     if not tokens or verb in ("SHOW", "PRAGMA", "DESC", "DESCRIBE", "EXPLAIN"):
         return FirstShard(context, writes=False)
     if verb == "TABLE":
@@ -172,6 +170,17 @@ def plan_statement(context: Context, text: str) -> Plan:
     if verb in ("WITH", ""):
         verb = tokens[dml_index].keyword if dml_index < len(tokens) else "SELECT"
     return _plan_data_access(context, text, tokens, verb)
+
+
+def _plan_explain(context: Context, text: str, tokens: list[Token], dml_index: int) -> Plan:
+    if find(tokens[:dml_index], *_DDL, "DECLARE", "EXECUTE") < dml_index:
+        raise refused("only a query or a change of rows can be explained", "Explain its query.")
+    inner = context.plan(text[tokens[min(dml_index, find(tokens, "WITH"))].start :])
+    if not analyzed_start(text, context.engine):
+        return Explain(inner)
+    analyzed = PassThrough(inner, "EXPLAIN ANALYZE needs a statement for one shard")
+    analyzed.clock_views = inner.clock_views
+    return analyzed
 
 
 def _check_not_blocked(context: Context, text: str) -> None:
@@ -262,6 +271,10 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
         plan.clock_views = [
             name for name, it in with_views.reads.items() if reads_clock(it.view, context.engine)
         ]
+        if words(text, context.engine) & {"insert", "merge", "default"} and any(
+            clock_defaults(catalog, each) for each in with_views.writes.values() if not each.view
+        ):
+            plan.clock_views += [name for name, each in uses.writes.items() if each.view]
         plan.views = views
         plan.is_checked = context.engine == "postgresql" and verb in _DML
         # The views over tables with row security, whose owners decide which policies apply.

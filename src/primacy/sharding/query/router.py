@@ -40,7 +40,7 @@ MEMORY_BYTES = 64 << 20
 STATEMENT_CHARS_MAX = 16_000_000
 _BATCH_ROWS = 2000
 _COMPARED_LITERAL = re.compile(
-    r"""=\s*(?:([0-9]{1,18})|'(?!(?i:now|today|tomorrow|yesterday)')([^']*)')"""
+    r"""=\s*(?:([0-9]{1,18})|'(?![\W\d]*(?i:now|today|tomorrow|yesterday))([^']*)')"""
     r"""(?=\s*(?:[,);]|$)|\s+(?i:AND|OR|WHERE|ORDER|GROUP|LIMIT|FOR)\b)"""
     r"""|'[^']*'|"[^"]*"|`[^`]*`"""
 )

@@ -25,6 +25,14 @@ class Times(NamedTuple):
     statement: str
 
 
+class ShardClock(NamedTuple):
+    """What the rewriting of a request may ask of its shard."""
+
+    times: Callable[[], Times]
+    check_no_time: Callable[[str], None]
+    """Refuses the request if the server finds an invalid value in this variant of it."""
+
+
 class Transaction(Protocol):
     is_open: bool
     time: str

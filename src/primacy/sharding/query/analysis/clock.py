@@ -5,16 +5,15 @@ template, in which `{0}` stands for the transaction's time and `{1}` for the sta
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from primacy.sharding.engines import DIALECTS
 from primacy.sharding.query.analysis.code import reach, scan
 from primacy.sharding.query.catalog.model import Catalog
-from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import identifier, quote, without_comments, words
 from primacy.sharding.query.sql.parameters import MARKER, Values
 from primacy.sharding.query.sql.syntax import Editor, Span
-from primacy.sharding.sessions.clock import Times
+from primacy.sharding.sessions.clock import ShardClock
 from primacy.sqlwire.lexer import Token
 from primacy.sqlwire.table_names import split_at_commas
 
@@ -30,6 +29,10 @@ _INPUTS = {"now": _INSTANT} | {
     for days, word in enumerate(("yesterday", "today", "tomorrow"), -1)
 }
 """The strings that stand for a time, with their values on PostgreSQL."""
+_WORDS = re.compile(f"(?i){'|'.join(_INPUTS)}")
+_RELATIVE = re.compile(rf"[\W\d]*(?:(?:{'|'.join(_INPUTS)})(?:[\W\d]|[ap]m|utc)*)+")
+"""Also matches the likes of `tomorrow 9:00` and `[today,)`."""
+_RELATIVE_CHARS_MAX = 60
 _KEYWORD_TYPES = {
     "CURRENT_DATE": "date",
     "CURRENT_TIME": "timetz",
@@ -95,7 +98,7 @@ def reads_clock(text: str, engine: str) -> bool:
         return bool(_MYSQL_CLOCK.search(text))
     if engine == "sqlite":
         return any(_sqlite_reads(text, {}))
-    inputs = (time_input(each.text, {}) for each in without_comments(text, engine))
+    inputs = (_relative_time(each.text, {}) for each in without_comments(text, engine))
     return any(_postgresql_calls(text)) or any(inputs)
 
 
@@ -114,26 +117,32 @@ def reaches_clock(catalog: Catalog, text: str) -> bool:
 
 
 def names_time(value: object) -> str:
-    """The word, if a parameter is one such as `now`, or else ""."""
+    """The text in lower case, if a parameter is one such as `now`, or else ""."""
     value = getattr(value, "data", value)  # The gateway's parameters are encoded.
-    if isinstance(value, bytes) and len(value) < 10:
-        value = value.decode("latin-1")
-    word = value.strip().lower() if isinstance(value, str) and len(value) < 20 else ""
-    return word if word in _INPUTS else ""
+    if not isinstance(value, str | bytes) or len(value) > _RELATIVE_CHARS_MAX:
+        return ""
+    text = (value if isinstance(value, str) else value.decode("latin-1")).strip().lower()
+    return text if _RELATIVE.fullmatch(text) else ""
+
+
+def _relative_time(sql: str, values: Values) -> str:
+    """`names_time` for a literal or marker."""
+    if not sql.startswith("'"):
+        return ""
+    parameter = MARKER.fullmatch(sql)
+    return names_time(values.get(parameter[1]) if parameter else sql[1:-1])
 
 
 def time_input(sql: str, values: Values) -> str:
     """The template for a literal or marker that has a value such as `now`, or else ""."""
-    if not sql.startswith("'"):
-        return ""
-    parameter = MARKER.fullmatch(sql)
-    return _INPUTS.get(names_time(values.get(parameter[1]) if parameter else sql[1:-1]), "")
+    return _INPUTS.get(_relative_time(sql, values), "")
 
 
-def with_time(catalog: Catalog, text: str, values: Values, times: Callable[[], Times]) -> str:
+def with_time(catalog: Catalog, text: str, values: Values, shard: ShardClock) -> str:
     """Replace the readings of the clock in PostgreSQL's or SQLite's SQL. Columns keep their names.
 
-    `times` is called only if there are any.
+    The shard is asked only if there are any. A string that may be a time and has no template is
+    checked instead: the statement must still be valid with a meaningless word in its place.
     """
     if not (_HINTS.search(text) or any(map(names_time, values.values()))):
         return text
@@ -141,9 +150,16 @@ def with_time(catalog: Catalog, text: str, values: Values, times: Callable[[], T
         places = dict(_sqlite_reads(text, values))
     else:
         places = dict(_postgresql_calls(text)) | dict(_postgresql_inputs(catalog, text, values))
+    if doubtful := [span for span, template in places.items() if not template]:
+        trial = Editor(text)
+        for span in doubtful:
+            given = _relative_time(text[slice(*span)], values).replace("'", "''")
+            trial.edits[span] = f"'{_WORDS.sub('xyz', given)}'"
+            del places[span]
+        shard.check_no_time(str(trial))
     if not places:
         return text
-    now = times()
+    now = shard.times()
     editor = Editor(text)
     # A single request has no time of its own, and may read that of its statement from the shard.
     editor.edits = {at: it.format(*now) for at, it in places.items() if now[1] or "{1}" not in it}
@@ -151,7 +167,7 @@ def with_time(catalog: Catalog, text: str, values: Values, times: Callable[[], T
     for token in without_comments(text, "sqlite") if catalog.engine == "sqlite" else ():
         name = identifier(token, "sqlite") if token.kind == "quoted" else ""
         if reads_clock(name, "sqlite") and not _column_types(catalog, text, name):
-            renamed = with_time(catalog, name, {}, times)
+            renamed = with_time(catalog, name, {}, shard)
             editor.edits[token.start, token.end] = quote(renamed, "sqlite")
     return str(editor)
 
@@ -227,30 +243,35 @@ def _naming_offsets(text: str) -> set[int]:
 
 
 def _postgresql_inputs(catalog: Catalog, text: str, values: Values) -> Iterator[tuple[Span, str]]:
-    """A string such as 'now' is a time if a cast or the column next to it says so."""
+    """A string such as 'now' is a time if a cast or the column next to it says so.
+
+    The template is empty if only the server can tell.
+    """
     for token in without_comments(text, "postgresql"):
-        if not (value := time_input(token.text, values)):
+        if not _relative_time(token.text, values):
             continue
+        start, template = token.start, "CAST({value} AS {type})"
         nearby = max(token.start - _NEARBY_CHARS_MAX, 0), token.start
-        if prefix := _TYPE_BEFORE.search(text, *nearby):
-            yield (prefix.start(), token.end), f"CAST({value} AS {prefix[1]})"
-            continue
         cast = _CAST_AFTER.match(text, token.end)
-        if cast and ("::" in cast[0] or re.search(r"(?i)CAST\s*\(\s*$", text[slice(*nearby)])):
-            if TIME_TYPE.fullmatch(cast[1]):
-                yield (token.start, token.end), value
-            continue
-        column = _COLUMN_AFTER.match(text, token.end) or _COLUMN_BEFORE.search(text, *nearby)
-        types = _column_types(catalog, text, column[column.lastindex or 0]) if column else set()
-        if len(types) == 1 and TIME_TYPE.fullmatch(type_name := min(types)):
-            yield (token.start, token.end), f"CAST({value} AS {type_name})"
-        elif value == _INSTANT and not MARKER.fullmatch(token.text):
-            possible = types or _column_types(catalog, text, *words(text, "postgresql"))
-            if any(map(TIME_TYPE.fullmatch, possible)):
-                raise refused(
-                    "on several shards, the string 'now' needs a type here",
-                    "Write now() for the time, or 'now'::text for the word.",
-                )
+        if prefix := _TYPE_BEFORE.search(text, *nearby):
+            start, types = prefix.start(), {prefix[1]}
+        elif cast and ("::" in cast[0] or re.search(r"(?i)CAST\s*\(\s*$", text[slice(*nearby)])):
+            template, types = "{value}", {cast[1]}
+        else:
+            column = _COLUMN_AFTER.match(text, token.end) or _COLUMN_BEFORE.search(text, *nearby)
+            types = _column_types(catalog, text, column[column.lastindex or 0]) if column else set()
+        value = time_input(token.text, values)
+        if value and len(types) == 1 and TIME_TYPE.fullmatch(min(types)):
+            yield (start, token.end), template.format(value=value, type=min(types))
+        elif not types or any(_may_hold_time(catalog, each) for each in types):
+            yield (token.start, token.end), ""
+
+
+def _may_hold_time(catalog: Catalog, type_name: str) -> bool:
+    """The catalog lists an enum's labels, and none for a domain or range."""
+    if (labels := catalog.definitions.get(f"type {type_name}")) is not None:
+        return labels == "{}"
+    return bool(re.search(r"(?i)date|time|ts\w*range", type_name))
 
 
 def _column_types(catalog: Catalog, text: str, *names: str) -> set[str]:

@@ -4,10 +4,8 @@
 `SET created = DEFAULT` becomes `SET created = now()`. `analysis/clock.py` then replaces the calls.
 """
 
-from collections.abc import Callable
-
 from primacy.sharding.map.model import Column
-from primacy.sharding.query.analysis.clock import TIME_TYPE, reads_clock, time_input, with_time
+from primacy.sharding.query.analysis.clock import reads_clock, time_input, with_time
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import (
@@ -19,10 +17,10 @@ from primacy.sharding.query.sql.lexer import (
     top_level,
     words,
 )
-from primacy.sharding.query.sql.parameters import MARKER, Values
+from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.sql.syntax import Editor
 from primacy.sharding.query.writes.insert_syntax import Insert, assignments, parse_insert
-from primacy.sharding.sessions.clock import Times
+from primacy.sharding.sessions.clock import ShardClock
 from primacy.sqlwire.lexer import Token, first_word
 
 _WRITES = ("INSERT", "REPLACE", "UPDATE", "MERGE")
@@ -36,11 +34,9 @@ def clock_defaults(catalog: Catalog, relation: Relation) -> dict[str, str]:
     return {name: f"({sql})" for name, sql in defaults.items() if reads_clock(sql, catalog.engine)}
 
 
-def with_shared_time(
-    catalog: Catalog, text: str, values: Values, times: Callable[[], Times]
-) -> str:
+def with_shared_time(catalog: Catalog, text: str, values: Values, shard: ShardClock) -> str:
     """Write the time into a request, wherever it or a default would read the clock."""
-    return with_time(catalog, with_clock_defaults(catalog, text, values), values, times)
+    return with_time(catalog, with_clock_defaults(catalog, text, values), values, shard)
 
 
 def with_clock_defaults(catalog: Catalog, text: str, values: Values) -> str:
@@ -138,7 +134,7 @@ def _completed(catalog: Catalog, relation: Relation, insert: Insert, values: Val
 
 def _typed(cell: str, column: Column | None) -> str:
     """Cast an input such as 'now' to its column's type, which shows whether it is a time."""
-    if column is None or (MARKER.fullmatch(cell) and not TIME_TYPE.fullmatch(column.type)):
+    if column is None:
         return cell
     # A cast to varchar(n) would cut off a value that the column refuses.
     is_text = column.type.startswith("character")
