@@ -281,6 +281,40 @@ def test_a_transaction_that_has_read_one_shard_sees_no_torn_total(
     assert value(db, SUM) == TOTAL
 
 
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.only_on("mariadb", "mysql", reason="its snapshots are never late")
+def test_a_late_snapshot_never_holds_only_the_later_of_two_commits(
+    group, db, autocommit, monkeypatch
+):
+    monkeypatch.setattr(snapshots, "pool_for", BarrierPool)  # It remembers earlier conflicts.
+
+    def read(meanwhile):
+        with db:
+            db.begin()
+            value(db, BALANCE_OF, accounts_on(db, "s1")[0])
+            meanwhile(other)
+            return value(db, SUM)
+
+    with closing(primacy.connect(group.url, autocommit=autocommit)) as other:
+        time.sleep(1.3)  # The decisions of earlier tests count for that long.
+        assert read(lambda _: time.sleep(1.5)) == TOTAL  # Heartbeats are no reason to fail.
+        with pytest.raises(primacy.Conflict, match="snapshot of shard s1 is older"):
+            read(deposit_then_withdraw)
+        assert read(deposit_then_withdraw) == TOTAL
+
+
+@pytest.mark.only_on("mariadb", "mysql", reason="the gate has a stamp")
+def test_a_watch_notices_a_commit_of_one_shard_but_not_its_own_readings(db, writer):
+    own = db._executor.snapshots  # noqa: SLF001 - no statement shows the watch alone.
+    time.sleep(1.3)
+    outer, inner = (own.when_settled(lambda it: it.watch("", own.ticks)) for _ in range(2))
+    with own.unlocked_barrier() as barrier:
+        assert not inner(barrier)
+        assert not outer(barrier)
+        deposit_then_withdraw(writer)
+        assert outer(barrier)
+
+
 @pytest.mark.parametrize("second", ["one shard", "all shards"])
 @pytest.mark.only_on("mariadb", "mysql", reason="its default level is another")
 def test_reads_at_the_default_level_of_mysql_are_repeatable(db, writer, second, monkeypatch):
@@ -592,6 +626,32 @@ async def test_an_asynchronous_snapshot(group, writer):
         assert await (await db.execute(sql)).fetchall() == before
     assert await (await db.execute(sql)).fetchall() != before
     await db.close()
+
+
+def test_rowcount_of_a_query_is_that_of_the_engine_s_driver(db, writer):
+    counts = {each.execute("SELECT id FROM accounts").rowcount for each in (db, writer)}
+    assert counts == {-1 if db.engine == "sqlite" else ACCOUNTS}
+
+
+@pytest.mark.only_on("postgresql", reason="it also locks the rows that it passes")
+@pytest.mark.parametrize("option", ["", "SKIP LOCKED"])
+def test_workers_that_lock_pages_of_rows_take_each_row_once(group, db, option):
+    take = f"SELECT id FROM accounts WHERE balance < 9000 ORDER BY id LIMIT 3 FOR UPDATE {option}"
+
+    def work(_):
+        taken = []
+        with closing(primacy.connect(group.url, deadlock_timeout_s=20)) as own:
+            while page := own.execute(take).fetchall():
+                own.executemany(ADD, [(10_000, key) for (key,) in page])
+                own.commit()
+                taken += page
+        return taken
+
+    with ThreadPoolExecutor(3) as pool:
+        taken = [key for each in pool.map(work, range(3)) for (key,) in each]
+    with db:
+        db.execute("UPDATE accounts SET balance = balance - 10000 WHERE balance >= 9000")
+    assert sorted(taken) == list(range(ACCOUNTS))
 
 
 def test_a_long_result_outlasts_later_statements(db):

@@ -17,8 +17,9 @@ locks. The *mover* is the job that moves rows between shards and raises their fe
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
+from itertools import islice
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -50,7 +51,7 @@ from primacy.sharding.sessions.errors import (
     fails_transaction,
 )
 from primacy.sharding.sessions.group import SessionGroup, name_shard
-from primacy.sharding.sessions.results import Parameters, Row
+from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Row
 from primacy.sharding.transactions.coordinator import Coordinator
 lazy from primacy.sharding.admin.schema import publish_schema
 lazy from primacy.sharding.admin.tables import distribute
@@ -268,7 +269,16 @@ class Executor:
 
     def run_plan(self, plan: Statement, parameters: Parameters) -> Result:
         """Run a statement that cannot be sent to one shard as it is."""
-        return from_query_layer(plan.run(parameters, self))
+        result = from_query_layer(plan.run(parameters, self))
+        # SQLite's drivers do not count the rows of a query, and nor does any while they arrive.
+        if result.rowcount < 0 and result.description and self.last_rowid is None:
+            first = list(islice(result.rows, BATCH_ROWS))
+            if len(first) < BATCH_ROWS:
+                result.rows, result.rowcount = iter(first), len(first)
+            else:
+                result.rows = _continued(first, Result(result.rows))
+                next(result.rows)  # A generator that has not started would not close its source.
+        return result
 
     def _with_last_rowid(self, result: Result) -> Result:
         if self.last_rowid is not None:
@@ -539,6 +549,12 @@ def in_shard_order[T](send: Callable[[api.Request], T], requests: Sequence[api.R
     order = sorted(range(len(requests)), key=lambda index: requests[index].shard)
     results = {index: send(requests[index]) for index in order}
     return [results[index] for index in range(len(requests))]
+
+
+def _continued(first: list[Row], source: Result) -> Iterator[Row]:
+    with closing(source):
+        yield from ((), *first)
+        yield from source.rows
 
 
 def _to_query_layer(result: Result, *, stream: bool = False) -> api.Result:

@@ -63,6 +63,7 @@ MAY_BE_REFUSED = [
     " RETURNING data",
     "WITH c AS (SELECT id, n FROM customers FOR UPDATE) SELECT id FROM c WHERE n = 1",
     "WITH c AS (SELECT id FROM customers) SELECT id FROM c FOR UPDATE SKIP LOCKED",
+    "WITH c AS (SELECT id FROM customers) SELECT id FROM c FOR UPDATE",
     "SELECT o.id FROM customers c LEFT JOIN orders o ON o.customer = c.id FOR UPDATE",
     "SELECT o.id FROM customers c RIGHT JOIN orders o ON o.customer = c.id FOR UPDATE",
     "SELECT id FROM customers ORDER BY id /*!50000 FOR UPDATE */",

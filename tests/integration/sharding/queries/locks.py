@@ -76,8 +76,8 @@ def lock_difference(pair, sql):
         wanted, locks = ({lock[:2] for lock in each} for each in (wanted, locks))
     if wanted - locks:
         return f"did not lock {sorted(wanted - locks)[:5]}"
-    passes_no_rows = pair.engine == "postgresql" or re.search(r"id IN \(\d", sql)
-    is_exact = passes_no_rows and not re.search(r"LIMIT \d|FETCH", sql)
+    passes_no_rows = re.search(r"id IN \(\d", sql) and not re.search(r"LIMIT \d|FETCH", sql)
+    is_exact = pair.engine == "postgresql" or passes_no_rows
     if is_exact and locks - wanted:
         return f"also locked {sorted(locks - wanted)[:5]}"
     return None

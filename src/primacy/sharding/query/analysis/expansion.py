@@ -61,16 +61,8 @@ def _loss(names: Names, source: Source) -> str:
         )
         if is_filtered and isinstance(tree, exp.Query) and source.cte.find(exp.Lock):
             return f"on several shards, the WITH query {source.alias} would lock too few rows"
-        for lock, locked in locked_sources(names):
-            if (
-                locked is source
-                and lock.args.get("wait") is not None
-                and source.cte.find(exp.Table)
-            ):
-                return (
-                    "on several shards, SKIP LOCKED or NOWAIT without OF would also apply to the"
-                    f" WITH query {source.alias}"
-                )
+        if source.cte.find(exp.Table) and any(it is source for _, it in locked_sources(names)):
+            return f"on several shards, a lock without OF would also apply to {source.alias}"
     # Any other part of the FROM item, such as TABLESAMPLE, has no place on a derived table.
     return lost_clause(source.node, "this", "db", "catalog", "alias", "joins", "only", "hints")
 

@@ -97,7 +97,7 @@ class Merge:
     description: Description | None = None
     locks: bool = False
     """Whether the query locks rows, and so is sent like a write."""
-    _key: Callable[[Row], Any] = field(init=False)
+    key: Callable[[Row], Any] = field(init=False)
 
     def __post_init__(self) -> None:
         keys = [
@@ -108,7 +108,7 @@ class Merge:
             )
             for each in self.terms
         ]
-        self._key = keys[0] if len(keys) == 1 else lambda row: [key(row) for key in keys]
+        self.key = keys[0] if len(keys) == 1 else lambda row: [key(row) for key in keys]
 
     def execute(self, run: Run) -> Result:
         start, stop = self.source.page.bind(run)
@@ -120,6 +120,9 @@ class Merge:
                 results = run.shards.write(requests)
         else:
             results = run.shards.read(requests, stream=not is_small)
+        return self.merged(results, start, stop, is_small=is_small)
+
+    def merged(self, results: list[Result], start: int, stop: int, *, is_small: bool) -> Result:
         if len({len(each.description or ()) for each in results}) > 1:
             close_all(results)
             raise Conflict(
@@ -134,12 +137,12 @@ class Merge:
         streams = [each.rows for each in results]
         rows: Iterable[Row] = chain(*streams)
         if self.terms:
-            rows = heapq.merge(*streams, key=self._key, reverse=self.terms[0].is_descending)
+            rows = heapq.merge(*streams, key=self.key, reverse=self.terms[0].is_descending)
         if self.reducers:
-            groups = (list(group) for _, group in groupby(rows, self._key))
+            groups = (list(group) for _, group in groupby(rows, self.key))
             rows = (tuple([reduce(group) for reduce in self.reducers]) for group in groups)
         elif self.is_distinct:
-            rows = (next(group) for _, group in groupby(rows, self._key))
+            rows = (next(group) for _, group in groupby(rows, self.key))
         elif self.width is not None:
             rows = map(itemgetter(slice(self.width)), rows)
         try:

@@ -9,10 +9,10 @@ and finish the query on one of them, the *coordinator*. `pin` is the table and t
 alone decide the shard, if there are such.
 """
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, partial
 
 from sqlglot import exp
 
@@ -26,6 +26,7 @@ from primacy.sharding.query.reads.aggregates import AggregateSplit
 from primacy.sharding.query.reads.gather import GATHERED_LOCK, Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
 from primacy.sharding.query.reads.merge import CannotSort, Merge
+from primacy.sharding.query.reads.page_locks import PageLocks
 from primacy.sharding.query.reads.preparation import (
     prepared,
 )
@@ -104,21 +105,30 @@ class ReadPlan(Plan):
                 # These advisory locks wait for an UPDATE that is moving rows to another shard.
                 locks = key_locks(names.context, (each.relation for each in self._placement.tables))
                 lock_keys(run, locks, self._placement.shards(run.values))
-            result = strategy.execute(run)
-            # PostgreSQL sorts before it waits, so a changed row can be out of order, which would
-            # mislead the merge. The rows are locked now, and a second reading has them in order.
-            is_page = tree.args.get("order") and tree.args.get("limit")
-            if waits and is_page and names.engine == "postgresql" and not names.is_volatile(tree):
-                for _ in range(LOCKING_READS_MAX):
-                    rows = list(result.rows)
-                    result = strategy.execute(run)
-                    result.rows = list(result.rows)
-                    if result.rows == rows:
-                        break
-            if self._may_miss_rows and not names.is_volatile(tree):
-                result.rows = found = list(result.rows)
-                run.shards.check_complete(lambda: list(strategy.execute(run).rows) == found)
-            return result
+            settle = partial(self._settle, run, waits=waits)
+            is_postgresql = names.engine == "postgresql"
+            if is_postgresql and isinstance(strategy, Merge) and strategy.source.page.limit:
+                return PageLocks(run, strategy, is_volatile=names.is_volatile(tree)).lock(settle)
+            return settle(partial(strategy.execute, run))
+
+    def _settle(self, run: Run, execute: Callable[[], Result], *, waits: bool) -> Result:
+        """Run a locking query until its rows are those that one server could have found."""
+        names, tree = self._names, self._names.tree
+        result = execute()
+        # PostgreSQL sorts before it waits, so a changed row can be out of order, which would
+        # mislead the merge. The rows are locked now, and a second reading has them in order.
+        is_page = tree.args.get("order") and tree.args.get("limit")
+        if waits and is_page and names.engine == "postgresql" and not names.is_volatile(tree):
+            for _ in range(LOCKING_READS_MAX):
+                rows = list(result.rows)
+                result = execute()
+                result.rows = list(result.rows)
+                if result.rows == rows:
+                    break
+        if self._may_miss_rows and not names.is_volatile(tree):
+            result.rows = found = list(result.rows)
+            run.shards.check_complete(lambda: list(execute().rows) == found)
+        return result
 
     def explain(self, run: Run) -> list[Step]:
         if text := self._with_shared_markers(run.values):
