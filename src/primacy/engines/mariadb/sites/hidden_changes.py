@@ -70,8 +70,8 @@ def cascades(sql: Connection) -> list[Cascade]:
     found = []
     columns = ([*map(str, row.values())] for row in rows(sql, _CASCADES))
     for (_, *names), group in groupby(columns, lambda each: each[:5]):
-        pairs = zip(*(each[5:] for each in group), strict=True)
-        found.append(Cascade(TableName(*names[:2]), TableName(*names[2:]), *pairs))
+        parents, children = zip(*(each[5:] for each in group), strict=True)
+        found.append(Cascade(TableName(*names[:2]), TableName(*names[2:]), parents, children))
     return found
 
 
