@@ -105,6 +105,16 @@ groups:
         annotations:
           summary: "the store of {{ $labels.cluster }} is running out of {{ $labels.resource }}"
           runbook: docs/manual/troubleshooting.md#primacystorefilling
+      - alert: PrimacyConnectionsRunningOut
+        expr: >-
+          primacy_database_most_connections and on (cluster, node)
+          primacy_database_connections >= 0.8 * primacy_database_connections_max
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.node }} is near max_connections; {{ $labels.holder }} has {{ $value }}"
+          runbook: docs/manual/troubleshooting.md#primacyconnectionsrunningout
       - alert: PrimacyIdsRunningOut
         expr: >-
           max by (cluster, kind) (primacy_database_unfrozen_ids) > 1000000000

@@ -8,6 +8,7 @@ import msgspec
 from primacy.coordination.api import Store
 from primacy.coordination.records import read
 from primacy.engines.activity import Activity
+from primacy.engines.occupancy import Occupancy
 from primacy.model import Finding, NodeId
 
 VITALS_PREFIX = "cluster/vitals/"
@@ -45,6 +46,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The size of the data directory. None on a witness."""
     activity: Activity | None = None
     """None if the database did not answer."""
+    occupancy: Occupancy | None = None
     host: HostLoad | None = None
     """Written by data nodes."""
 

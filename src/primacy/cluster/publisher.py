@@ -10,7 +10,7 @@ be recognised later.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 
@@ -29,7 +29,7 @@ from primacy.coordination.api import Store, Txn
 from primacy.coordination.records import read_prefix
 from primacy.engines.api import ServerState
 from primacy.errors import PrimacyError
-from primacy.model import ORIGIN, NodeId, Position, Revision
+from primacy.model import ORIGIN, Finding, NodeId, Position, Revision
 from primacy.replication.records import DECISIONS_PREFIX, Decision, DivergedRecord, NodeStatus
 from primacy.telemetry import Event, Sink
 
@@ -241,7 +241,7 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
         suspicion=_rounded_suspicion(view),
         blocked_on=tuple(each.node for each in members if waiting),
         warnings=engine.warnings,
-        findings=(*fault_findings(view), *engine.findings),
+        findings=(*fault_findings(view), *_of_connections(view, waiting), *engine.findings),
         local_objects=engine.local_objects,
         unexpected_clients=view.unexpected_clients,
         version=engine.version,
@@ -262,6 +262,11 @@ def status_of(view: View, activity: Activity) -> NodeStatus:
 def _undismissed(view: View) -> list[DivergedRecord]:
     own = (each for each in view.store.diverged.values() if each.node == view.node)
     return [each for each in own if not each.dismissed_wall_s]
+
+
+def _of_connections(view: View, waiting_commits: int) -> Iterable[Finding]:
+    occupancy = view.engine.occupancy
+    return occupancy.findings(is_blocked=waiting_commits > 0) if occupancy else ()
 
 
 def _rounded_suspicion(view: View) -> dict[NodeId, float]:

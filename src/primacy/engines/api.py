@@ -26,6 +26,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
+from primacy.engines.occupancy import Occupancy
 from primacy.model import ORIGIN, Epoch, Finding, Incarnation, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.records import Collation, LocalObject, Replacement
@@ -192,6 +193,8 @@ class Observation:
     """What the engine has repaired or cannot repair (the check `database`), and the writers that
     the durability guarantee does not cover (`writers`). A server that is not running may have some.
     """
+    occupancy: Occupancy | None = None
+    """None on SQLite, and while it has not been measured."""
     local_objects: tuple[LocalObject, ...] = ()
     """What the log does not carry to other nodes. A stopped server reports what it last had."""
     settings_error: str = ""

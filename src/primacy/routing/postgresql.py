@@ -120,9 +120,13 @@ class PostgresSession(Session):
         """Only the router beside the primary watches for cancelled commits."""
         # Otherwise the router that opened the connection reads the messages itself.
         is_read_here = self._purpose is Purpose.CLIENT
-        if isinstance(destination, ToDatabase) and destination.epoch is not None and is_read_here:
-            return ReaderSide(self, self._context.gate) if self._is_reader else CommitWatcher(self)
-        return super()._server_side(destination)
+        primary = self._context.view().primary
+        is_at_primary = destination.epoch or (primary and primary.node == destination.node)
+        if not (isinstance(destination, ToDatabase) and is_at_primary and is_read_here):
+            return super()._server_side(destination)
+        # Until a primary has opened, its gate can commit no barrier, and would hold every reply.
+        gate = self._context.gate if destination.epoch else None
+        return ReaderSide(self, gate) if self._is_reader else CommitWatcher(self)
 
     async def _reach(self) -> str | None:
         """Find a server as usual, unless the client only brings a cancel request."""

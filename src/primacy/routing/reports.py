@@ -16,7 +16,7 @@ SURVEY_S_MAX = 120.0
 PAGES_PER_PROCESS = 3000
 """Each process of a router numbers its pages in a range of its own."""
 
-SessionState = Literal["idle", "active", "in-transaction", "moving"]
+SessionState = Literal["idle", "active", "in-transaction", "moving", "ended"]
 
 
 class SessionReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,6 +29,10 @@ class SessionReport(msgspec.Struct, frozen=True, kw_only=True):
     port: Literal["rw", "ro"]
     server: str | None
     """The node whose database it is connected to. None between two servers."""
+    process: int | None = None
+    """Its process ID in that server on PostgreSQL, or its connection ID on MariaDB and MySQL."""
+    application: str = ""
+    """Its `application_name`, or its connection attribute `program_name`."""
     state: SessionState
     would_move: bool | None
     """None if that depends on what the session does next, or cannot be known beforehand."""
@@ -51,6 +55,10 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     lease: LeaseId
     wants_sessions: bool = True
     """If not, only the primary's router answers, once it has renewed `BLOCKING_CODE_KEY`."""
+    ends: str = ""
+    """A client's address, with or without its port. Only its sessions are listed, and they end."""
+    router: str = ""
+    """The only router that is to answer, if any."""
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):

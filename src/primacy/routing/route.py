@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import assert_never
 
+from primacy.codes import FindingCode
 from primacy.model import Epoch, NodeId, Revision
 from primacy.replication.suspicion import refusal_by
 from primacy.routing.view import RouterView, Seen
@@ -143,7 +144,12 @@ Route = Destination | Hold | Refuse
 def route(question: Question, view: RouterView, policy: RoutePolicy, *, now_s: float) -> Route:
     match question.intent:
         case Intent.RW:
-            return _to_primary(question, view, policy, now_s=now_s)
+            found = _to_primary(question, view, policy, now_s=now_s)
+            # A forwarded connection may be a reader's, and its own router has already decided.
+            is_exempt = question.is_forwarded or question.is_auxiliary or isinstance(found, Hold)
+            if not is_exempt and _holds_writers(view):
+                return Hold("commits wait for a replica, and the last connections are for readers")
+            return found
         case Intent.RO:
             return _to_replica(question, view, policy, now_s=now_s)
         case _:
@@ -449,6 +455,12 @@ def _last_heartbeat_at_s(seen: Seen) -> float:
 
 def _primary_of(view: RouterView) -> Seen | None:
     return view.nodes.get(view.primary.node) if view.primary is not None else None
+
+
+def _holds_writers(view: RouterView) -> bool:
+    leader = _primary_of(view)
+    findings = leader.status.findings if leader else ()
+    return any(each.code == FindingCode.WRITERS_HELD for each in findings)
 
 
 def _has_newest_heartbeat(

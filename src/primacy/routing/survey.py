@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import batched, count
 
 import msgspec
 from msgspec import structs
@@ -108,7 +108,8 @@ class Surveyor:
             self._context.events(Event("router-session-failed", {"error": repr(error)}))
 
     async def _answer(self, name: str, survey: Survey) -> None:
-        if not survey.wants_sessions and not self._is_at_primary:
+        is_asked = survey.router in ("", self._context.here)
+        if not is_asked or not (survey.wants_sessions or self._is_at_primary):
             return
         siblings, numbers = self._context.siblings, count()
         write = partial(self._write, name, survey)
@@ -120,7 +121,7 @@ class Surveyor:
                 if not await siblings.ask(index, Parcel.SURVEY, question):
                     return
         tables, problem = await self._examine_database(survey)
-        for names in _pages(tables):
+        for names in batched(tables, PAGE_ITEMS, strict=False):
             page = Page(emptied_tables=tuple(each[:DETAIL_CHARS_MAX] for each in names))
             await write(next(numbers), page)
         last = Page(
@@ -142,8 +143,14 @@ class Surveyor:
         return b""
 
     async def _list_sessions(self, name: str, survey: Survey, numbers: Iterator[int]) -> None:
-        for sessions in _pages(tuple(self._mode.sessions) if self._mode else ()):
-            await self._write(name, survey, next(numbers), Page(sessions=await _reports(sessions)))
+        listed = list(self._mode.sessions if self._mode else ())
+        if survey.ends:
+            listed = [each for each in listed if each.comes_from(survey.ends)]
+        for sessions in batched(listed, PAGE_ITEMS, strict=False):
+            async with asyncio.TaskGroup() as tasks:
+                reports = [tasks.create_task(_report(each, survey)) for each in sessions]
+            page = Page(sessions=tuple(each.result() for each in reports))
+            await self._write(name, survey, next(numbers), page)
 
     async def _write(self, name: str, survey: Survey, number: int, page: Page) -> None:
         put = Put(page_key(name, self._context.here, number), encoded(page), survey.lease)
@@ -151,7 +158,7 @@ class Surveyor:
 
     async def _examine_database(self, survey: Survey) -> tuple[Sequence[str], str]:
         """Return the tables that a change of primary would empty, and the text of any error."""
-        if not self._is_at_primary:
+        if not self._is_at_primary or survey.ends:
             return (), ""
         try:
             await self._publish_blocking_code()
@@ -162,21 +169,12 @@ class Surveyor:
         return (), ""
 
 
-async def _reports(sessions: Sequence[Kept]) -> tuple[SessionReport, ...]:
-    async with asyncio.TaskGroup() as tasks:
-        reports = [tasks.create_task(_report(each)) for each in sessions]
-    return tuple(each.result() for each in reports)
-
-
-async def _report(session: Kept) -> SessionReport:
-    report = await session.describe()
+async def _report(session: Kept, survey: Survey) -> SessionReport:
+    report = await (session.end() if survey.ends else session.describe())
     return structs.replace(
         report,
         user=report.user[:TEXT_CHARS_MAX],
         database=report.database[:TEXT_CHARS_MAX],
+        application=report.application[:TEXT_CHARS_MAX],
         detail=report.detail[:DETAIL_CHARS_MAX],
     )
-
-
-def _pages[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[start : start + PAGE_ITEMS] for start in range(0, len(items), PAGE_ITEMS))

@@ -17,7 +17,6 @@ from prometheus_client.registry import Collector
 
 from primacy.backup.state import BackupState
 from primacy.cluster.control.objectives import measure
-from primacy.cluster.diagnostics import Vitals
 from primacy.cluster.view import View
 from primacy.engines.api import ServerState
 from primacy.model import Role
@@ -59,7 +58,7 @@ def families(facts: Facts) -> Iterator[Metric]:
     make = _MetricFactory(facts)
     yield from _of_node(make, facts)
     yield from _of_process(make, facts)
-    yield from _of_usage(make, facts.vitals)
+    yield from _of_usage(make, facts)
     yield from _of_router(make, facts.router)
     yield from _of_links(make, facts.site or SiteStatus())
     if facts.snapshot is None:
@@ -157,7 +156,9 @@ def _of_node(make: _MetricFactory, facts: Facts) -> Iterator[Metric]:
     yield from _of_member(make, facts)
 
 
-def _of_usage(make: _MetricFactory, vitals: Vitals | None) -> Iterator[Metric]:
+def _of_usage(make: _MetricFactory, facts: Facts) -> Iterator[Metric]:
+    vitals = facts.vitals
+    occupancy = facts.snapshot.view.engine.occupancy if facts.snapshot else None
     usage = None if vitals is None else vitals.usage
     activity = None if usage is None else usage.activity
     ages_s = [] if activity is None else [each.age_s for each in activity.long_transactions]
@@ -178,7 +179,12 @@ def _of_usage(make: _MetricFactory, vitals: Vitals | None) -> Iterator[Metric]:
         (
             "database_connections",
             "Connections of applications.",
-            activity.connections if activity else None,
+            occupancy.used if occupancy else activity.connections if activity else None,
+        ),
+        (
+            "database_connections_max",
+            "The number of connections at which logins are refused.",
+            occupancy.limit if occupancy else None,
         ),
         (
             "database_longest_transaction_seconds",
@@ -187,6 +193,12 @@ def _of_usage(make: _MetricFactory, vitals: Vitals | None) -> Iterator[Metric]:
         ),
     ):
         yield make.gauge(name, text, value)
+    yield make.gauges(
+        "database_most_connections",
+        "Connections of the user that has the most, while they are running out.",
+        ("holder",),
+        [((occupancy.holder,), occupancy.held)] if occupancy and occupancy.is_low else [],
+    )
     yield make.gauges(
         "database_unfrozen_ids",
         "Age of PostgreSQL's oldest unfrozen transaction or multixact ID.",

@@ -17,12 +17,12 @@ from primacy.cluster.control.operations import OPERATIONS, Operation
 from primacy.sharding.operations import SHARDS
 from primacy.web.health import FILTERS, PATHS, REPLICA_CHECKS, Check, HealthAnswer
 from primacy.web.logs import LOGS
-from primacy.web.sessions import SESSIONS
+from primacy.web.sessions import END_SESSIONS, SESSIONS
 
 VERSION = "1"
 """The API's version. Increase it for a change that breaks older clients."""
 
-SERVED_OPERATIONS = (*OPERATIONS, SHARDS, SESSIONS, LOGS)
+SERVED_OPERATIONS = (*OPERATIONS, SHARDS, SESSIONS, END_SESSIONS, LOGS)
 
 Tree = dict[str, Json]
 

@@ -1,4 +1,4 @@
-"""The operator request for the sessions of all routers. See `cluster.control.operations`.
+"""The operator requests that list and end sessions. See `cluster.control.operations`.
 
 The routers are asked through the store, which also reaches those on application hosts.
 
@@ -6,20 +6,25 @@ The question is a *survey*. Each router answers it with one or more *pages* of s
 the last one.
 """
 
+import re
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from typing import Annotated
 
-from msgspec import structs
+from msgspec import Meta, Struct, structs
 
 from primacy.clock import Clock
 from primacy.cluster.control.answers import Answer
 from primacy.cluster.control.bodies import EmptyQuery
 from primacy.cluster.control.operations import Operation
 from primacy.cluster.control.requests import ControlContext
+from primacy.cluster.features import require_level
 from primacy.coordination.api import Put, Store, Txn
 from primacy.coordination.records import read, read_prefix
-from primacy.errors import PrimacyError
+from primacy.errors import PrimacyError, Rejected
 from primacy.replication.records import (
     APP_ROUTERS_PREFIX,
     PRIMARY_KEY,
@@ -36,6 +41,7 @@ from primacy.routing.reports import (
     SessionReport,
     Survey,
 )
+from primacy.runtime.features import Level
 
 FIRST_PAGE_S = 3.0
 """A router that has not begun to answer by then counts as silent."""
@@ -69,11 +75,37 @@ class SessionsAnswer(Answer, frozen=True, kw_only=True):
     routers: list[RouterAnswer]
 
 
-async def read_sessions(context: ControlContext) -> SessionsAnswer:
+class EndBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """End a client's sessions. Their open transactions are rolled back."""
+
+    client: Annotated[
+        str, Meta(min_length=1, max_length=64, description="An IP address, with or without a port.")
+    ]
+    router: Annotated[str, Meta(max_length=64, description="Empty for all routers.")] = ""
+
+
+async def end_sessions(context: ControlContext, body: EndBody) -> SessionsAnswer:
+    """Return the sessions that were ended."""
+    try:
+        client = str(ip_address(body.client))
+    except ValueError:
+        if not re.fullmatch(r"([\d.]+|\[[\da-f:.]+\]):\d+", client := body.client):
+            hint = "Give the client as `primacy sessions` shows it, with or without its port."
+            raise Rejected(f"{client!r} is not an IP address", hint=hint) from None
+    await require_level(context.store, Level.V10, "ending sessions")
+    answer = await read_sessions(context, ends=client, only=body.router)
+    # A router of an earlier release on an application's host lists its sessions and ends none.
+    return structs.replace(answer, sessions=[s for s in answer.sessions if s.state == "ended"])
+
+
+async def read_sessions(context: ControlContext, ends: str = "", only: str = "") -> SessionsAnswer:
     store = context.store
     applications = await read_prefix(store, APP_ROUTERS_PREFIX, AppRouterRecord)
     routers = [*context.roster.members, *map(router_id, applications)]
-    pages = await _survey(store, context.clock, routers, wants_sessions=True)
+    if only and only not in routers:
+        raise Rejected(f"there is no router {only!r}", hint=f"Name one of {', '.join(routers)}.")
+    survey = partial(Survey, ends=ends, router=only)
+    pages = await _survey(store, context.clock, [only] if only else routers, survey)
     primary = (await read(store, PRIMARY_KEY, PrimaryRecord))[0]
     sessions = [
         SessionAnswer(router=router, **structs.asdict(session))
@@ -98,7 +130,7 @@ async def examine_stored_code(store: Store, clock: Clock) -> None:
     """
     with suppress(PrimacyError):
         if primary := (await read(store, PRIMARY_KEY, PrimaryRecord))[0]:
-            await _survey(store, clock, [primary.node], wants_sessions=False)
+            await _survey(store, clock, [primary.node], partial(Survey, wants_sessions=False))
 
 
 def _router_answer(router: str, pages: list[Page]) -> RouterAnswer:
@@ -113,12 +145,12 @@ def _router_answer(router: str, pages: list[Page]) -> RouterAnswer:
 
 
 async def _survey(
-    store: Store, clock: Clock, routers: Collection[str], *, wants_sessions: bool
+    store: Store, clock: Clock, routers: Collection[str], survey: Callable[..., Survey]
 ) -> Mapping[str, list[Page]]:
     """Return each router's pages. The request and the answers disappear with their lease."""
     name, lease = secrets.token_hex(8), await store.grant(SURVEY_S_MAX + NEXT_PAGE_S)
     try:
-        request = encoded(Survey(lease=lease.lease, wants_sessions=wants_sessions))
+        request = encoded(survey(lease=lease.lease))
         await store.txn(Txn(then=(Put(SURVEYS_PREFIX + name, request, lease.lease),)))
         began_s = progress_s = clock.now_s()
         count = 0
@@ -152,4 +184,14 @@ SESSIONS = Operation(
     answer=SessionsAnswer,
     run=lambda call, _: read_sessions(call.context),
     returns_user_data=True,
+)
+END_SESSIONS = Operation(
+    name="end_sessions",
+    method="POST",
+    path="/sessions/end",
+    summary="End a client's sessions, and list them.",
+    body=EndBody,
+    answer=SessionsAnswer,
+    run=lambda call, body: end_sessions(call.context, body),
+    duration_max_s=lambda _: SURVEY_S_MAX,
 )

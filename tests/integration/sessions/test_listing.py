@@ -59,6 +59,11 @@ def test_the_operator_learns_beforehand_what_a_switchover_would_do():
         assert cluster.primary == primary
         assert command(cluster, "switchover", "--check", "--to", "nowhere").returncode == 2
 
+        ended = succeed(cluster, "sessions", "--end", "127.0.0.1", "--router", "app:web")
+        assert ended == "ended 1 session(s)\n"
+        with pytest.raises(psycopg.OperationalError, match="an operator has ended"):
+            listening.execute("SELECT 1")
+
         assert "audit" not in finding_of(cluster)
         plain.execute(DYNAMIC_TRIGGER)
         assert "audit" in command(cluster, "doctor").stdout

@@ -20,6 +20,7 @@ from primacy.cluster.view import StoreView
 from primacy.coordination.api import Quota
 from primacy.engines.activity import Activity
 from primacy.engines.api import Replication, ServerState
+from primacy.engines.occupancy import Occupancy
 from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import SiteStatus
@@ -103,6 +104,9 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
     "StoreMemberExcluded": lambda n: [node(A, store=given.member(A, excluded_reason="wiped"))],
     "StoreFilling": lambda n: [node(A, store=given.member(A, quotas={"keys": Quota(8, 10)}))],
     "IdsRunningOut": lambda n: with_id_ages(transaction=5, multixact=1_100_000_000),
+    "ConnectionsRunningOut": lambda n: with_replica(
+        occupancy=Occupancy(used=80, limit=100, holder="app", held=70)
+    ),
     "StoreElections": lambda n: with_process(events={"store-leader": 5 * n}),
     "ActionsFail": lambda n: with_process(events={"action-failed": 5 * n}),
     "LoopStalls": lambda n: with_process(loop_stalls=10 * n),

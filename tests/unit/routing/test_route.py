@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from primacy.engines.occupancy import Occupancy
 from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision
 from primacy.replication.records import (
     DurabilityRecord,
@@ -98,6 +99,15 @@ def test_rw_is_queued_with_reason(known: RouterView, reason: str | None) -> None
         assert found == ToDatabase(A, Epoch(4))
     else:
         assert found == Hold(reason)
+
+
+def test_last_connections_of_a_blocked_primary_are_kept_for_readers() -> None:
+    findings = tuple(Occupancy(used=60, limit=90, busy=30).findings(is_blocked=True))
+    known = view(nodes={A: seen(A, findings=findings)})
+    assert isinstance(asked(rw(A), known), Hold)
+    assert isinstance(asked(rw(B), known), Hold)
+    for question in (ro(A), rw(A, is_forwarded=True), rw(A, is_auxiliary=True)):
+        assert asked(question, known) == ToDatabase(A, Epoch(4))
 
 
 def test_a_seal_counts_only_for_the_epoch_that_comes_next() -> None:

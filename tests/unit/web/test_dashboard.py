@@ -17,6 +17,7 @@ from primacy.cluster.control.status import answer_of
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.memory import MemoryStore
+from primacy.engines.occupancy import Occupancy
 from primacy.health.doctor.checks import findings, results
 from primacy.health.doctor.host_load import HostMeter
 from primacy.model import Position
@@ -35,6 +36,11 @@ from primacy.web.dashboard.verdicts import can_write, is_data_safe, safeguards
 ASYNC = replace(well().durability, acks=0)
 
 
+def using(connections):
+    findings = Occupancy(used=connections, limit=100).findings(is_blocked=False)
+    return primary(findings=tuple(findings))
+
+
 @pytest.mark.parametrize(
     ("changes", "tones"),
     [
@@ -45,6 +51,8 @@ ASYNC = replace(well().durability, acks=0)
         ({"stores": {A: store(A), B: store(B)}}, ("ok", "warn")),
         ({"nodes": {A: primary(waiting_commits=2)}}, ("bad", "warn")),
         ({"nodes": {A: primary(is_disk_full=True)}}, ("bad", "warn")),
+        ({"nodes": {A: using(80), B: replica(B), C: replica(C)}}, ("warn", "ok")),
+        ({"nodes": {A: using(100), B: replica(B), C: replica(C)}}, ("bad", "ok")),
         ({"durability": ASYNC}, ("ok", "warn")),
         ({"durability": replace(ASYNC, is_degraded=True)}, ("ok", "bad")),
     ],

@@ -9,21 +9,32 @@ a switchover lets sessions finish their transactions.
 """
 
 from collections import Counter
+from typing import Annotated
 
 import msgspec
 import typer
 
 from primacy.cli.access import AccessOptions, StoreAccess
-from primacy.cli.format import complain, console, echo, echo_json, table
+from primacy.cli.format import complain, console, echo, echo_json, printable, table
 from primacy.cli.options import ApiOption, ConfigOption, JsonOption, TokenFileOption, run_to_end
 from primacy.cluster.control import operations
 from primacy.cluster.control.answers import Answer, ClusterAnswer, LeftBehindAnswer, as_json
 from primacy.cluster.control.bodies import EmptyQuery
 from primacy.cluster.control.switchover_check import refresh_local_objects
 from primacy.errors import Rejected
-from primacy.web.sessions import SESSIONS, RouterAnswer, SessionAnswer, SessionsAnswer
+from primacy.web.sessions import (
+    END_SESSIONS,
+    SESSIONS,
+    EndBody,
+    RouterAnswer,
+    SessionAnswer,
+    SessionsAnswer,
+)
 
-COLUMNS = ("router", "user", "database", "client", "port", "server", "state", "would move")
+COLUMNS = (
+    *("router", "user", "database", "client", "application"),
+    *("port", "server", "process", "state", "would move"),
+)
 CAUSES_SHOWN = TABLES_SHOWN = 20
 
 # By the harm to an object that only the primary has: its last copy is dropped, or it stays behind.
@@ -57,21 +68,42 @@ class SwitchoverCheck(Answer, frozen=True, kw_only=True):
 
 def sessions(
     *,
+    end: Annotated[
+        str | None,
+        typer.Option(metavar="CLIENT", help="End the sessions of this ADDRESS or ADDRESS:PORT."),
+    ] = None,
+    router: Annotated[str, typer.Option(help="End only the sessions at this router.")] = "",
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """List the open sessions of all routers, and whether a switchover would move each."""
-    answer = AccessOptions(config, api, token_file).run(SESSIONS, EmptyQuery())
+    """List the open sessions of all routers, or end those of one client."""
+    access = AccessOptions(config, api, token_file)
+    if end is not None:
+        answer = access.run(END_SESSIONS, EndBody(client=end, router=router))
+    elif router:
+        raise Rejected("--router needs --end", hint="Leave it out to list all sessions.")
+    else:
+        answer = access.run(SESSIONS, EmptyQuery())
     if is_json:
         echo_json(as_json(answer))
+    elif end is not None:
+        count = len(answer.sessions)
+        echo(f"ended {count} session(s)" if count else f"{end} has no session; nothing was changed")
     elif answer.sessions:
         rows = [_row(each) for each in answer.sessions]
-        console().print(table(COLUMNS, rows, optional=("server", "port", "router")))
+        console().print(table(COLUMNS, rows, optional=("port", "database", "router")))
+        holders = Counter(
+            (s.user, s.client.rpartition(":")[0].strip("[]")) for s in answer.sessions
+        )
+        [((user, host), count)] = holders.most_common(1)
+        echo(printable(f"{len(rows)} session(s); {user} at {host} has the most: {count}"))
     elif any(each.mode == "session" for each in answer.routers):
         echo("no sessions are open")
     _finish(answer.routers, is_json=is_json)
+    if end is not None and any(each.mode == "tcp" for each in answer.routers):
+        raise typer.Exit(1)
 
 
 def check_switchover(access: AccessOptions, to: str | None, *, is_json: bool) -> None:
@@ -86,8 +118,9 @@ def check_switchover(access: AccessOptions, to: str | None, *, is_json: bool) ->
 def _row(session: SessionAnswer) -> list[str]:
     verdict = {True: "yes", False: f"no ({session.reason}): {session.detail}", None: "unknown"}
     return [
-        *(session.router, session.user, session.database, session.client, session.port),
-        *(session.server or "-", session.state, verdict[session.would_move]),
+        *(session.router, session.user, session.database, session.client),
+        *(session.application or "-", session.port, session.server or "-"),
+        *(str(session.process or "-"), session.state, verdict[session.would_move]),
     ]
 
 

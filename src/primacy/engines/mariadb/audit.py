@@ -5,10 +5,8 @@ Examples are a stopped applier, a failing `init_connect`, and tables that do not
 background round has found. Cheap queries run every `EVERY_S`. The *scan* of all tables is spaced
 out according to its cost. Names of the form `_of_x` hold or produce the findings about x.
 
-`Headroom` tells whether all connections are in use. `KeylessTables` finds the tables without a
-primary key. *Versioning* means MariaDB's system-versioned tables. Errors in
-`NOT_IN_THE_DATA`, such as a deadlock or a full disk, are those that a new copy of the data would
-not cure.
+*Versioning* means MariaDB's system-versioned tables. Errors in `NOT_IN_THE_DATA`, such as a
+deadlock or a full disk, are those that a new copy of the data would not cure.
 """
 
 import asyncio
@@ -26,7 +24,6 @@ from primacy.engines.mariadb.blockers import waits_for_lock
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.data_checks import NAMES_SHOWN, obstacles
 from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
-from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.inexact_logging import of_versioning
 from primacy.engines.mariadb.keyless_tables import KeylessTables
 from primacy.engines.mariadb.local_objects import read_first_values, read_local_objects
@@ -55,13 +52,10 @@ LOG_BYTES_MAX = 64 << 10
 class Audit:
     """Examines the server in the background."""
 
-    def __init__(
-        self, settings: MariaDbSettings, clock: Clock, headroom: Headroom, events: Sink
-    ) -> None:
+    def __init__(self, settings: MariaDbSettings, clock: Clock, events: Sink) -> None:
         self._events = events
         self._settings = settings
         self._clock = clock
-        self._headroom = headroom
         self._session = maintenance_session(settings, "audit", read_s=settings.timing.command_s)
         self._task: asyncio.Task[None] | None = None
         self._due_s = self._scan_due_s = float("-inf")
@@ -109,7 +103,7 @@ class Audit:
         if now_s >= self._due_s and (self._task is None or self._task.done()):
             self._due_s = now_s + EVERY_S
             self._task = start_task(self._events, self._examine(status))
-        findings = [*self._of_applier(status), *self._of_connections(), *self._of_server]
+        findings = [*self._of_applier(status), *self._of_server]
         if not status.is_read_only:  # Replicas have the same tables.
             findings += self._of_tables + self._of_versioning + self._keyless.findings
         return findings
@@ -291,16 +285,6 @@ class Audit:
                 f"Run `START REPLICA SQL_THREAD` on {node}.",
                 is_problem=True,
                 code=FindingCode.NOT_APPLYING,
-            )
-
-    def _of_connections(self) -> Iterator[Finding]:
-        if limit := self._headroom.exhausted_limit:
-            yield Finding(
-                "database",
-                "critical",
-                f"all {limit} connections are in use, so applications are refused",
-                f"End idle sessions, or raise {self._settings.dialect.engine}.settings"
-                ".max_connections.",
             )
 
 

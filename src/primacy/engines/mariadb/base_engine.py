@@ -290,6 +290,7 @@ class BinlogEngine(ABC):
         seen = replace(
             self._observation(status),
             findings=tuple(self._upkeep.findings),
+            occupancy=self._upkeep.occupancy,
             version=short_version(status.version),
         )
         if is_undecided:

@@ -39,7 +39,7 @@ _SERVER_USERS = ("system user", "event_scheduler", "unauthenticated user")
 
 def waits_for_lock(connection: Connection) -> bool:
     """Return whether replication or the agent is waiting for a lock."""
-    internal = filter(_is_internal, rows(connection, _SESSIONS))
+    internal = filter(is_internal, rows(connection, _SESSIONS))
     waiting = {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}
     return any(each["ID"] in waiting or _waits_for_table(each) for each in internal)
 
@@ -92,7 +92,7 @@ def end_wait_for_prepared(connection: Connection) -> bool:
 
 
 def client_sessions(connection: Connection) -> list[Row]:
-    return [each for each in rows(connection, _SESSIONS) if not _is_internal(each)]
+    return [each for each in rows(connection, _SESSIONS) if not is_internal(each)]
 
 
 def kill(connection: Connection, thread: object, *, only_query: bool = False) -> None:
@@ -107,7 +107,7 @@ def kill(connection: Connection, thread: object, *, only_query: bool = False) ->
             raise
 
 
-def _is_internal(session: Row) -> bool:
+def is_internal(session: Row) -> bool:
     user = str(session["USER"])
     command = str(session["COMMAND"])
     return user in _SERVER_USERS or is_own_account(user) or command.startswith("Binlog")

@@ -5,9 +5,18 @@ limit is raised to the number of open connections: this frees it again, and admi
 application. The limit falls back as the connections end.
 """
 
+from collections import Counter
+
+from primacy.engines.mariadb.blockers import is_internal
 from primacy.engines.mariadb.config_file import connections_max, reserved_connections
 from primacy.engines.mariadb.connection import Connection, integer, rows
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.occupancy import Occupancy
+
+_GROUPS = """
+SELECT USER, COMMAND, REGEXP_REPLACE(HOST, ':[0-9]+$', '') AS address, COUNT(*) AS n
+FROM information_schema.PROCESSLIST GROUP BY 1, 2, 3
+"""
 
 
 class Headroom:
@@ -17,14 +26,11 @@ class Headroom:
         self._settings = settings
         self._base_limit = self._adjusted_limit = 0
         """The limit that the operator chose, and the one that was last set here."""
-        self.exhausted_limit = 0
-        """The operator's limit while clients are refused because of it, and otherwise 0."""
 
     def keep(self, connection: Connection) -> None:
         """Adjust `max_connections` to the number of open connections."""
         limit = integer(connection, "SELECT @@global.max_connections")
-        counter = rows(connection, "SHOW GLOBAL STATUS LIKE 'Threads_connected'")
-        open_count = int(str(counter[0]["Value"]))
+        open_count = _open_count(connection)
         # A limit that was not set here comes from the configuration or from an operator.
         if limit != self._adjusted_limit:
             self._base_limit = limit
@@ -32,6 +38,27 @@ class Headroom:
         # Never exceed the configured limit by more than the connections that primacy needs.
         ceiling = max(self._base_limit, connections_max(settings)) + reserved_connections(settings)
         self._adjusted_limit = max(self._base_limit, min(open_count, ceiling))
-        self.exhausted_limit = self._base_limit if open_count >= self._base_limit else 0
         if self._adjusted_limit != limit:
             rows(connection, "SET GLOBAL max_connections = %s", self._adjusted_limit)
+
+    def occupancy(self, connection: Connection) -> Occupancy:
+        """Count the applications' connections. `max_user_connections` usually runs out first."""
+        users, holders, busy = Counter[object](), Counter[str](), 0
+        for group in rows(connection, _GROUPS):
+            if not is_internal(group):
+                count, user = int(str(group["n"])), group["USER"]
+                # MySQL sees only the router's address.
+                is_mysql = self._settings.dialect.engine == "mysql"
+                holders[f"{user}" if is_mysql else f"{user} at {group['address']}"] += count
+                users[user] += count
+                busy += count if group["COMMAND"] != "Sleep" else 0
+        free = self._base_limit - _open_count(connection)
+        if (per_user := integer(connection, "SELECT @@global.max_user_connections")) > 0:
+            free = min(free, per_user - max(users.values(), default=0))
+        holder, held = next(iter(holders.most_common(1)), ("", 0))
+        used = users.total()
+        return Occupancy(used=used, limit=used + max(0, free), busy=busy, holder=holder, held=held)
+
+
+def _open_count(connection: Connection) -> int:
+    return int(str(rows(connection, "SHOW GLOBAL STATUS LIKE 'Threads_connected'")[0]["Value"]))

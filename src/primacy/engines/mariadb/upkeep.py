@@ -36,6 +36,7 @@ from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status, Upstream, is_read_only, semi_sync_counters
 from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.occupancy import Occupancy
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, Finding
 from primacy.runtime.tasks import background, start_task
@@ -57,7 +58,7 @@ class Upkeep:
         self._clock = server.clock
         self._notices = notices
         self.accounts = AccountRepair(settings, server, server.clock, notices)
-        self.audit = Audit(settings, server.clock, server.headroom, notices.events)
+        self.audit = Audit(settings, server.clock, notices.events)
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
         self._direct_clients = DirectClients(settings.port, settings.direct_clients)
         self._required: Mapping[str, str] = {}
@@ -77,6 +78,7 @@ class Upkeep:
         """When to look for a blocking XA transaction, unless the applier passes `_last_applied`."""
         self._search: asyncio.Task[None] | None = None
         self.findings: list[Finding] = []
+        self.occupancy: Occupancy | None = None
 
     @asynccontextmanager
     async def waiting_for_no_client(self) -> AsyncIterator[None]:
@@ -120,7 +122,7 @@ class Upkeep:
         self._stalled = None
         self._last_applied, self._xa_check_due_s = -1, 0.0
         self._required = {}
-        self.findings = []
+        self.findings, self.occupancy = [], None
 
     def look_for_deadlock(self) -> None:
         """After a failed health check, end a deadlock of the applier in the background.
@@ -154,9 +156,12 @@ class Upkeep:
             for report in await self._session.run(self._repair_drift, within_s=within_s):
                 self._notices.add_event("setting-repaired", report, remedy=_LEAVE_IT)
         with suppress(PrimacyError, OSError):
-            if not status.is_read_only and now_s - self._clients_ran_s >= CLIENTS_EVERY_S:
+            if now_s - self._clients_ran_s >= CLIENTS_EVERY_S:
                 self._clients_ran_s = now_s
-                await self._end_direct_clients(within_s)
+                if not status.is_read_only:
+                    await self._end_direct_clients(within_s)
+                measure = self._server.headroom.occupancy
+                self.occupancy = await self._session.run(measure, within_s=within_s)
         with suppress(PrimacyError):
             if self._is_stalled(status, sealed_epoch):
                 self._report(await self._session.run(end_blocking_clients, within_s=within_s))

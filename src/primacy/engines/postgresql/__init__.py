@@ -8,7 +8,7 @@ Start at `engine`. By subject, the modules are:
 - The server's process: server, backends, programs, config_file, hba, parameters, initial_settings,
   connection, driver, text, server_log, single_user, shutdown.
 - Observation: observer, sample, activity, risks, collations, login_settings, log_checks, damage,
-  commit_log, wraparound.
+  commit_log, wraparound, occupancy.
 - The primary: primary, handover, catalog, archive_queue, archive_gaps, sequences, unreplicated.
 - Standbys: standby, upstream, timelines, wal.
 - Replication slots: slots, user_slots, failover_slots.

@@ -4,7 +4,7 @@ Every role change is a rewrite of these two files and a reload. The role itself 
 parameter `primacy.role`, so reading that parameter shows what the server has actually loaded.
 
 `Role` is the server's part in replication, and not a database role. A primary is *closed* until it
-may admit clients, and then *open*.
+may accept writes, and then *open*.
 """
 
 import os
@@ -49,7 +49,10 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     """It streams only to become consistent after pg_rewind, without a slot."""
     is_primary: bool = False
     is_open: bool = False
-    """Whether a primary admits clients. See `primary.py`."""
+    """Whether a primary accepts writes. See `primary.py`."""
+    has_opened: bool = False
+    admits_readers: bool = False
+    """Whether a primary that has not opened yet admits the routers' read-only sessions."""
     acks: int = 0
     ack_on: AckOn = "received"
     holds_commits: bool = False
@@ -133,6 +136,8 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     if role.is_primary and not role.is_open:
         values["autovacuum"] = False  # WAL written during a switchover would have to be rewound.
         values["wal_retrieve_retry_interval"] = "20d"  # Ended subscription workers stay away.
+    if role.admits_readers:
+        values["default_transaction_read_only"] = True
     if role.is_attaching and role.upstream is not None:
         values["wal_init_zero"] = False
     for name in left_out(settings, values):
@@ -231,7 +236,7 @@ def _slot_synchronisation(settings: PostgresSettings, role: Role) -> dict[str, o
 
 
 def render_hba(settings: PostgresSettings, role: Role) -> str:
-    """Return `pg_hba.conf`. A closed primary gets none of the configured rules, and so no clients.
+    """Return `pg_hba.conf`. A closed primary admits no clients, or only its router's readers.
 
     The first matching rule wins, so primacy's rules come before the configured ones.
     """
@@ -250,9 +255,10 @@ def render_hba(settings: PostgresSettings, role: Role) -> str:
     configured = hba.with_superuser_refused(hba.parse_rules(settings.hba), settings.superuser)
     if not role.is_primary:
         rules += map(str, configured)
-    elif role.is_open:
+    elif role.is_open or role.admits_readers:
         hosts = role.bound or [settings.listen_host]
-        rules += map(str, hba.with_bypass_refused(configured, settings.direct_clients, hosts))
+        direct_clients = settings.direct_clients if role.is_open else ()
+        rules += map(str, hba.with_bypass_refused(configured, direct_clients, hosts))
     return HEADER + "".join(f"{rule}\n" for rule in rules)
 
 

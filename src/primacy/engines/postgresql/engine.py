@@ -30,6 +30,7 @@ from primacy.engines.postgresql.handover import Handover
 from primacy.engines.postgresql.log_checks import HidingDefaults
 from primacy.engines.postgresql.maintenance import Maintenance
 from primacy.engines.postgresql.observer import Observer
+from primacy.engines.postgresql.occupancy import check_occupancy
 from primacy.engines.postgresql.primary import Primary
 from primacy.engines.postgresql.provisioning import Fill, Provisioner
 from primacy.engines.postgresql.server import Server
@@ -89,6 +90,8 @@ class PostgresEngine:
             self._repeat(self._repair_standby, REPAIR_EVERY_S),
             self._repeat(self.upkeep.run_once, MAINTAIN_EVERY_S),
             self._repeat(self._primary.pace_consumers, MAINTAIN_EVERY_S),
+            self._repeat(self._primary.admit_readers, MAINTAIN_EVERY_S),
+            self._repeat(lambda: check_occupancy(self.server), MAINTAIN_EVERY_S),
             self._repeat(self.upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
             self._repeat(self.upkeep.mirror_upstream, MIRROR_EVERY_S),
             self._repeat(self.upkeep.failover_slots.discard_stale_copies, MIRROR_EVERY_S),

@@ -171,6 +171,7 @@ class Observer:
             position_text=f"{format_lsn(applied)} (timeline {history.timeline_at(applied)})",
             replication=self._replication(sample),
             sending=self._sending(sample),
+            occupancy=server.occupancy,
             settings_error=server.settings_error,
             warnings=tuple(
                 f"{name} is {value}, as in its data. To choose a value, add it to the configuration"

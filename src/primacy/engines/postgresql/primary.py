@@ -1,7 +1,8 @@
 """The primary role: promotion, opening and closing for writes, and synchronous replication.
 
 PostgreSQL has no read-only switch that clients cannot override. A closed primary instead refuses
-client logins, has no client sessions, and has no standby that could acknowledge a commit.
+client logins, has no client sessions, and has no standby that could acknowledge a commit. Only a
+new one that keeps waiting for a replica admits readers, since it may be the last node that is left.
 
 Backends learn from the checkpointer whether commits must wait, and it may process a reload late.
 Standbys therefore always have a non-empty `synchronous_standby_names`. When an open primary goes
@@ -82,7 +83,9 @@ class Primary:
         self._is_closing = False
         self._heartbeat_lock = asyncio.Lock()
         self._pacing_lock = asyncio.Lock()
-        """Without it, an older choice of slots could replace a newer one."""
+        """Without it, an older choice of slots or clients could replace a newer one."""
+        self._unopened_epoch = 0
+        """The epoch that `admit_readers` has last found waiting to open."""
         self.heartbeat = 0
         """The LSN of the last heartbeat."""
 
@@ -239,7 +242,25 @@ class Primary:
         if (await self._server.sample()).in_recovery:
             raise Conflict("the server is a standby", hint="Begin an epoch first.")
         async with self._pacing_lock:
-            await self._server.configure(is_open=True, slots=await read_awaited_slots(self._server))
+            awaited = await read_awaited_slots(self._server)
+            await self._server.configure(
+                is_open=True, has_opened=True, admits_readers=False, slots=awaited
+            )
+
+    async def admit_readers(self) -> None:
+        """Admit read-only sessions if two calls in a row find a promoted server still closed.
+
+        An ordinary failover opens before that, and so is not delayed by a further reload.
+        """
+        server = self._server
+        async with self._pacing_lock:
+            role, notes = server.role, server.seals.notes
+            is_promoted = role.is_primary and notes.led_epoch == role.epoch and notes.led_from
+            if not is_promoted or role.has_opened or role.is_open or role.admits_readers:
+                return
+            if self._unopened_epoch == role.epoch:
+                await server.configure(admits_readers=True)
+            self._unopened_epoch = role.epoch
 
     async def pace_consumers(self) -> None:
         """Update the list of standbys that must have a change before logical consumers get it."""
@@ -265,7 +286,7 @@ class Primary:
                     "finish the commits that wait for standbys",
                     CLOSE_S,
                 )
-            await server.configure(is_open=False)
+            await server.configure(is_open=False, has_opened=True, admits_readers=False)
             await self._disconnect(_WRITERS)
             # Commits with synchronous_commit = off may not have been flushed yet.
             await self._sql.value(

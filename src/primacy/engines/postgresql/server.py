@@ -28,6 +28,7 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.engines.node_state import NodeStateFile
+from primacy.engines.occupancy import Occupancy
 from primacy.engines.postgresql import backends, sequences, slots, unlogged
 from primacy.engines.postgresql.commit_log import check_commit_log
 from primacy.engines.postgresql.config_file import (
@@ -117,6 +118,7 @@ class Server:
     """Those of them that only a restart as the primary can change."""
     latest_sample: Sample | None = None
     """What `sample` last read through SQL, or None if that has failed since."""
+    occupancy: Occupancy | None = None
 
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings = settings
@@ -476,7 +478,7 @@ class Server:
         self.prefer_database(DATABASES[0])
         self.role = Role()
         self.is_detached = self.lacks_sql = self.is_locked_out = self.has_handed_over = False
-        self.stream = self.latest_sample = None
+        self.stream = self.latest_sample = self.occupancy = None
         self.may_await_tail = False
         self.pending_settings = self.limits_to_lower = ()
         self.notices.conditions.clear()

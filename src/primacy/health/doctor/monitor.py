@@ -226,8 +226,7 @@ class Monitor:
             version = await asyncio.to_thread(own_version)
             return Usage(at_s=self._parts.clock.wall_s(), version=version)
         newest = self._snapshots.newest
-        is_running = newest is not None and newest.view.engine.state is ServerState.RUNNING
-        return await self.meter.read(is_running=is_running)
+        return await self.meter.read(newest.view.engine if newest else None)
 
     async def _compare_clocks(self, store: Store, primary: NodeId, after: Revision) -> None:
         """Compare the time on the primary's next report with the time of its arrival."""

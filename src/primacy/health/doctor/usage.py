@@ -10,6 +10,7 @@ lazy from importlib.metadata import version
 from primacy.clock import Clock
 from primacy.cluster.diagnostics import Usage
 from primacy.engines.activity import Activity, ReportsActivity
+from primacy.engines.api import Observation, ServerState
 from primacy.errors import PrimacyError
 from primacy.health.doctor.host_load import HostMeter
 
@@ -28,7 +29,7 @@ class UsageMeter:
         self._data_bytes = 0
         self._next_scan_s = float("-inf")
 
-    async def read(self, *, is_running: bool) -> Usage:
+    async def read(self, seen: Observation | None) -> Usage:
         clock = self._clock
         if (began_s := clock.now_s()) >= self._next_scan_s:
             self._data_bytes = await asyncio.to_thread(size_of_tree, self._data)
@@ -38,7 +39,8 @@ class UsageMeter:
             at_s=clock.wall_s(),
             version=await asyncio.to_thread(own_version),
             data_bytes=self._data_bytes,
-            activity=await self._activity() if is_running else None,
+            activity=await self._activity() if seen and seen.state is ServerState.RUNNING else None,
+            occupancy=seen.occupancy if seen else None,
             host=await asyncio.to_thread(self._host.read),
         )
 

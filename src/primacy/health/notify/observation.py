@@ -43,6 +43,7 @@ _RISKS = (
     FindingCode.STORE_FILLING,
     FindingCode.DISK_LOW,
     FindingCode.DISK_FULL,
+    FindingCode.CONNECTIONS_LOW,
     FindingCode.CERTIFICATE_EXPIRING,
     FindingCode.JOB_FAILED,
 )

@@ -7,6 +7,7 @@ session's primary has changed. A hook raises `Unmovable` to end the session with
 """
 
 from abc import ABC, abstractmethod
+from typing import NamedTuple
 
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
@@ -15,10 +16,19 @@ from primacy.routing.moving.saved import SavedState
 from primacy.routing.route import Destination
 
 
+class Identity(NamedTuple):
+    """The fields of a `SessionReport` that depend on the protocol."""
+
+    user: str
+    database: str
+    application: str
+    process: int
+
+
 class EngineHooks(ABC):
     """The steps of a session that depend on its database's protocol.
 
-    All but `_foresee` and `_identity` are called from the session's own task.
+    All but `_foresee`, `_identity` and `_interrupt` are called from the session's own task.
     """
 
     reads_idle_state = True
@@ -62,9 +72,12 @@ class EngineHooks(ABC):
     @abstractmethod
     def _ending_error(self, text: str) -> bytes: ...
 
-    def _identity(self) -> tuple[str, str]:
-        """Return the user and the database."""
-        return "", ""
+    @abstractmethod
+    def _identity(self) -> Identity: ...
+
+    @abstractmethod
+    async def _interrupt(self, found: Destination) -> None:
+        """Stop the running statement, unless that would end a commit's wait for replicas."""
 
     async def _foresee(self) -> bool:
         """Predict a switchover's outcome, for `primacy sessions`.

@@ -82,6 +82,10 @@ class Kept(Protocol):
 
     async def describe(self) -> SessionReport: ...
 
+    def comes_from(self, client: str) -> bool: ...
+
+    async def end(self) -> SessionReport: ...
+
 
 class SessionMode(ABC):
     """The session mode of one router. A subclass creates the sessions of its protocol."""

@@ -26,6 +26,8 @@ import asyncio
 from contextlib import suppress
 from typing import assert_never
 
+from msgspec import structs
+
 from primacy.errors import Corrupt
 from primacy.model import Epoch
 from primacy.routing.link import Link
@@ -194,19 +196,52 @@ class MovableSession(ConnectingSession):
         except Unmovable as error:
             obstacle = error
         state: SessionState = "in-transaction" if self._tracker.is_waiting else "active"
-        user, database = self._identity()
-        host, port = self._arrival.ends.client
-        return SessionReport(
-            user=user,
-            database=database,
-            client=f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
-            port=self.intent.value,
-            server=self._destination.node if self._is_attached and self._destination else None,
-            state="moving" if not self._is_attached else "idle" if self._tracker.is_idle else state,
+        return structs.replace(
+            self._report(
+                "moving" if not self._is_attached else "idle" if self._tracker.is_idle else state
+            ),
             would_move=would_move,
             reason=obstacle.reason.value if obstacle else "",
             detail=str(obstacle or ""),
         )
+
+    @property
+    def _client_name(self) -> str:
+        host, port = self._arrival.ends.client
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    def comes_from(self, client: str) -> bool:
+        """Whether `client` is its address, with or without the port."""
+        return client in (self._client_name, self._arrival.ends.client[0])
+
+    def _report(self, state: SessionState) -> SessionReport:
+        who, found = self._identity(), self._destination if self._is_attached else None
+        return SessionReport(
+            user=who.user,
+            database=who.database,
+            client=self._client_name,
+            port=self.intent.value,
+            server=found.node if found else None,
+            process=who.process if found else None,
+            application=who.application,
+            state=state,
+            would_move=None,
+        )
+
+    async def end(self) -> SessionReport:
+        """End the session for an operator, and stop the statement that it is running."""
+        report, found = self._report("ended"), self._destination
+        is_running = self._is_attached and not self._tracker.is_waiting
+        if is_running or self._client.has_unsent:
+            self._client.abort()
+        else:
+            self._client.write(self._ending_error("primacy: an operator has ended this session"))
+            self._client.close()
+        if is_running and found is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(AUXILIARY_S / 2):
+                    await self._interrupt(found)
+        return report
 
     async def _until_upkeep_is_done(self) -> None:
         """Ask the session's task for upkeep, and wait until it has finished."""

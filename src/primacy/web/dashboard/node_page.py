@@ -68,6 +68,11 @@ def _measurements(vitals: Vitals | None) -> list[list[Cell]]:
         rows.append(["Version", f"primacy {usage.version}"])
         if usage.activity:
             rows.append(["Database", usage.activity.version])
+        if usage.occupancy:
+            held = usage.occupancy
+            most = f", {held.held} of them by {held.holder}" if held.held else ""
+            rows.append(["Connections", f"{held.used} of {held.limit}{most}"])
+        elif usage.activity:
             rows.append(["Connections", usage.activity.connections])
         if usage.data_bytes is not None:
             rows.append(["Data directory", filesize.decimal(usage.data_bytes)])

@@ -48,6 +48,10 @@ def can_write(status: ClusterAnswer) -> Verdict:
     if primary is None:
         advice = "An election takes a few seconds. If this lasts, start the nodes that are down."
         return Verdict("bad", "No", _sentence(status.problems[0]), advice)
+    return _of_primary(status, primary)
+
+
+def _of_primary(status: ClusterAnswer, primary: NodeAnswer) -> Verdict:
     reason = f"Primary {primary.node}: {primary.health}."
     if primary.state in ("unreachable", "unknown"):
         advice = "A failover starts when its lease expires."
@@ -59,11 +63,18 @@ def can_write(status: ClusterAnswer) -> Verdict:
         return Verdict("bad", "No, writes are waiting", reason, advice)
     if primary.is_read_only or primary.is_disk_full or primary.state != "running":
         return Verdict("bad", "No", reason, "Run `primacy why` to see what it needs.")
+    of_primary = {each.code: each for each in status.findings if each.node == primary.node}
+    if full := of_primary.get(FindingCode.CONNECTIONS_EXHAUSTED):
+        return Verdict("bad", "Not on a new connection", f"Primary {full.message}.", full.remedy)
     if not primary.is_healthy:
         return Verdict("warn", "Uncertain", reason, "Run `primacy why` for details.")
     if status.durability and len(healthy_sync_replicas(status)) < status.durability.acks:
         reason = "Too few replicas are healthy and in sync to acknowledge writes."
         return Verdict("warn", "Writes may wait", reason, "Start or repair a replica.")
+    if low := of_primary.get(FindingCode.CONNECTIONS_LOW):
+        return Verdict(
+            "warn", "Yes, but connections are low", f"Primary {low.message}.", low.remedy
+        )
     return Verdict("ok", "Yes", f"Node {primary.node} is the primary in epoch {status.epoch}.")
 
 

@@ -33,6 +33,7 @@ from primacy.model import NodeId
 from primacy.net.tls import Tls, TlsSession
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Phase
+from primacy.routing.moving.hooks import Identity
 from primacy.routing.moving.mode import AUXILIARY_S, LOGIN_S, SessionMode
 from primacy.routing.moving.mysql import encryption, packets, questions
 from primacy.routing.moving.mysql.channel import Channel, ServerError
@@ -190,9 +191,13 @@ class Connection(MovableSession):
         # The greeting and the client's response are the packets 0 and 1.
         return packets.packet(2, _BAD_HANDSHAKE + text.encode())
 
-    def _identity(self) -> tuple[str, str]:
-        user, database = self._login.user, self._commands.facts.database
-        return user.decode(errors="replace"), database.decode(errors="replace")
+    def _identity(self) -> Identity:
+        names = (self._login.user, self._commands.facts.database, self._login.response.program_name)
+        user, database, application = (each.decode(errors="replace") for each in names)
+        return Identity(user, database, application, self._greeting.connection_id)
+
+    async def _interrupt(self, found: Destination) -> None:
+        await self._inspect(found, questions.EndConnection, questions.Running)
 
     async def _is_accepting(self, found: Destination) -> bool:
         return (
@@ -240,7 +245,9 @@ class Connection(MovableSession):
         with suppress(OSError, Corrupt):
             async with asyncio.timeout(AUXILIARY_S):
                 question = await protocol.receive(client, questions.QUESTIONS, limit)
-                protocol.send(client, await self._mode.answer(question, self._context))
+                # An application's host must not be able to end the sessions of others.
+                if not (self._arrival.app_router and isinstance(question, questions.EndConnection)):
+                    protocol.send(client, await self._mode.answer(question, self._context))
 
     async def _inventory(self, found: Destination, *, age_s: float = 0.0) -> Inventory:
         """Return the server's stored code, from a reading that sessions share.

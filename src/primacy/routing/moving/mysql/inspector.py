@@ -11,6 +11,7 @@ The *inventory* describes the server's stored code, unknown functions and sequen
 lower bound, and says whether that is exact.
 """
 
+import asyncio
 import hashlib
 import re
 from collections import Counter
@@ -23,6 +24,7 @@ import pymysql
 
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, login
+from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import (
     Connection,
     Query,
@@ -103,6 +105,8 @@ class Inspector:
         self._levels: SharedReadings[dict[object, bytes]] = SharedReadings()
         self._answers: SharedReadings[questions.Answer] = SharedReadings()
         self._certified: SharedReadings[questions.Count] = SharedReadings()
+        self._ending = asyncio.Lock()
+        """A full server has room for only one more connection."""
         self._analysed: dict[bytes, Code] = {}
         """By the digest of its source, so that only changed code is read again."""
 
@@ -120,10 +124,7 @@ class Inspector:
                 counts = await self._counts.get("tables", partial(self._run, _count_tables), clock)
                 return questions.Count(counts[connection_id] if counts else 0, counts is not None)
             case questions.CountLocks():
-                counts = await self._counts.get("locks", partial(self._run, _count_locks), clock)
-                if counts is not None:
-                    return questions.Count(counts[question.connection_id], is_exact=True)
-                return await self._run(partial(_try_locks, question))
+                return await self._count_locks(question, clock)
             case questions.ReadIsolation(connection_id):
                 levels = await self._levels.get(None, partial(self._read_levels, clock), clock)
                 return questions.Text(levels.get(connection_id, b""))
@@ -134,8 +135,18 @@ class Inspector:
                 return await self._answers.get("guarded", partial(self._run, _read_guarded), clock)
             case questions.CheckServer():
                 return await self._answers.get(None, partial(self._run, _check), clock)
+            case questions.EndConnection(connection_id):
+                async with self._ending:
+                    await self._run(partial(kill, thread=connection_id))
+                return questions.Running()
             case _:
                 assert_never(question)
+
+    async def _count_locks(self, question: questions.CountLocks, clock: Clock) -> questions.Count:
+        counts = await self._counts.get("locks", partial(self._run, _count_locks), clock)
+        if counts is not None:
+            return questions.Count(counts[question.connection_id], is_exact=True)
+        return await self._run(partial(_try_locks, question))
 
     async def _run[T](self, query: Query[T]) -> T:
         session = Session("router", self._target)

@@ -225,6 +225,12 @@ class Response:
     def capabilities(self) -> int:
         return number(self.head, 0, 4)
 
+    @property
+    def program_name(self) -> bytes:
+        """The connection attribute of that name, or nothing."""
+        _, _, rest = self.attributes.partition(b"\x0cprogram_name")
+        return rest[1 : 1 + rest[0]] if rest and rest[0] < LOCAL_FILE else b""
+
     def limited_to(self, capabilities: int) -> Response:
         """Return the response without the capabilities that the client was not offered."""
         # The lowest bit is not a real capability. It only tells MySQL's clients from MariaDB's.

@@ -8,7 +8,7 @@ state. The router on the server's own node can. Each question has one kind of an
 - `CountTemporaryTables`, `CountLocks` and `CountCertifiedAccounts`: `Count`
 - `ReadIsolation`: `Text`, which is empty if the level is unknown
 - `ListVariables`: `Variables`
-- `CheckServer` and `RecordUnlogged`: `Running`, which only confirms success
+- `CheckServer`, `EndConnection` and `RecordUnlogged`: `Running`, which only confirms success
 
 The names of the classes are sent as tags, so they cannot change.
 """
@@ -91,6 +91,12 @@ class CheckServer(msgspec.Struct, frozen=True, tag=True):
     """It is answered only if the node's server accepts a login."""
 
 
+class EndConnection(msgspec.Struct, frozen=True, tag=True):
+    """Asks the router to end a session in its node's server. It needs level 10."""
+
+    connection_id: int
+
+
 class Running(msgspec.Struct, frozen=True, tag=True):
     pass
 
@@ -104,6 +110,7 @@ class RecordUnlogged(msgspec.Struct, frozen=True, tag=True):
 ServerQuestion = (
     ListVariables
     | CheckServer
+    | EndConnection
     | ReadGuardedNames
     | ReadInventory
     | CountTemporaryTables

@@ -31,6 +31,7 @@ from primacy.net.tls import Tls
 from primacy.routing.cancels import may_cancel
 from primacy.routing.link import Link
 from primacy.routing.moving.decisions import Succession
+from primacy.routing.moving.hooks import Identity
 from primacy.routing.moving.mode import AUXILIARY_S, POLL_S
 from primacy.routing.moving.postgresql import inspector, preparing, restoring, shard_copy, traits
 from primacy.routing.moving.postgresql.activity import text
@@ -162,8 +163,15 @@ class PostgresMovableSession(MovableSession):
     def _login_error(self, text: str) -> bytes:
         return messages.fatal("08P01", text)
 
-    def _identity(self) -> tuple[str, str]:
-        return text(self._startup.user), text(self._startup.database)
+    def _identity(self) -> Identity:
+        application = self._tracker.parameters.get(b"application_name", b"")
+        process = int.from_bytes(self._backend.cancel_key[:4])
+        startup = self._startup
+        return Identity(text(startup.user), text(startup.database), text(application), process)
+
+    async def _interrupt(self, found: Destination) -> None:
+        if await may_cancel(self._context, found):
+            await self._cancel_at(found)
 
     # ---- login
 
