@@ -30,6 +30,7 @@ from primacy.cluster.policy import Policy
 from primacy.cluster.view import StoreView, View, is_silent
 from primacy.codes import Reason, ReasonCode
 from primacy.coordination.api import Delete, KeyValue, Op, Put, Txn, unchanged
+from primacy.engines.api import ServerState
 from primacy.model import Epoch, NodeId
 from primacy.replication.records import (
     BRANCHES_PREFIX,
@@ -65,10 +66,12 @@ def is_before_horizon(view: View) -> bool:
     """Whether this node's log can no longer be compared with the cluster's history."""
     if view.incarnation is None or view.node in _nodes_of_durability_record(view.store):
         return False
-    epochs = [view.data_epoch]  # It is 0 while a stopped server has not told its position.
+    epochs = [view.data_epoch]
     reached = view.store.reached.get(view.node)
     if reached is not None and reached.incarnation == view.incarnation:
-        epochs.append(reached.position.epoch)
+        # A stopped server reports only its last seal or clone, which may be far behind its data.
+        is_running = view.engine.state is ServerState.RUNNING
+        epochs = [reached.position.epoch, view.engine.received.epoch if is_running else Epoch(0)]
     return any(0 < epoch < view.store.forgotten.horizon for epoch in epochs)
 
 

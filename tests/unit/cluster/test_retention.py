@@ -14,6 +14,7 @@ from primacy.cluster.view import DamageView
 from primacy.cluster.view_builder import Records
 from primacy.coordination.api import KeyValue, Put, Txn
 from primacy.coordination.memory import MemoryStore
+from primacy.engines.api import ServerState
 from primacy.model import Position
 from primacy.replication.records import BranchRecord, DivergedRecord, Forgotten, encoded, epoch_key
 from primacy.replication.suspicion import Reached
@@ -94,8 +95,18 @@ def test_only_settled_reports_of_diverged_data_expire(fields, is_expired):
 )
 def test_only_spare_data_from_before_the_horizon_is_replaced(fields, data_epoch, is_replaced):
     view = with_c_behind(C, **{"forgotten": Forgotten(horizon=8)} | fields)
-    step = plan(replace(view, data_epoch=data_epoch), SHORT)
+    engine = replace(view.engine, received=Position(data_epoch, 30))
+    step = plan(replace(view, engine=engine, data_epoch=data_epoch), SHORT)
     assert (BEFORE_HORIZON.text in step.reason) == is_replaced
+
+
+@pytest.mark.parametrize("state", [ServerState.STOPPED, ServerState.RUNNING])
+def test_old_position_of_a_current_node_counts_only_once_its_server_runs(state):
+    reached = {C: Reached(INC[C], Position(9, 90))}
+    view = with_c_behind(C, forgotten=Forgotten(horizon=8), reached=reached)
+    engine = replace(view.engine, state=state, received=Position(1, 5))
+    step = plan(replace(view, engine=engine, data_epoch=1), SHORT)
+    assert (BEFORE_HORIZON.text in step.reason) == (state is ServerState.RUNNING)
 
 
 def test_reload_drops_the_records_that_were_removed_meanwhile():
