@@ -48,10 +48,10 @@ class Sql:
         return admin(self._cluster, self._cluster.primary, statement)
 
 
-def findings_after_vacuum(cluster):
+def findings_after_vacuum(cluster, statement="VACUUM"):
     for name in admin(cluster, cluster.primary, "SELECT array_agg(datname::text) FROM pg_database"):
         with superuser(cluster.config, cluster.primary, name) as connection:
-            connection.execute("VACUUM")
+            connection.execute(statement)
     return run_blocking(wraparound.check_id_ages(Sql(cluster)))
 
 
@@ -88,3 +88,21 @@ def test_vacuum_frees_the_multixact_ids(cluster):
     (finding,) = (each for each in found if each.item == "multixact")
     assert finding.remedy.startswith("Run `vacuumdb --all`")
     assert not findings_after_vacuum(cluster)
+
+
+def test_remedy_frees_the_multixact_members(cluster, monkeypatch):
+    """Each round takes two members, and a file holds 52,352."""
+    monkeypatch.setattr(wraparound, "MEMBER_FILES_MAX", 4)
+    admin(cluster, cluster.primary, "CREATE TABLE popular AS SELECT 1 AS n")
+    locks = "PERFORM FROM popular FOR KEY SHARE; BEGIN PERFORM FROM popular FOR SHARE;"
+    locks += " EXCEPTION WHEN others THEN END"
+    many = USE_IDS.replace(str(LIMIT), "80000").replace("PERFORM txid_current()", locks)
+    admin(cluster, cluster.primary, many)
+
+    def of_members():
+        found = run_blocking(wraparound.check_id_ages(Sql(cluster)))
+        return [each for each in found if each.item == "members"]
+
+    assert [each.is_problem for each in of_members()] == [True]
+    findings_after_vacuum(cluster, "VACUUM FREEZE")
+    assert not of_members()

@@ -2,6 +2,9 @@
 
 PostgreSQL refuses writes when its oldest unfrozen ID is about 2.1 billion IDs old. Autovacuum
 prevents that, unless a slot, a prepared transaction or a session still needs the old rows.
+
+Before version 19, the *members* of multixacts have a 32-bit counter of their own. It runs out first
+if many transactions lock the same rows, as through foreign keys. Only its files show its use.
 """
 
 import msgspec
@@ -17,7 +20,14 @@ WARNING_AGE = 1_000_000_000
 CRITICAL_AGE = 1_600_000_000
 VACUUM_MARGIN = 50_000_000
 """Vacuum is late, or is held back, only if it is behind by more than this many IDs."""
+MEMBER_FILES_MAX = 82_040
+MEMBERS_WARNING_SHARE, MEMBERS_CRITICAL_SHARE = 0.6, 0.75
+"""Autovacuum begins to free members at half, so a healthy server may get that far."""
 
+_MEMBER_FILES = """
+SELECT count(*) FROM pg_ls_dir('pg_multixact/members')
+WHERE current_setting('server_version_num')::int < 190000
+"""
 # Builds a `Counter` for each kind of ID. A `datconnlimit` of -2 marks a database whose DROP was
 # interrupted.
 _COUNTERS = """
@@ -94,7 +104,22 @@ async def check_id_ages(sql: Pool) -> list[Finding]:
     counters = msgspec.convert(await sql.value(_COUNTERS), list[Counter])
     overdue = [each for each in counters if each.is_overdue]
     holder = await sql.value(_HOLDER) if overdue else None
-    return [_finding(each, holder) for each in overdue]
+    findings = [_finding(each, holder) for each in overdue]
+    if (share := await sql.value(_MEMBER_FILES) / MEMBER_FILES_MAX) >= MEMBERS_WARNING_SHARE:
+        findings.append(
+            Finding(
+                "database",
+                "critical" if share >= MEMBERS_CRITICAL_SHARE else "warning",
+                f"multixact members are running out: {share:.0%} are in use, and at 100% writes"
+                " that share a row's lock fail, as those with foreign keys do",
+                "End the oldest open and prepared transactions. Then run `vacuumdb --all --freeze`"
+                " as a superuser, or wait for autovacuum if it is making progress.",
+                is_problem=True,
+                code=FindingCode.IDS_RUNNING_OUT,
+                item="members",
+            )
+        )
+    return findings
 
 
 def _finding(counter: Counter, holder: list[str] | None) -> Finding:
