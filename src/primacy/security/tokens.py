@@ -41,9 +41,9 @@ class Tokens(msgspec.Struct, frozen=True):
     def is_revoked(self, secret: str) -> bool:
         return digest_of(secret) in self.revoked
 
-    def find(self, secret: str) -> Token | None:
+    def name_of(self, secret: str) -> str:
         digest = digest_of(secret)
-        return next((each for each in self.named.values() if each.digest == digest), None)
+        return next((name for name, each in self.named.items() if each.digest == digest), "")
 
 
 def digest_of(secret: str) -> str:

@@ -67,6 +67,7 @@ HoldApplier = Callable[[int, float], None]
 """Tells a replica's server to apply up to an index (0: no further) and then to wait for some
 seconds (0: to resume)."""
 
+_PAGES = "SELECT count(*), total(pgsize) FROM (SELECT pgsize FROM dbstat WHERE name = ? LIMIT ?)"
 _STATISTICS = "name LIKE 'sqlite!_stat%' ESCAPE '!'"
 _TABLES = f"""
 SELECT name FROM sqlite_schema
@@ -135,6 +136,24 @@ class SqliteReader:
             Table(TableName("", "", name), file_bytes * weight // total)
             for name, weight in zip(names, weights, strict=True)
         ]
+
+    def measure(self, pages_max: int) -> Iterator[tuple[str, int, bool]]:
+        """Yield each table's name and bytes, and whether it has more than could be read.
+
+        SQLite has to read a table to know its size. The large tables share `pages_max`.
+        """
+        with self._connected() as connection:
+            names = [name for (name,) in connection.execute(_TABLES)]
+            is_small = connection.pragma("page_count") <= pages_max
+
+            def size(name: str, limit: int) -> tuple[str, int, bool]:
+                pages, size_bytes = connection.execute(_PAGES, (name, limit)).get
+                return name, int(size_bytes), pages == limit
+
+            sizes = [size(name, -1 if is_small else pages_max // len(names) + 1) for name in names]
+            large_count = sum(is_cut for _, _, is_cut in sizes)
+            for name, size_bytes, is_cut in sizes:
+                yield size(name, pages_max // large_count) if is_cut else (name, size_bytes, False)
 
     def _weight(self, table: TableName) -> int:
         """Guess a table's share of the file, since SQLite would have to read it to know."""

@@ -4,6 +4,7 @@ import hmac
 import ipaddress
 import urllib.parse
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
@@ -46,6 +47,13 @@ class Access:
             hint = f"{UNIX_USERS_HINT} Otherwise send the API token."
             return HTTPStatus.UNAUTHORIZED, self.unix_user_refusal, hint
         return self._with_token(authorization, self.token, is_read=is_read)
+
+    def token_name(self, authorization: str | None) -> str:
+        """Return the name of the token in this header, if `primacy token add` has made it."""
+        with suppress(OSError, msgspec.DecodeError):
+            if self.token is not None and authorization:
+                return self.read_tokens().name_of(authorization[len(BEARER) :].strip())
+        return ""
 
     def _without_token(self, host: str | None) -> Refusal | None:
         if self.unix_user_refusal:
@@ -95,7 +103,7 @@ class Access:
             )
         if hmac.compare_digest(secret.encode(), token.encode()) and not tokens.is_revoked(secret):
             return None
-        if (named_token := tokens.find(secret)) is None:
+        if (named_token := tokens.named.get(tokens.name_of(secret))) is None:
             hint = "See api.token_file and `primacy token list`."
             return HTTPStatus.UNAUTHORIZED, "the token is wrong", hint
         if named_token.is_read_only and not is_read:

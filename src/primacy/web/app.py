@@ -114,7 +114,7 @@ class Api:
 
         async def handle(request: Request) -> Response:
             self.operations.admit_reader(request)
-            with as_client(request, f"{request.method} {path_of(request)}"):
+            with as_client(request, self.operations.access, f"{request.method} {path_of(request)}"):
                 return await endpoint(request)
 
         return handle

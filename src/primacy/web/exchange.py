@@ -23,6 +23,7 @@ from primacy.errors import (
     Unavailable,
     Withdrawn,
 )
+from primacy.web.access import Access
 from primacy.web.health import FILTERS, REPLICA_CHECKS, Check, Mode
 from primacy.web.lag import LagMax, lag_max
 
@@ -198,6 +199,8 @@ def count_of(request: Request, name: str, *, default: int, most: int) -> int:
     raise Rejected(f"{name}={text[:40]!r} is not a number from 1 to {most}", hint="Correct it.")
 
 
-def as_client(request: Request, action: str) -> AbstractContextManager[None]:
+def as_client(request: Request, access: Access, action: str) -> AbstractContextManager[None]:
     """Attribute changes to the request's client in the cluster's history."""
-    return acting(f"HTTP client {request.client.host if request.client else 'unknown'}", action)
+    who = f"HTTP client {request.client.host if request.client else 'unknown'}"
+    name = access.token_name(request.headers.get("authorization"))
+    return acting(f"{who} with the token {name}" if name else who, action)

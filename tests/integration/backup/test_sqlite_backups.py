@@ -101,7 +101,8 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
         Path("label").rename("archive/archive.json")
         cluster.wait_until_archived()
         newest = run("backup", "create", on=cluster)
-        assert "Recoverable from" in fetch(cluster, "/dashboard/api/backups")
+        shown = dict(json.loads(fetch(cluster, "/dashboard/api/backups"))[0]["rows"])
+    run("restore", "archive", "--to-time", shown["Recoverable from"], "-o", "oldest.db")
     with mock.patch("primacy.engines.sqlite.backup.restorer._prepared", side_effect=OSError):
         run("restore", "archive", "--to-time", before_s, "-o", "copy.db", code=1)
     unpacked = Path(".copy.db.partial/data").stat().st_ino

@@ -1,5 +1,6 @@
 """Use the dashboard of a real SQLite cluster in headless Chromium."""
 
+import json
 import subprocess
 import sys
 
@@ -61,6 +62,7 @@ def test_watch_a_failover_switch_back_and_step_through_the_lab(cluster):
         expect(dialog.get_by_role("button", name="Confirm")).to_be_enabled()
         page.keyboard.press("Enter")
         expect(dialog).to_be_hidden()
+        expect(card(page, old).get_by_role("link")).to_be_focused()
         page.reload()
         expect(page.locator("#notices")).to_contain_text(f"Switch over to {old}: done")
         assert cluster.wait_until_ready() == old
@@ -69,7 +71,7 @@ def test_watch_a_failover_switch_back_and_step_through_the_lab(cluster):
         card(page, old).get_by_role("link").click()
         expect(page.locator("main")).to_contain_text(str(cluster.config.node(old).rw))
         click(page, "Changes", "link")
-        expect(page.locator("main td", has_text="switchover")).to_be_visible()
+        expect(page.locator("main")).to_contain_text(f"dashboard: primacy switchover --to {old}")
 
         click(page, "Overview", "link")
         click(page, "The doctor", "link")
@@ -91,7 +93,7 @@ def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):
         page.goto(cluster.dashboard_url)
         dialog = page.get_by_role("dialog")
         click(page, "Pause failovers")
-        dialog.get_by_label("Reason").fill(MARKUP)
+        dialog.get_by_label("Reason").fill(MARKUP + "x" * 200)
         dialog.get_by_label("API token").fill("wrong")
         click(page, "Confirm")
         expect(dialog).to_contain_text("token is wrong")
@@ -99,6 +101,9 @@ def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):
         click(page, "Confirm")
         expect(page.locator("#page")).to_contain_text(MARKUP)
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
+        card(page, replica).scroll_into_view_if_needed()
+        expect(page.locator("#notices")).to_be_in_viewport()
+        assert card(page, replica).get_by_role("button").first.bounding_box()["height"] >= 44
         click(page, "Resume failovers")
         click(page, "Confirm")
         expect(page.locator("#page")).not_to_contain_text("paused")
@@ -125,6 +130,61 @@ def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):
         expect(page.get_by_role("button", name="Pause failovers")).to_be_disabled()
         page.context.set_offline(offline=False)
         expect(page.locator("#freshness")).to_contain_text("Live")
+
+
+@pytest.mark.soak
+def test_old_data_carries_its_time_and_gives_no_verdict(cluster):
+    cluster.wait_until_ready()
+    serving = cluster.replicas[0]
+    with browser_page() as page:
+        page.goto(f"http://{cluster.config.api_address(serving)}/dashboard/")
+        card(page, serving).get_by_role("link").click()
+        expect(page.locator("#page")).to_contain_text("Health")
+
+        page.route("**/api/node/*", lambda _: None)  # These requests get no answer.
+        click(page, "Overview", "link")
+        page.wait_for_timeout(5000)
+        card(page, serving).get_by_role("link").click()
+        expect(page.locator("#as-of")).to_contain_text("This page shows the state at")
+        expect(page.locator("#freshness")).to_have_text("Updating")
+        expect(page.locator("#notices")).not_to_contain_text("stale")
+        page.unroute_all()
+
+        click(page, "Overview", "link")
+        expect(page.locator(".verdict strong").first).to_have_text("Yes")
+        cluster.freeze(serving)
+        try:
+            expect(page.locator(".verdict strong")).to_have_text(["Unknown", "Unknown"])
+            expect(page.locator("#notices")).to_contain_text(f"Node {serving} does not respond")
+        finally:
+            cluster.heal()
+        expect(page.locator(".verdict strong").first).to_have_text("Yes")
+
+
+@pytest.mark.soak
+def test_drill_is_marked_and_an_outdated_preview_is_renewed(cluster):
+    def command(*arguments):
+        argv = [sys.executable, "-m", "primacy.cli.main", *arguments]
+        return subprocess.check_output([*argv, "--config", cluster.config_path, "--json"])
+
+    cluster.wait_until_ready()
+    token = json.loads(command("token", "add", "ops"))["token"]
+    with browser_page(expected_errors=["409"]) as page:
+        page.goto(f"{cluster.dashboard_url}#token={token}")
+        click(page, "Pause failovers")
+        dialog = page.get_by_role("dialog")
+        expect(dialog.locator("pre")).to_have_text("primacy pause")
+        command("drill", "--fault", "crash", "--yes")
+        click(page, "Confirm")
+        expect(dialog).to_contain_text("has changed since the preview")
+        click(page, "Confirm")
+        expect(dialog).to_be_hidden()
+        click(page, "Resume failovers")
+        click(page, "Confirm")
+        click(page, "Timeline", "link")
+        expect(page.locator(".timeline .badge").first).to_contain_text("drill")
+        click(page, "Changes", "link")
+        expect(page.locator("main")).to_contain_text("HTTP client 127.0.0.1 with the token ops")
 
 
 def test_a_secured_cluster_shows_nothing_before_sign_in():

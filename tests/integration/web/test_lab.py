@@ -6,6 +6,7 @@ import sys
 import urllib.error
 import urllib.request
 from contextlib import closing
+from urllib.parse import quote
 
 import pytest
 
@@ -107,3 +108,8 @@ def test_browser_steps_through_elections_and_scenarios(lab_url):
             page.select_option("#scenario", scenario)
             skip_to(selector, text)
         assert page.evaluate("document.documentElement.scrollWidth") <= 375
+        longest = {"script": {"nodes": 3, "duration_s": 60}, "position": 10**9, "scenario": ""}
+        page.goto(f"{lab_url}#{quote(json.dumps(longest))}")
+        expect(page.locator("#size")).to_have_value("3")
+        page.keyboard.press("ArrowRight")
+        expect(page.locator("#clock")).to_contain_text("The run has ended")

@@ -5,8 +5,10 @@ import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
 
+import apsw
 import pytest
 from msgspec.structs import replace
+from rich import filesize
 from tests.unit.cluster.control.statuses import A, B, C, primary, replica, store, well
 from tests.unit.operations.evidences import compared, evidence
 
@@ -172,12 +174,33 @@ def test_host_load_is_the_mean_between_two_measurements(tmp_path):
     assert (load.busy_fraction, load.memory_used_bytes) == (0.25, 600 * 1024)
 
 
+async def test_sizes_of_sqlite_tables_are_measured_and_not_guessed(tmp_path, monkeypatch):
+    with closing(sqlite3.connect(tmp_path / "db", autocommit=True)) as db:
+        numbers = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 2000)"
+        for name, row in (("mysql", "i * 1000000, 1"), ("late", "i, zeroblob((i > 1000) * 1000)")):
+            db.execute(f"CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)")
+            db.execute(f"{numbers} INSERT INTO {name} SELECT {row} FROM n")
+    with closing(apsw.Connection(str(tmp_path / "db"))) as db:
+        sizes = dict(db.execute("SELECT name, sum(pgsize) FROM dbstat GROUP BY 1"))
+
+    async def shown():
+        largest = LargestTables(A, lambda: SqliteReader(tmp_path / "db"), SystemClock())
+        return (await largest.read(answer_of(well()))).rows
+
+    assert await shown() == [[name, filesize.decimal(sizes[name])] for name in ("late", "mysql")]
+    monkeypatch.setattr("primacy.web.dashboard.largest_tables.SQLITE_PAGES_MAX", 100)
+    assert await shown() == [
+        ["late", "at least 409.6 kB"],
+        ["mysql", filesize.decimal(sizes["mysql"])],
+    ]
+
+
 async def test_largest_tables_are_those_of_users_and_are_read_once(tmp_path):
     with closing(sqlite3.connect(tmp_path / "db")) as db:
         for name, size in (("small", 10), ("large", 100_000), ("_primacy_epochs", 500_000)):
             db.execute(f"CREATE TABLE {name} AS SELECT zeroblob({size}) AS data")
     readers = [SqliteReader(tmp_path / "db")]
-    largest = LargestTables(A, readers.pop, SimpleNamespace(now_s=lambda: 0.0))
+    largest = LargestTables(A, readers.pop, SimpleNamespace(now_s=float, wall_s=float))
     for _ in range(2):
         shown = await largest.read(answer_of(well()))
         assert [name for name, _ in shown.rows] == ["large", "small"]

@@ -130,7 +130,7 @@ class ActionRunner:
         if plan.blockers:
             raise Conflict("the action is not possible now", hint=" ".join(plan.blockers))
         if action.epoch != status.epoch:
-            raise Conflict("the primary has changed since the preview", hint="Preview it again.")
+            raise Conflict("the primary has changed since the preview", hint="Confirm it again.")
         if plan.title in self._tasks or len(self._tasks) >= OPERATIONS_MAX:
             raise Conflict("an earlier action is still running", hint="Wait for it to finish.")
         if len(self.operations) >= OPERATIONS_MAX:

@@ -69,7 +69,12 @@ async def _findings(context: ControlContext, snapshot: ClusterStatus) -> Table:
         title="Findings",
         columns=("Check", "Status", "Finding", "Remedy"),
         rows=[
-            [each.name, Badge(each.status, TONES[each.status]), each.message, Prose(each.remedy)]
+            [
+                each.name,
+                Badge(each.status, TONES[each.status]),
+                Prose(each.message),
+                Prose(each.remedy),
+            ]
             for each in sorted(shown, key=lambda each: list(TONES).index(each.status))
         ],
         empty="No primary has run the checks yet. Run `primacy doctor`.",

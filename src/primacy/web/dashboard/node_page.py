@@ -6,13 +6,14 @@ from rich import filesize
 
 from primacy.cluster.action_titles import title_of
 from primacy.cluster.control.answers import ClusterAnswer
+from primacy.cluster.control.display import when
 from primacy.cluster.control.history import read_decisions
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.diagnostics import VITALS_PREFIX, HostLoad, Vitals
 from primacy.coordination.records import read
 from primacy.engines.activity import LONG_S, Activity
 from primacy.model import NodeId
-from primacy.web.dashboard.panels import Badge, Cell, Table, Time
+from primacy.web.dashboard.panels import Badge, Cell, Prose, Table, Time
 
 EVENTS_SHOWN = 30
 
@@ -39,7 +40,7 @@ async def node_tables(
     node = next(each for each in status.nodes if each.node == name)
     rows: list[list[Cell]] = [
         ["Role", node.role],
-        ["Health", Badge("ok", "ok") if node.is_healthy else node.health],
+        ["Health", Badge("ok", "ok") if node.is_healthy else Prose(node.health)],
         ["Address for writes", info.read_write],
         ["Address for reads", info.read_only],
         ["HTTP API", info.address],
@@ -49,15 +50,16 @@ async def node_tables(
         title="Recent events",
         columns=("Time", "Epoch", "Action", "Reason"),
         rows=[
-            [Time(each.wall_s), each.epoch, title_of(each.action), each.reason]
+            [Time(each.wall_s), each.epoch, title_of(each.action), Prose(each.reason)]
             for each in reversed(decisions[NodeId(name)])
         ],
         empty="The node has recorded no decision.",
         note="These are the agent's decisions, as in `primacy why`. Its log has all events.",
     )
     summary = Table(title=f"Node {name}", columns=(), rows=rows, empty="")
-    activity = vitals.usage.activity if vitals and vitals.usage else None
-    return [summary, events] if activity is None else [summary, _transactions(activity), events]
+    if vitals and vitals.usage and vitals.usage.activity:
+        return [summary, _transactions(vitals.usage.activity, vitals.usage.at_s), events]
+    return [summary, events]
 
 
 def _measurements(vitals: Vitals | None) -> list[list[Cell]]:
@@ -94,7 +96,7 @@ def _host_rows(host: HostLoad) -> list[list[Cell]]:
     ]
 
 
-def _transactions(activity: Activity) -> Table:
+def _transactions(activity: Activity, at_s: float) -> Table:
     return Table(
         title="Long transactions",
         columns=("Open for", "Session", "User", "State"),
@@ -102,5 +104,6 @@ def _transactions(activity: Activity) -> Table:
             [f"{each.age_s:.0f} s", each.session or "-", each.user or "-", each.state]
             for each in activity.long_transactions
         ],
-        empty=f"None had been open for {LONG_S:g} s at the last measurement.",
+        empty=f"None had been open for {LONG_S:g} s.",
+        note=f"Measured at {when(at_s)} UTC.",
     )

@@ -20,6 +20,7 @@ from rich import filesize
 
 from primacy.backup.listing import LISTING_KEY, Listing
 from primacy.backup.state import BackupState, read_access, read_state
+from primacy.backup.targets import format_time
 from primacy.cluster.control.audit import read_changes
 from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Store
@@ -205,14 +206,16 @@ async def backups(context: ControlContext) -> list[Table]:
             "Recoverable from": state.recoverable_from_s,
             "Recoverable to": state.recoverable_to_s,
             "Last base backup": state.last_backup_s,
-            "Last verification": state.last_verified_s,
         }
         rows = [
             ["Archive", state.url],
             ["State", Badge("failing", "bad") if errors else health],
         ]
-        rows += [["Error", each] for each in errors]
-        rows += [[name, Time(at_s) if at_s else "none"] for name, at_s in times.items()]
+        rows += [["Error", Prose(each)] for each in errors]
+        # `restore --to-time` would refuse a time that was rounded to outside the range.
+        rows += [[name, format_time(at_s) if at_s else "none"] for name, at_s in times.items()]
+        verified_s = state.last_verified_s
+        rows += [["Last verification", Time(verified_s) if verified_s else "none"]]
         if proof := state.proofs.success:
             rows += [["Last proven restore", Time(proof.finished_s)]]
             rows += [["Its result", f"Backup {proof.backup} {proof.outcome}; {proof.checks}"]]
@@ -232,7 +235,7 @@ async def _base_backups(store: Store, state: BackupState) -> Table:
         rows=[
             [
                 each.id,
-                Time(each.time_s),
+                format_time(each.time_s),
                 each.position,
                 each.node,
                 filesize.decimal(each.size_bytes),

@@ -16,6 +16,7 @@ from primacy.clock import Clock
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.control.history import read_history
 from primacy.cluster.control.status_reader import read_answer
+from primacy.cluster.diagnostics import read_drills
 from primacy.coordination.api import Store
 from primacy.errors import Rejected
 from primacy.web.access import Access
@@ -77,7 +78,7 @@ class Dashboard:
     def routes(self) -> list[Route]:
         context = self._context
         reads: dict[str, Callable[[], Awaitable[object]]] = {
-            "timeline": partial(read_history, context.store, limit=TIMELINE_EPOCHS),
+            "timeline": self._timeline,
             "used": self._used_panels,
             **{f"node/{name}": partial(self._node, name) for name in self._nodes},
             **{panel.name: partial(panel.read, context) for panel in self._panels},
@@ -131,6 +132,11 @@ class Dashboard:
             }
         )
 
+    async def _timeline(self) -> object:
+        store = self._context.store
+        history = await read_history(store, limit=TIMELINE_EPOCHS)
+        return {"epochs": history.epochs, "drilled": [d.epoch for d in await read_drills(store)]}
+
     async def _used_panels(self) -> list[str]:
         """Return the names of the optional tabs that apply to this cluster."""
         return [
@@ -168,8 +174,10 @@ class Dashboard:
         action = await self._api.body(request, Action)
         # The action outlives this request, so it uses the store connection that does too.
         context = replace(self._context, store=self._state.store)
-        with as_client(request, f"dashboard {msgspec.json.encode(action).decode()}"):
-            return _json(self._state.runner.start(context, action, await self._read_status()))
+        status = await self._read_status()
+        command = preview(action, status, context.roster).command
+        with as_client(request, self._api.access, f"dashboard: {command}"):
+            return _json(self._state.runner.start(context, action, status))
 
     async def _read_status(self) -> ClusterAnswer:
         return await read_answer(self._context)

@@ -1,7 +1,7 @@
 // The dialog that previews an action and asks for confirmation.
 
 import { request, token } from "./api.js";
-import { byId, h, render } from "./dom.js";
+import { byId, h, prose, render } from "./dom.js";
 
 const RECHECK_MS = 1000;
 
@@ -12,7 +12,7 @@ const error = byId("action-error");
 let current = null;
 
 export function openAction(action, session, onStarted) {
-  const opened = (current = { action, onStarted });
+  const opened = (current = { action, session, onStarted });
   form.reset();
   error.textContent = "";
   fields.confirm.disabled = true;
@@ -21,16 +21,16 @@ export function openAction(action, session, onStarted) {
   showField("token", session.changes_need_token && !token.get());
   render(byId("preview"), h("h2", { id: "action-title" }, "Checking…"));
   dialog.showModal();
-  loadPreview(opened, session);
+  loadPreview(opened);
 }
 
 /** Repeats while the action is blocked, so that the dialog unlocks when the cluster is ready. */
-async function loadPreview(opened, session) {
+async function loadPreview(opened) {
   if (opened !== current || !dialog.open) return;
-  const { action } = opened;
+  const { action, session } = opened;
   try {
     opened.preview = await request(`preview?kind=${action.kind}&node=${action.node ?? ""}`);
-    if (opened.preview.blockers.length) setTimeout(loadPreview, RECHECK_MS, opened, session);
+    if (opened.preview.blockers.length) setTimeout(loadPreview, RECHECK_MS, opened);
     if (session.read_only_reason) opened.preview.blockers.push(session.read_only_reason);
     if (opened === current) drawPreview();
   } catch (failure) {
@@ -52,7 +52,7 @@ function drawPreview() {
     h("h2", { id: "action-title" }, title),
     h("ul", effects.map((effect) => h("li", effect))),
     h("div.field", h("span.muted", "Equivalent command"), h("pre", command + reason)),
-    blockers.map((blocker) => h("p.banner.warn", blocker)));
+    blockers.map((blocker) => h("p.banner.warn", prose(blocker))));
   const isNamed = fields.node.disabled || fields.node.value.trim() === current.action.node;
   fields.confirm.disabled = Boolean(blockers.length || !isNamed || current.isSending);
 }
@@ -72,6 +72,7 @@ form.addEventListener("submit", async (event) => {
   } catch (failure) {
     error.textContent = failure.message + (failure.status ? "" : " The action may have started.");
     if ([401, 403].includes(failure.status)) showField("token", true);
+    if (failure.status === 409) await loadPreview(sent);
   }
   sent.isSending = false;
   drawPreview();

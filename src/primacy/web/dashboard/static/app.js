@@ -9,7 +9,7 @@ import { timelinePage } from "./timeline.js";
 
 const POLL_MS = 1000;
 const POLL_USED_MS = 15_000;
-const STALE_AFTER_MS = 8000;
+const OLD_AFTER_MS = 4000;
 const SUCCESS_SHOWN_S = 30;
 const FAILURE_SHOWN_S = 3600;
 const OPERATION_TONES = { running: "info", done: "ok", failed: "bad", unknown: "warn" };
@@ -23,8 +23,8 @@ const currentTab = () => tabs.find((tab) => `#${tab.name}` === location.hash) ??
 const mustSignIn = () => Boolean(session?.reads_need_token && !token.get());
 
 async function load(tab) {
-  if (tab.isLoading) return;
-  tab.isLoading = true;
+  if (tab.askedAt) return;
+  tab.askedAt = Date.now();
   try {
     if (!session && tab === overview) {
       session = await request("session");
@@ -35,13 +35,13 @@ async function load(tab) {
       if (tab === overview) addNodePages();
     }
   } catch (error) {
-    tab.error = error.message;
+    tab.error = error.status ? error.message : silence();
     if (error.status === 401 && session) {
       session.reads_need_token = true;
       byId("sign-in-error").textContent = error.message;
     }
   }
-  tab.isLoading = false;
+  tab.askedAt = null;
   draw();
 }
 
@@ -63,20 +63,21 @@ function poll() {
 
 const isOutage = () => !overview.error && overview.data?.status.store.has_majority === false;
 
+const silence = () => `${overview.data ? `Node ${overview.data.served_by}` : "The node"} does not respond.`;
+
 function staleReason(tab) {
   if (isOutage()) return "This node cannot reach a majority of the store, so it serves no writes.";
   if (overview.error || tab.error) return overview.error || tab.error;
-  return Date.now() - tab.loadedAt > STALE_AFTER_MS ? "Waiting for the node to respond." : "";
+  return overview.askedAt && Date.now() - overview.askedAt > OLD_AFTER_MS ? silence() : "";
 }
 
-function staleNotice(tab, reason) {
+function staleNotice(reason) {
   const { nodes = {}, served_by } = overview.data ?? {};
   const links = Object.entries(nodes)
     .filter(([name]) => name !== served_by)
     .map(([name, { address }]) => [" ", h("a", { href: `//${address}/dashboard/` }, name)]);
   return h(isOutage() ? "p.banner.bad.outage" : "p.banner.warn",
     h("strong", isOutage() ? "Outage. " : "The data is stale. "), reason,
-    !isOutage() && tab.loadedAt && ` Last response: ${dateTime(tab.loadedAt / 1000)}.`,
     links.length > 0 && [" Try another node:", links]);
 }
 
@@ -95,6 +96,9 @@ function draw() {
   const tab = currentTab();
   const locked = mustSignIn();
   const stale = !locked && staleReason(tab);
+  // Data can be old without a fault, as on a page that has not been open for a while.
+  const isOld = Date.now() - tab.loadedAt > OLD_AFTER_MS || Boolean(stale) && !(isOutage() && tab === overview);
+  const focusedNode = document.activeElement.closest("#page [data-node]")?.dataset.node;
   const cluster = overview.data?.status.cluster ?? "";
   document.title = `${tab.title} · primacy ${cluster}`;
   byId("cluster").textContent = cluster;
@@ -106,10 +110,15 @@ function draw() {
   render(byId("tabs"), links, h("a", { href: "../lab/" }, "Election lab"));
   const live = !locked && overview.data && badge(`Live from ${overview.data.served_by}`, "ok");
   const trouble = isOutage() ? badge("No majority", "bad") : badge("Stale", "warn");
-  render(byId("freshness"), stale ? trouble : live);
-  render(byId("notices"), stale && staleNotice(tab, stale), !locked && operationNotices(overview.data));
-  byId("page").classList.toggle("stale", Boolean(stale) && !(isOutage() && tab === overview));
-  render(byId("page"), !locked && (tab.data ? tab.view(tab.data, stale) : h("p.muted", "Loading…")));
+  render(byId("freshness"), stale ? trouble : isOld ? badge("Updating") : live);
+  render(byId("notices"), stale && staleNotice(stale), !locked && operationNotices(overview.data));
+  byId("page").classList.toggle("stale", isOld);
+  render(byId("as-of"), !locked && isOld && tab.data && `This page shows the state at ${dateTime(tab.loadedAt / 1000)}.`);
+  render(byId("page"), !locked && (tab.data ? tab.view(tab.data, stale, isOld) : h("p.muted", "Loading…")));
+  // A node's card is replaced when its role changes.
+  if (focusedNode && document.activeElement === document.body) {
+    document.querySelector(`article[data-node="${CSS.escape(focusedNode)}"] a`)?.focus();
+  }
   drawEdges();
 }
 
@@ -137,7 +146,10 @@ if (location.hash.startsWith("#token=")) {
   token.set(location.hash.slice("#token=".length));
   history.replaceState(null, "", location.pathname);
 }
-addEventListener("hashchange", poll);
+addEventListener("hashchange", () => {
+  poll();
+  scrollTo(0, 0);
+});
 addEventListener("resize", drawEdges);
 document.addEventListener("visibilitychange", poll);
 setInterval(poll, POLL_MS);

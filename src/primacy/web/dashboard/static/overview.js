@@ -3,7 +3,9 @@
 import { charts } from "./charts.js";
 import { badge, h, number, prose, render } from "./dom.js";
 
-export function overviewPage(data, isStale) {
+const UNKNOWN = { tone: "neutral", answer: "Unknown", reason: "There is no current data." };
+
+export function overviewPage(data, isStale, isOld) {
   const { status } = data;
   const isLocked = Boolean(isStale || data.read_only_reason);
   const remedies = new Map(status.findings.map((each) => [each.message, each.remedy]));
@@ -13,8 +15,8 @@ export function overviewPage(data, isStale) {
   const checks = [...new Set(advice.map(({ name }) => name))].join(", ");
   const pause = { "data-action": status.is_paused ? "resume" : "pause", disabled: isLocked };
   return [
-    h("div.grid", verdict("Can I write?", data.can_write),
-      verdict("Is my data safe?", data.is_data_safe, data.safeguards)),
+    h("div.grid", verdict("Can I write?", isOld ? UNKNOWN : data.can_write),
+      verdict("Is my data safe?", isOld ? UNKNOWN : data.is_data_safe, isOld ? [] : data.safeguards)),
     h("section.card.stack", { hidden: messages.length === 0 && !checks },
       h("h2", status.problems.length ? "Needs attention" : "Notes"),
       h("ul", messages.map((message) => h("li", prose(message))),
@@ -76,7 +78,7 @@ function nodeCard(node, { nodes }, isLocked) {
 }
 
 function summary(node) {
-  if (!node.is_healthy) return node.health;
+  if (!node.is_healthy) return prose(node.health);
   if (node.role === "witness") return "Votes, and holds no data";
   if (node.role === "primary") return `Log position ${node.received}`;
   return `Follows ${node.upstream} · lag ${node.behind_s == null ? "unknown" : `${number(node.behind_s)} s`}`;

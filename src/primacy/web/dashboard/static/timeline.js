@@ -5,23 +5,23 @@ import { badge, dateTime, duration, h, prose } from "./dom.js";
 const TONES = { failover: "warn", restart: "warn", switchover: "info" };
 const STEPS = ["detection", "sealing", "claiming", "catch-up", "promotion", "epoch-row", "opening"];
 
-export function timelinePage({ epochs }) {
+export function timelinePage({ epochs, drilled }) {
   if (!epochs.length) return h("p.card.muted", "No primary has been elected yet.");
   return [
-    h("ol.timeline.stack", epochs.map((epoch, index) => entry(epoch, epochs[index - 1])).reverse()),
+    h("ol.timeline.stack", epochs.map((epoch, index) => entry(epoch, epochs[index - 1], drilled.includes(epoch.epoch))).reverse()),
     epochs[0].kind !== "bootstrap" && h("p.muted", prose("For earlier epochs, run `primacy history --limit N`.")),
   ];
 }
 
-function entry(epoch, previous) {
-  const tone = TONES[epoch.kind] ?? "neutral";
+function entry(epoch, previous, isDrill) {
+  const tone = isDrill ? "info" : TONES[epoch.kind] ?? "neutral";
   const steps = Object.entries(epoch.steps_s);
   const totalS = steps.reduce((sum, [, seconds]) => sum + seconds, 0);
-  const fact = (name, value) => Boolean(value) && [h("dt", name), h("dd", value)];
+  const fact = (name, value) => Boolean(value) && [h("dt", name), h("dd", prose(value))];
   const from = previous && previous.node !== epoch.node ? `${previous.node} → ` : "";
   return h(`li.card.stack.${tone}`,
     h("div.row.spread",
-      h("div.row", h("h2", `Epoch ${epoch.epoch}: ${from}${epoch.node}`), badge(epoch.kind, tone)),
+      h("div.row", h("h2", `Epoch ${epoch.epoch}: ${from}${epoch.node}`), badge(isDrill ? `drill: ${epoch.kind}` : epoch.kind, tone)),
       h("span.muted", dateTime(epoch.at_s))),
     h("dl",
       fact("Cause", epoch.cause),

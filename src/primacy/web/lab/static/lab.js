@@ -175,6 +175,7 @@ function restore() {
 function forward(matches = isShown) {
   const next = run.frames.findIndex((frame, index) => index > position && matches(frame));
   if (next >= 0) show(next);
+  else if (run.script.duration_s >= run.duration_max_s) $("clock").textContent = `The run has ended, at its limit of ${run.duration_max_s} s. Go back, or reset.`;
   else $("clock").textContent = "There are no further events. Act on a node to continue, or reset.";
   return next >= 0;
 }
