@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import tomlkit
 
@@ -31,6 +31,7 @@ from primacy.config import (
 from primacy.config.durability import WAIT_S
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
+from primacy.local.options import merged
 from primacy.node.seeding import Isolate
 from primacy.operations.backup.restored import restored_tables
 from primacy.security.bundles import TOKEN_FILE
@@ -52,6 +53,9 @@ class InitOptions:
     nodes: tuple[tuple[str, str], ...]
     """(name, host) of each data node."""
     witnesses: tuple[tuple[str, str], ...] = ()
+    server_version: str = ""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The tables of `--set`, which override all other options."""
     profile: str = "default"
     acks: int | str | None = None
     on_timeout: Literal["degrade"] | None = None
@@ -95,6 +99,7 @@ def rendered(options: InitOptions) -> str:
         "cluster": {
             "name": options.name,
             "engine": options.engine,
+            "server_version": options.server_version or None,
             "profile": None if options.profile == "default" else options.profile,
             "state_dir": options.state_dir or None,
             "dr_site": options.dr_site or None,
@@ -124,7 +129,8 @@ def rendered(options: InitOptions) -> str:
     }
     heading = "# The same on every host of the cluster. See docs/reference/configuration.md.\n"
     heading += "".join(f"# {line}\n" for line in preset_explanation(options.preset))
-    return heading + tomlkit.dumps({name: table for name, table in sections.items() if table})
+    document = merged(sections, options.settings)
+    return heading + tomlkit.dumps({name: table for name, table in document.items() if table})
 
 
 def _durability(options: InitOptions) -> dict[str, object]:

@@ -48,6 +48,14 @@ ExternalStoreOption = Annotated[
         help="Use etcd, ZooKeeper, Consul or Kubernetes instead of the embedded store.",
     ),
 ]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="A setting for a new cluster, such as durability.acks=2. May be repeated.",
+    ),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 ApiOption = Annotated[
     str | None,

@@ -1,7 +1,8 @@
 """Compares two configurations and decides which differences a running cluster can apply.
 
 Anything not listed here is refused. In particular, a file distributed through the store cannot
-change a program that a node runs.
+change a program that a node runs, unless it is *approved*: `primacy deploy` has also put it on the
+host, as that host's administrator.
 
 `changes` lists the differences by dotted key, such as `durability.acks`. `refusals` picks those
 that cannot be applied. For the others, `needs_server_restart`, `is_reload` and
@@ -37,8 +38,9 @@ DELAY_IN_TWO_STEPS = (
     " which takes it out of the sync set"
 )
 ON_EACH_HOST = (
-    "makes the server load code, run code or write files, so edit it by hand on every host. Then"
-    " run `primacy restart --rolling --agents --databases`"
+    "makes a node load code, run code or write files, so it cannot be set through the store alone."
+    " Edit primacy.toml itself and run `primacy deploy`, or edit it on every host and run"
+    " `primacy restart --rolling --agents --databases`"
 )
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
@@ -46,6 +48,7 @@ PRELOAD_KEY = f"postgresql.settings.{PRELOAD}"
 _OF_LIBRARIES = f"only {', '.join(sorted(PRELOADABLE))} can be applied. Any other library "
 _POOL_KEY = "innodb_buffer_pool_mb"
 _SERVER_PATHS = ("postgresql.bin_dir", "mariadb.server", "mysql.server")
+VERSION_KEY = "cluster.server_version"
 
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
@@ -135,22 +138,21 @@ def _is_node_change(key: str, before: Config, after: Config) -> bool:
     return not is_kept or field not in ("state_dir", "database")
 
 
+def _needs_approval(key: str) -> bool:
+    is_code = key.startswith(("hooks.", "notify.")) or ".settings." in key
+    return is_code or key in (*_SERVER_PATHS, VERSION_KEY)
+
+
 def _why_refused(key: str, before: Config, after: Config) -> str:
     if _is_node_change(key, before, after):
         return (
             "cannot be changed this way on a running cluster. Start from the current file and use"
             " `primacy node`"
         )
-    if key == PRELOAD_KEY:
-        return _OF_LIBRARIES + ON_EACH_HOST
-    if ".settings." in key or key in _SERVER_PATHS:
-        return ON_EACH_HOST
-    if key.startswith("notify."):
-        return (
-            "names a program or a file on the hosts, so it cannot be set through the store. Edit"
-            " primacy.toml itself and run `primacy deploy`, or edit it on every host and run"
-            " `primacy restart --rolling --agents`"
-        )
+    if key == VERSION_KEY:
+        return "follows the data. Run `primacy upgrade`, and then edit it for `primacy deploy`"
+    if _needs_approval(key):
+        return (_OF_LIBRARIES if key == PRELOAD_KEY else "") + ON_EACH_HOST
     if key == "postgresql.initdb_options":
         return (
             "is used only when a cluster is created. For another locale or encoding, run CREATE"
@@ -159,13 +161,16 @@ def _why_refused(key: str, before: Config, after: Config) -> str:
     return "cannot be changed on a running cluster. Stop it and edit the file on every host"
 
 
-def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> list[Problem]:
+def refusals(
+    before: Config, after: Config, *, allow_nodes: bool = False, is_approved: bool = False
+) -> list[Problem]:
     """The changes that a running cluster cannot apply. `allow_nodes` is for `primacy node`."""
     problems = [
         Problem(each.key, each.after, _why_refused(each.key, before, after))
         for each in changes(before, after)
         if not (allow_nodes and _is_node_change(each.key, before, after))
         and not TAKEN_OVER.fullmatch(each.key)
+        and not (is_approved and _needs_approval(each.key))
         # The preloaded libraries may change if only those in `PRELOADABLE` are affected.
         and not (each.key == PRELOAD_KEY and _other_libraries(before) == _other_libraries(after))
         and not (each.key == "store.url" and is_same_store(before.store.url, after.store.url))
@@ -173,7 +178,9 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
     problems += [
         Problem(each.key, each.after, ON_EACH_HOST)
         for each in changes(before, after)
-        if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
+        if not is_approved
+        and each.key.startswith(SETTINGS)
+        and _loads_code(each.key.split(".", 2)[2])
     ]
     problems += [
         Problem(each.key, each.after, ALL_AT_ONCE)
@@ -251,7 +258,7 @@ def restarted_servers(changed: list[Changed], config: Config) -> frozenset[NodeI
 
 def needs_server_restart(changed: list[Changed]) -> bool:
     return any(
-        each.key in ("tls.mode", "cluster.cache_size")
+        each.key in ("tls.mode", "cluster.cache_size", *_SERVER_PATHS)
         or each.key.endswith(".delay_s")
         or NEEDS_SERVER.fullmatch(each.key)
         for each in changed

@@ -9,7 +9,7 @@ A `Config` is frozen, so the `adopt_` functions write to it through `vars`.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from primacy.config.changes import Changed, changes
+from primacy.config.changes import VERSION_KEY, Changed, changes
 from primacy.config.node import Node
 from primacy.config.sections import Config
 from primacy.coordination.url import is_same_store
@@ -65,7 +65,8 @@ def adopt_live_settings(config: Config, newer: Config) -> bool:
         nodes = {n: config.nodes[n].model_copy(update={"delay_s": s}) for n, s in delays.items()}
         vars(config)["nodes"] = {**config.nodes, **nodes}
     if is_live:
-        cluster = config.cluster.model_copy(update={"unix_users": newer.cluster.unix_users})
+        keys = {"unix_users", "server_version"}
+        cluster = config.cluster.model_copy(update=newer.cluster.model_dump(include=keys))
         sections = {name: getattr(newer, name) for name in ("backup", "notify", "router", "store")}
         vars(config).update(cluster=cluster, **sections)
     return is_live
@@ -81,8 +82,8 @@ def _is_live(change: Changed) -> bool:
         return all(each.isdigit() and int(each) for each in (change.before, change.after))
     if change.key == "store.url":  # The values are quoted.
         return is_same_store(change.before[1:-1], change.after[1:-1])
-    is_about_clients = change.key in ("router.allow", "cluster.unix_users")
-    return is_about_clients or change.key.startswith(("backup.", "notify."))
+    is_listed = change.key in ("router.allow", "cluster.unix_users", VERSION_KEY)
+    return is_listed or change.key.startswith(("backup.", "notify."))
 
 
 def changed_delays(before: Config, after: Config) -> dict[NodeId, int]:

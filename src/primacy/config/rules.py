@@ -67,6 +67,10 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         kept = " or ".join(sorted(engine.ack_on))
         rule = f"{name} supports {kept}; for other values: {engine.alternative}"
         yield Problem("durability.ack_on", repr(ack_on), rule)
+    version, example = config.cluster.server_version, config.engine.newest_tested
+    if version and (not example or ("." in version) != ("." in example)):
+        rule = f'must be a major version, such as "{example}"' if example else "needs a server"
+        yield Problem("cluster.server_version", repr(version), rule)
     yield from _foreign_problems(config)
     yield from _session_mode_problems(config)
     yield from _access_rule_problems(config)

@@ -72,6 +72,9 @@ class Cluster(Section):
     letter."""
     engine: str
     """The database engine. `primacy init` writes `sqlite` by default."""
+    server_version: Annotated[str, Field(pattern=r"^([1-9]\d{0,2}(\.\d{1,2})?)?$")] = ""
+    """The database server's major version, such as "18" or "11.8". `primacy deploy` installs or
+    demands it. Without it, a new cluster takes the version that its hosts have."""
     consensus: Literal["raft", "paxos"] = "raft"
     """The algorithm of the embedded store, which cannot be changed later. With "paxos", nodes
     cannot be added, removed or replaced."""

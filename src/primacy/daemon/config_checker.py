@@ -29,7 +29,7 @@ from primacy.node.adapter import adapter_for, server_setting_problems
 from primacy.node.preflight import port_problem
 from primacy.operations.backup.access import CHECK_RETRY_S, passphrase_of, reason_of, storage_of
 from primacy.operations.config_check.records import ARCHIVE_KEYS, Answer, Request
-from primacy.operations.config_sync import parsed, untrusted_code
+from primacy.operations.config_sync import is_approved, parsed, untrusted_code
 from primacy.security.inspection import tls_problems
 
 # The names of server settings that take a path, such as `ssl_ca`, and of those whose file the
@@ -38,7 +38,9 @@ _PATH_SETTING = re.compile(r".*(file|dir|director(y|ies)|path|[_-](ca|cert|key|c
 _OUTPUT_SETTING = re.compile(r".*(log|pid).*file", re.I)
 
 
-def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) -> Answer:
+def check(
+    before: Config, request: Request, node: NodeId, cleanup: ExitStack, *, is_approved: bool = False
+) -> Answer:
     """Return what stands in the way of the new file on this host. `before` is the current one.
 
     Only what changes is checked, so that an existing fault does not stand in the way of a repair.
@@ -46,14 +48,15 @@ def check(before: Config, request: Request, node: NodeId, cleanup: ExitStack) ->
     after, problems = parsed(request.text, before.directory)
     if after is None or problems:
         return Answer(node=node, problems=tuple(problems))
-    if problems := refusals(before, after) or untrusted_code(before, after):
+    if problems := refusals(before, after, is_approved=is_approved) or untrusted_code(
+        before, after
+    ):
         return Answer(node=node, problems=tuple(problems))
     keys = {each.key for each in changes(before, after)}
     secrets = {}
     markers = None
     problems = [*_network_problems(before, after, node, keys)]
-    if node in after.data_nodes and any(k.startswith(f"{after.cluster.engine}.") for k in keys):
-        problems += _engine_problems(before, after, keys)
+    problems += engine_problems(before, after) if node in after.data_nodes else ()
     try:
         if "api.token_file" in keys:
             secrets["api.token_file"] = after.api_token() or ""
@@ -86,7 +89,12 @@ def _network_problems(
             yield from port_problem(f"the {name} port", host, service.port(after, node))
 
 
-def _engine_problems(before: Config, after: Config, keys: Set[str]) -> Iterator[Problem]:
+def engine_problems(before: Config, after: Config) -> Iterator[Problem]:
+    """Yield why the server of this host could not run with the changes to its section."""
+    keys = {each.key for each in changes(before, after)}
+    if not any(key.startswith(f"{after.cluster.engine}.") for key in keys):
+        return
+
     def problems_of(config: Config) -> list[Problem]:
         return [*adapter_for(config).program_problems(config), *server_setting_problems(config)]
 
@@ -145,7 +153,8 @@ def main() -> None:
             if before is None:
                 answer = Answer(node=node, problems=tuple(problems))
             else:
-                answer = check(before, request, node, cleanup)
+                is_trusted = is_approved(path, request.text)
+                answer = check(before, request, node, cleanup, is_approved=is_trusted)
         sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
         sys.stdout.buffer.flush()
         sys.stdin.buffer.read()

@@ -29,12 +29,12 @@ from primacy.config import Config
 from primacy.config.durability import UNASKED, WAIT_S
 from primacy.config.loader import CONFIG_NAME
 from primacy.config.named_files import NamedFile
+from primacy.deploy.differences import Differences
 from primacy.deploy.facts import Facts, FileState, Installation, ServerProgram, Service
-from primacy.deploy.files import FilePlan, new_sections, plan_files
+from primacy.deploy.files import FilePlan, plan_files
 from primacy.deploy.remote import PYTHON_VERSION, PYTHONS, RELEASES, numbers_in
 from primacy.deploy.servers import Needs
 from primacy.health.doctor.checks import CLOCK_SKEW_MAX_S
-from primacy.operations.config_sync import parsed
 from primacy.runtime.features import Level
 
 PROGRAM_BYTES = 500 << 20
@@ -83,6 +83,7 @@ class Goal:
     named_files: Sequence[NamedFile] = ()
     files: Mapping[str, FileState] = field(default_factory=dict)
     """Those of them that this machine has, and the configuration file."""
+    differences: Differences = field(default_factory=lambda: Differences(text=""))
 
     def nodes_on(self, host: str) -> list[str]:
         return [name for name in self.config.members if self.config.node(name).host == host]
@@ -126,14 +127,18 @@ class HostPlan:
     profile: str = ""
     starts: dict[str, Installation] = field(default_factory=dict)
     switches: dict[str, Installation] = field(default_factory=dict)
-    sections: list[str] = field(default_factory=list)
-    """The sections of the configuration that change."""
+    updates_config: bool = False
     broken: list[str] = field(default_factory=list)
     """The nodes whose installation no longer works."""
     removes: dict[str, Installation] = field(default_factory=dict)
     removes_program: bool = False
     stops: list[str] = field(default_factory=list)
     """The nodes that cannot be upgraded while the cluster serves."""
+
+    @property
+    def restarts_with_config(self) -> bool:
+        """Whether the new file comes with the upgrade, since the old release may refuse it."""
+        return self.updates_config and bool(self.switches or self.stops)
 
     def steps(self, goal: Goal) -> list[str]:
         """Describe the plan for the administrator, one phrase for each step."""
@@ -158,7 +163,7 @@ class HostPlan:
                 else f"{verb} {node} to {to.release}{outage}"
                 for node, to in self.switches.items()
             ),
-            *(f"apply the section [{name}]" for name in self.sections),
+            self.updates_config and f"update {CONFIG_NAME}",
             *(f"stop {node} and remove its units" for node in self.removes),
             self.removes_program and "remove the program",
         ]
@@ -188,12 +193,8 @@ def plan_hosts(
                 problems += _plan_files(goal, host, facts, plan)
                 problems += _plan_seed(goal, host, facts, plan)
                 problems += _check_disk_space(goal, host_facts, plan)
-                problems += _check_config_file(goal, host_facts, facts)
+                problems += _check_config_file(goal, host, facts)
         obstacles += [Obstacle(host, *each) for each in problems]
-    # `sections` is empty if a host's differing file cannot be replaced by the administrator's.
-    if not all(plans[host].sections for host in with_other_file(goal, facts)):
-        for plan in plans.values():
-            plan.sections = []  # The hosts' files must stay equal.
     if goal.mode == "deploy":
         obstacles += [*_check_clocks(facts), *_check_versions(goal, facts)]
         obstacles += _check_durability(goal, facts)
@@ -320,13 +321,7 @@ def _plan_stopped_upgrade(
 
 def _plan_files(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
     plan.files = plan_files(goal.named_files, goal.files, facts[host])
-    if not goal.only:
-        is_upgrade = any(
-            service.installation != goal.installation_on(each)
-            for each in facts.values()
-            for service in each.services.values()
-        )
-        plan.sections = new_sections(goal.text, goal.files, facts[host], is_upgrade=is_upgrade)
+    plan.updates_config = host in goal.differences.hosts
     if any(goal.config.node(node).database for node in goal.nodes_on(host)):
         for file in plan.files.missing:
             if file.key != "sqlite.extensions":  # SQLite adds a suffix to their names.
@@ -451,28 +446,18 @@ def _check_disk_space(goal: Goal, facts: Facts, plan: HostPlan) -> _Problems:
             )
 
 
-def _check_config_file(goal: Goal, host_facts: Facts, facts: Mapping[str, Facts]) -> _Problems:
-    """Refuse to act on an outdated list of nodes, or to give a new node a file of its own."""
-    if goal.only:
-        return  # The change of nodes has compared the files.
-    host_version = _cluster_table(host_facts.config_text).get("nodes_version", 0)
-    needs_file = host_facts.is_config_lost or not host_facts.config_text
-    if host_version > goal.config.cluster.nodes_version:
+def _check_config_file(goal: Goal, host: str, facts: Mapping[str, Facts]) -> _Problems:
+    """Refuse a file that cannot be applied, or that a host would get before the others."""
+    differences = goal.differences
+    if differences.hosts[:1] == (host,):
+        yield from differences.refused
+    needs_file = facts[host].is_config_lost or not facts[host].config_text
+    is_joining = set(goal.nodes_on(host)) <= set(differences.nodes("add"))
+    if needs_file and differences.hosts and not is_joining:
         yield (
-            "its list of nodes is newer than the one in this directory",
-            "Run `primacy node list`, which updates the file here.",
+            f"it would get another configuration file than {', '.join(sorted(differences.hosts))}",
+            "Deploy their file first, which `primacy config fetch` gets, and then your changes.",
         )
-    elif needs_file and (others := with_other_file(goal, facts)):
-        yield (
-            f"it would get another configuration file than {', '.join(others)}",
-            "Run `primacy config fetch`. To add a node, run `primacy node add --deploy`.",
-        )
-
-
-def with_other_file(goal: Goal, facts: Mapping[str, Facts]) -> list[str]:
-    """Return the hosts of this cluster whose configuration file is not the administrator's."""
-    hosts = (host for host, each in facts.items() if each.secret_digest == goal.secret_digest)
-    return [host for host in hosts if facts[host].config_text not in ("", goal.text)]
 
 
 def _plan_rollback(goal: Goal, host: str, facts: Mapping[str, Facts], plan: HostPlan) -> _Problems:
@@ -519,7 +504,14 @@ def has_run(facts: Mapping[str, Facts]) -> bool:
 
 
 def _check_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle]:
-    """The data nodes of a new cluster must begin with the same major version."""
+    """The data must have the file's major version, and that of a new cluster a single one."""
+    named, series = goal.config.cluster.server_version, goal.needs.series
+    if named and named != series and not goal.only:
+        yield Obstacle(
+            next(iter(facts), ""),
+            f"cluster.server_version is {named}, and the cluster's data has version {series}",
+            "Correct the file. Only `primacy upgrade` changes the version of the data.",
+        )
     if goal.needs.series or has_run(facts):
         return
     data_hosts = {goal.config.node(node).host for node in goal.config.data_nodes}
@@ -539,20 +531,13 @@ def _check_versions(goal: Goal, facts: Mapping[str, Facts]) -> Iterator[Obstacle
 
 
 def _check_durability(goal: Goal, facts: Mapping[str, Facts]) -> list[Obstacle]:
-    """Stop at `acks = 0` on a host, unless its file or the one here shows that it is intended."""
-    ours = goal.config
-    if goal.only or (ours.durability.acks == 0 and "wait_s" in ours.durability.model_fields_set):
+    """Stop at `acks = 0`, unless the file shows that it is intended."""
+    if goal.only or not (facts and goal.config.is_asynchronous_unasked):
         return []
-    for host, each in facts.items():
-        config = parsed(each.config_text, ours.directory)[0] if each.config_text else ours
-        if config is not None and config.is_asynchronous_unasked:
-            how = " in a copy of the file, and give that to `primacy config apply`"
-            remedy = (
-                f"Set acks = 1{how if each.config_text else ''}. To accept such losses instead, add"
-                f" wait_s = {WAIT_S:g} to [durability] in the file here."
-            )
-            return [Obstacle(host, UNASKED, remedy)]
-    return []
+    remedy = (
+        f"Set acks = 1. To accept such losses instead, add wait_s = {WAIT_S:g} to [durability]."
+    )
+    return [Obstacle(next(iter(facts)), UNASKED, remedy)]
 
 
 def _check_clocks(facts: Mapping[str, Facts]) -> Iterator[Obstacle]:

@@ -46,7 +46,6 @@ class Outcome:
 
     status: ClusterAnswer
     config: Config
-    """The configuration that the hosts have."""
     users: Sequence[str]
     refused: Mapping[str, str]
     """For each user who could not log in with the password in this directory, the reason."""

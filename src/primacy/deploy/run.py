@@ -11,15 +11,13 @@ deployment, `carry_out` then takes these steps, each on all hosts before the nex
 3. Give new nodes their configuration, and start the nodes that are down. A cluster below the
    feature level of release 0.8.0 is stopped first, and starts from the new installation.
 4. Switch the nodes of another release one at a time, the primary last.
-5. Apply changed sections, wait for a healthy cluster, and try the users' logins.
+5. Apply the configuration file, wait for a healthy cluster, and try the users' logins.
 
-With `goal.only`, which names the nodes that are being added or replaced, it ends after step 3.
+With `goal.only`, which names the nodes that are being added or replaced, it ends after step 3. If
+the file adds or removes nodes, it does nothing: the command changes them and deploys again.
 
-A host's plan lists what it lacks: `bundles` are the nodes without configuration and keys,
-`sections` the changed sections of the configuration, and `switches` the nodes that must restart
-from another release. *Spare files* are copies of the administrator's logins and passwords on a
-host. `on_all` runs a step on several hosts at once and raises if any fails, whereas `on_each`
-returns the failures.
+*Spare files* are copies of the administrator's logins and passwords on a host. `on_all` runs a step
+on several hosts at once and raises if any fails, whereas `on_each` returns the failures.
 """
 
 import shutil
@@ -33,12 +31,13 @@ from typing import Any
 import msgspec
 
 from primacy.cluster.control.answers import ClusterAnswer
+from primacy.codes import FindingCode
 from primacy.config import Config
-from primacy.config.changes import digest
 from primacy.config.loader import CONFIG_NAME, HOST_DIRECTORY, LOGINS_NAME
 from primacy.config.named_files import named_files
 from primacy.deploy import plan, remote, remote_files, ssh, tasks
 from primacy.deploy.certificates import Renewal
+from primacy.deploy.differences import Differences, compare
 from primacy.deploy.directory import SPARE, application_users, send_files
 from primacy.deploy.facts import Facts
 from primacy.deploy.files import kept_note
@@ -49,19 +48,21 @@ from primacy.deploy.ports import check_network
 from primacy.deploy.release import running_release, untested_note, wheels_in
 from primacy.deploy.request import OUTDATED_NOTE, Options, Outcome
 from primacy.deploy.servers import server_of
-from primacy.deploy.survey import facts_of, local_files, version_of_data, with_server
+from primacy.deploy.survey import (
+    facts_of,
+    local_files,
+    version_of_data,
+    with_lost_config,
+    with_server,
+)
 from primacy.engines.lending import PROOF_USERS
 from primacy.errors import Rejected, Unavailable
 from primacy.node.adapter import adapter_for
-from primacy.operations.config_sync import parsed
+from primacy.operations.config_sync import APPROVED
 from primacy.security import bundles
 
 ARCHIVE_REMEDY = (
     "Correct backup.url, the credentials or the key, or give this host access to the storage."
-)
-OTHER_FILE = (
-    "`primacy config fetch` updates the one here. To change a running cluster, edit a copy and"
-    " give it to `primacy config apply`."
 )
 CHECKED_LATER = (
     "whether the upgrade would cut off clients, or its switchover leave something behind, is"
@@ -71,6 +72,7 @@ NO_DOWNLOAD = (
     "The host must reach its package index and uv's downloads, for which python-install-mirror in"
     " /etc/uv/uv.toml can name a mirror. Otherwise use --wheelhouse DIR."
 )
+CORRECT_IT = "Correct this on the host, or in the configuration file."
 WAITING = "Waiting for the cluster to be healthy."
 
 
@@ -108,6 +110,8 @@ class Deployment:
         self._facts: dict[str, Facts] = {}
         self._plans: dict[str, HostPlan] = {}
         self._without_python: list[str] = []
+        self._unfinished: list[str] = []
+        """What an earlier run or `config apply` has written, but not brought into force."""
         self.notes: list[str] = []
         if options.mode == "deploy" and (note := untested_note(self._release.pins)):
             self.notes.append(note)
@@ -134,6 +138,7 @@ class Deployment:
         ]
         files = local_files(self._goal, self._config.directory, self._options.file_name)
         self._goal = replace(self._goal, files=files)
+        self._compare_files()
         self._plans, plan_obstacles = plan.plan_hosts(self._goal, self._facts)
         if self._goal.mode == "deploy":
             plan_obstacles += await check_network(self._goal, self._hosts, self._facts)
@@ -141,6 +146,7 @@ class Deployment:
             raise Obstructed(obstacles, outcome)
         if self._goal.mode == "deploy" and not self._goal.only:
             await self._check_files()
+            await self._check_changes(outcome)
         if self._options.resets_password and not (self._goal.mode == "deploy" and self._users):
             raise Rejected(
                 "--reset-password needs the user of `primacy init --user`, and a plain deployment",
@@ -151,6 +157,62 @@ class Deployment:
             host: self._renewal.steps(host) + self._plans[host].steps(self._goal) for host in wanted
         }
         return steps | {host: ["install Python", "check again"] for host in self._without_python}
+
+    @property
+    def differences(self) -> Differences:
+        return self._goal.differences
+
+    @property
+    def changes(self) -> list[str]:
+        """After `check`, what will change in the cluster, with what each change restarts."""
+        return self.differences.lines(self._config) + self._unfinished
+
+    @property
+    def server(self) -> str:
+        """After `check`, the engine with the version that the cluster has or will have."""
+        servers = (each.server for each in self._facts.values() if each.server)
+        installed = next(
+            (self._goal.needs.series_of(it.version) for it in servers if it.version), ""
+        )
+        version = self._goal.needs.series or installed or "in the distribution's version"
+        return f"{self._config.cluster.engine} {version}"
+
+    def _compare_files(self) -> None:
+        goal = self._goal
+        if goal.mode == "deploy" and not goal.only:
+            own = {
+                it: each
+                for it, each in self._facts.items()
+                if each.secret_digest == goal.secret_digest
+            }
+            found = compare(self._config, goal.text, goal.files.get(CONFIG_NAME), own)
+            self._goal = goal = replace(goal, text=found.text, differences=found)
+        self._facts = {host: with_lost_config(goal, each) for host, each in self._facts.items()}
+
+    async def _check_changes(self, outcome: str) -> None:
+        """Have the hosts' servers check the changes, and find those that are not yet in force."""
+        ready = [
+            host
+            for host, each in self._plans.items()
+            if not (each.installs or each.starts or each.switches or each.restores_config)
+        ]
+        if not self.differences.hosts:
+            is_running = bool(ready) and len(ready) == len(self._plans)
+            self._unfinished = await self._task(ready[0], tasks.not_in_force) if is_running else []
+            return
+        obstacles: list[Obstacle] = []
+
+        async def ask(host: str) -> None:
+            problems = await self._task(host, tasks.check_changes, text=self._goal.text)
+            obstacles.extend(Obstacle(host, each, CORRECT_IT) for each in problems)
+
+        data_hosts = {self._config.node(node).host for node in self._config.data_nodes}
+        # The files that the changes name may have yet to be copied.
+        await on_all(
+            [it for it in ready if it in data_hosts and not self._plans[it].files.copies], ask
+        )
+        if obstacles:
+            raise Obstructed(obstacles, outcome)
 
     async def check_upgrade(self) -> None:
         """After `check`, raise what `carry_out` would find before it restarts the first node.
@@ -176,23 +238,15 @@ class Deployment:
         for file in self._goal.named_files:
             if hosts := [host for host, each in self._plans.items() if file in each.files.kept]:
                 self.notes.append(kept_note(file, hosts))
-        others = plan.with_other_file(self._goal, self._facts)
-        if others := [host for host in others if not self._plans[host].sections]:
-            self.notes.append(
-                f"the configuration file on {', '.join(others)} differs from this one, and is kept."
-                f" {OTHER_FILE}"
-            )
 
     def _directory(self, host: str) -> Path:
         return Path(self._facts[host].config_path).parent
 
     def _text_on(self, host: str) -> str:
-        """Return the configuration file that a host has once the deployment is complete."""
+        """Return the configuration file with which a host's nodes start from the new release."""
         present = self._facts[host].config_text
-        return present if present and not self._plans[host].sections else self._goal.text
-
-    def _config_on(self, host: str) -> Config:
-        return parsed(self._text_on(host), self._config.directory)[0] or self._config
+        is_kept = present and not self._plans[host].restarts_with_config
+        return present if is_kept else self._goal.text
 
     async def _survey_all(self) -> list[Obstacle]:
         """Collect the hosts' facts, in the order of the nodes."""
@@ -230,6 +284,8 @@ class Deployment:
         """Do what `check` has found missing. Returns None unless it waited for the cluster."""
         with suppress(OSError):  # The directory may be read-only.
             save_logins(self._config.directory, self._hosts.logins)
+        if self.differences.node_changes:
+            return None
         if self._goal.mode == "uninstall":
             await on_all(self._plans, self._uninstall)
             return None
@@ -247,18 +303,26 @@ class Deployment:
             return Outcome(
                 await self._status(until_healthy=True), self._config, list(self._users), {}
             )
+        return await self._finish()
+
+    async def _finish(self) -> Outcome:
         if plan.has_run(self._facts):
             await self._try_archive("running", "The nodes are running")
-        await self._apply_sections()
+        if self.differences.hosts or self._unfinished:
+            await self._apply()
         self._show(WAITING)
         status = await self._status(until_healthy=True)
+        if any(each.code == FindingCode.SETTING_PENDING for each in status.findings):
+            await self._apply()
+            status = await self._status(until_healthy=True)
         primary = status.primary or self._config.members[0]
         refused = await self._set_up_users(primary)
-        if not plan.has_run(self._facts) or any(each.sections for each in self._plans.values()):
+        if not plan.has_run(self._facts) or any(
+            each.key.startswith("backup.") for each in self.differences.changed
+        ):
             await self._try_archive("archiving", "The nodes are running")
         await on_all(self._plans, partial(self._leave_spare_files, refused=refused))
-        config = self._config_on(self._config.node(primary).host)
-        return Outcome(status, config, list(self._users), refused, self._renewal.is_outdated)
+        return Outcome(status, self._config, list(self._users), refused, self._renewal.is_outdated)
 
     async def _try_archive(self, stage: tasks.Stage, outcome: str) -> None:
         """Raise `Obstructed` if a data host cannot use the archive.
@@ -269,7 +333,7 @@ class Deployment:
         obstacles = []
 
         async def attempt(host: str) -> None:
-            text, timeout_s = self._text_on(host), self._options.timeout_s
+            text, timeout_s = self._goal.text, self._options.timeout_s
             if reason := await self._task(
                 host, tasks.try_archive, text=text, stage=stage, timeout_s=timeout_s
             ):
@@ -278,11 +342,11 @@ class Deployment:
                 )
 
         data_hosts = {self._config.node(node).host for node in self._config.data_nodes}
-        if hosts := [host for host in data_hosts if self._config_on(host).backup.url]:
+        if self._config.backup.url and data_hosts:
             self._show(
                 "Waiting for archiving to start." if stage == "archiving" else "Trying the archive."
             )
-            await on_all(hosts, attempt)
+            await on_all(data_hosts, attempt)
         if obstacles:
             raise Obstructed(obstacles, outcome)
 
@@ -433,18 +497,40 @@ class Deployment:
             path = self._facts[host].config_path
             await self._hosts[host].call(remote_files.restore, path=path, text=self._goal.text)
 
-    async def _apply_sections(self) -> None:
-        """Write the file on each host. The last one tells the running nodes to load it."""
-        hosts = [host for host, each in self._plans.items() if each.sections]
-        for host in hosts:
-            self._hosts[host].show("updating its configuration")
-            await self._task(
-                host,
-                tasks.reconfigure,
-                text=self._goal.text,
-                base=digest(self._facts[host].config_text),
-                is_last=host == hosts[-1],
+    async def _apply(self) -> None:
+        """Approve the file on each host, and have one of them apply it to the cluster."""
+        text, options = self._goal.text, self._options
+
+        async def approve(host: str) -> None:
+            path = Path(self._facts[host].config_path)
+            files = {path.name + APPROVED: text.encode()}
+            await self._hosts[host].upload(
+                remote_files.replace, files, directory=str(path.parent), public=[]
             )
+
+        self._show(f"Applying {options.file_name}.")
+        await on_all(self._plans, approve)
+        # The change is based on the file of the host that applies it.
+        unchanged = [it for it in self.differences.hosts if self._text_on(it) != text]
+        apply = partial(
+            self._task,
+            next(iter(unchanged or self._plans)),
+            tasks.apply,
+            text=text,
+            force=options.force,
+            timeout_s=options.timeout_s,
+        )
+        if await apply():
+            return
+        for node in self._config.members:  # A single data node cannot restart without an outage.
+            host = self._config.node(node).host
+            python = self._goal.installation_on(self._facts[host]).python
+            self._hosts[host].show(f"restarting {node}")
+            await self._hosts[host].call(remote.stop, service=self._goal.service_name(node))
+            await self._hosts[host].call(remote.start, python=python, **self._service(host, node))
+        await self._status(until_healthy=True)
+        if not await apply():
+            raise Unavailable(f"{options.file_name} is not in force", hint=tasks.SEE_STATUS)
 
     async def _task(self, host: str, task: Callable[..., object], **arguments: object) -> Any:
         """Run a function of `tasks.py` in the host's new installation."""
@@ -463,9 +549,8 @@ class Deployment:
             node for node in host_plan.starts if self._goal.service_name(node) not in facts.services
         ]
         text = self._goal.text if host_plan.bundles and self._goal.only else self._text_on(host)
-        remedy = "Correct this on the host, or in the configuration file."
         obstacles = [
-            Obstacle(host, f"{node} cannot run: {problem}", remedy)
+            Obstacle(host, f"{node} cannot run: {problem}", CORRECT_IT)
             for node in (*new, *host_plan.switches)
             for problem in await self._task(
                 host, tasks.check, text=text, node=node, is_new=node in new
@@ -493,11 +578,8 @@ class Deployment:
         for node in host_plan.stops:
             session.show(f"stopping {node}")
             await session.call(remote.stop, service=self._goal.service_name(node))
-        if host_plan.stops and host_plan.sections:  # The new release may refuse the old file.
-            base = digest(self._facts[host].config_text)
-            await self._task(
-                host, tasks.reconfigure, text=self._goal.text, base=base, is_last=False
-            )
+        if host_plan.stops and host_plan.updates_config:
+            await self._task(host, tasks.write_config, text=self._goal.text)
 
     async def _start(self, host: str) -> None:
         session = self._hosts[host]
@@ -554,7 +636,7 @@ class Deployment:
                     level=target.level,
                     force=self._options.force,
                     timeout_s=self._options.timeout_s,
-                    text=self._goal.text if self._plans[host].sections else "",
+                    text=self._goal.text if self._plans[host].updates_config else "",
                 )
             except Unavailable as error:
                 undo = " `primacy deploy --rollback` returns the upgraded nodes."

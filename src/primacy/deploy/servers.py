@@ -103,7 +103,8 @@ class Server:
 
     def needs_for(self, config: Config, version: ServerVersion) -> Needs:
         """Return what a node needs in order to run the cluster's own major version."""
-        return _in_directory(replace(self.needs(config), series=version.series), version.bin_dir)
+        series = version.series or config.cluster.server_version
+        return _in_directory(replace(self.needs(config), series=series), version.bin_dir)
 
     def url(self, config: Config, user: str) -> str:
         """Return the URL for applications, with a placeholder for the password."""
@@ -157,15 +158,13 @@ class Postgresql(Server):
     def needs_for(self, config: Config, version: ServerVersion) -> Needs:
         # A new cluster that starts from existing data needs that data's version.
         seeded = config.seed_path and postgresql.data_version(config.seed_path)
-        series = version.series or str(seeded or "")
+        series = version.series or str(seeded or config.cluster.server_version)
         if not series or config.postgresql.bin_dir:
             return super().needs_for(config, replace(version, series=series))
         places = [f"/usr/lib/postgresql/{series}/bin/postgres", f"/usr/pgsql-{series}/bin/postgres"]
         needs = replace(
             self.needs(config),
-            programs={
-                f"PostgreSQL {series}, the version of the cluster's data": [*places, "postgres"]
-            },
+            programs={f"PostgreSQL {series}, the cluster's version": [*places, "postgres"]},
             packages=(f"postgresql-{series}",),
             rpm_packages=(f"postgresql{series}-server", f"postgresql{series}-contrib"),
             series=series,

@@ -52,7 +52,7 @@ async def facts_of(goal: Goal, host: str, session: ssh.Session, release: str) ->
     # Assume that the host has read its clock halfway through the round trip.
     error_s = (clock.wall_s() - sent_s) / 2
     fields |= {"clock_offset_s": there_s - sent_s - error_s, "clock_error_s": error_s}
-    return with_lost_config(goal, msgspec.convert(fields, Facts))
+    return msgspec.convert(fields, Facts)
 
 
 def with_lost_config(goal: Goal, facts: Facts) -> Facts:

@@ -16,7 +16,8 @@ import secrets
 import sys
 import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 from urllib.parse import quote
@@ -29,12 +30,15 @@ from primacy.cluster.control import bodies, operations
 from primacy.cluster.control.answers import ClusterAnswer, as_json
 from primacy.cluster.control.diverged import diverged_line
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.control.rolling_restart import restart_with
+from primacy.cluster.control.rolling_restart import Progress, restart_with
 from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.diagnostics import SHARD_CLIENT
 from primacy.cluster.features import cluster_level
+from primacy.codes import FindingCode
 from primacy.config import Config, ConfigRejected, load, parse
 from primacy.config.changes import digest
+from primacy.config.loader import CONFIG_NAME
+from primacy.coordination.records import read_prefix
 from primacy.daemon.agent_tasks.feature_sync import CLIENTS_RETURN_WITHIN_S, is_sharded_below_10
 from primacy.deploy import remote, remote_commands
 from primacy.deploy.servers import server_of
@@ -55,14 +59,21 @@ from primacy.operations.backup.access import (
     reason_of,
     storage_of,
 )
-from primacy.operations.config_apply import ConfigChange, distribute, validate
+from primacy.operations.config_apply import (
+    RUN_AGAIN,
+    apply_plan,
+    plan_change,
+    setting_findings,
+    validate,
+)
 from primacy.operations.config_sync import replace_config
 from primacy.operations.membership import records
-from primacy.replication.records import PRIMARY_KEY
+from primacy.replication.records import NODES_PREFIX, PRIMARY_KEY, NodeStatus
 from primacy.security.records import Records
 from primacy.security.users import change_sql_user
 from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 from primacy.textfile import read_text
+lazy from primacy.daemon.config_checker import engine_problems
 lazy from primacy.deploy.direct_clients import cut_off_clients
 
 POLL_S = 0.5
@@ -177,8 +188,12 @@ async def status(*, config: str, timeout_s: float, until_healthy: bool) -> objec
         # Replaced data is kept for as long as the operator likes.
         kept = {diverged_line(each) for each in answer.diverged if each.why_replaced}
         problems = (it for it in answer.findings if it.is_problem and it.message not in kept)
+        # While nodes start or are copied, a remedy would mislead. It is given only in the end.
+        is_over = clock.now_s() - began_s > timeout_s - POLL_S
         return "; ".join(
-            f"{each.message} ({each.remedy})" for each in problems if each.name != LEFT_TO_CLUSTER
+            f"{each.message} ({each.remedy})" if is_over else each.message
+            for each in problems
+            if each.name != LEFT_TO_CLUSTER
         )
 
     await _wait(obstacle, timeout_s, SEE_STATUS)
@@ -250,17 +265,70 @@ async def switch(  # noqa: PLR0913 - all are keywords.
             )
 
 
-async def reconfigure(*, config: str, text: str, base: str, is_last: bool) -> None:
-    """Replace the file whose digest is `base`. On the last host, also publish it in the store."""
-    path = Path(config)
-    if (present := read_text(path)) != text:
-        if digest(present) != base:
-            raise Rejected(f"{path} has changed meanwhile", hint="Run the command again.")
-        replace_config(path, text)
-    if is_last:
-        loaded = load(path)
+async def write_config(*, config: str, text: str) -> None:
+    """Replace the file of a node that is stopped."""
+    replace_config(Path(config), text)
+
+
+async def check_changes(*, config: str, text: str) -> list[str]:
+    """Return why this host's server would refuse the changes in `text`."""
+    before = load(Path(config))
+    return [*map(str, engine_problems(before, validate(text, before.directory, config)))]
+
+
+async def not_in_force(*, config: str) -> list[str]:
+    """Describe what the nodes have yet to take from the file. Empty if they cannot be asked."""
+    loaded, own = load(Path(config)), digest(read_text(Path(config)))
+    with suppress(PrimacyError):
         async with store_of(loaded) as store:
-            await distribute(store, loaded.members, ConfigChange(text, base), SystemClock())
+            seen = await records.files_seen(store)
+            statuses = await read_prefix(store, NODES_PREFIX, NodeStatus)
+        late = [node for node in loaded.members if node in seen and seen[node].running != own]
+        return [f"{node} has not loaded the file (restarts the nodes)" for node in late] + [
+            f"on {status.node}, {each.message} (restarts that server)"
+            for status in statuses.values()
+            for each in status.findings
+            if each.code == FindingCode.SETTING_PENDING
+        ]
+    return []
+
+
+async def apply(*, config: str, text: str, force: bool, timeout_s: float) -> bool:
+    """Do what `primacy config apply` does, and return whether the file is in force.
+
+    That is not so for a single data node that has to restart.
+    """
+    loaded = load(Path(config))
+
+    async def obstacle() -> str:
+        if away := set(loaded.members).difference(await records.reachable_members(loaded)):
+            return f"{', '.join(sorted(away))} must start"
+        async with store_of(loaded) as store:
+            await setting_findings(store, loaded)  # Nodes that have just started must report.
+        return ""
+
+    await _wait(obstacle, timeout_s, SEE_STATUS)
+    plan = plan_change(load(Path(config)), Path(config), text, CONFIG_NAME)
+    if plan.change.base == digest(text):  # The agents do not notice an edit by hand.
+        async with store_of(loaded) as store:
+            reported = {each.file for each in (await records.files_seen(store)).values()}
+        base = min(reported - {digest(text)}, default=digest(text))
+        plan = replace(plan, change=replace(plan.change, base=base))
+    may_restart = len(loaded.data_nodes) > 1
+    outcome = await apply_plan(
+        plan,
+        Progress(),
+        report=_report,
+        warn=_report,
+        may_restart=may_restart,
+        force=force,
+        timeout_s=timeout_s,
+    )
+    if may_restart and outcome.warnings:
+        raise Unavailable(
+            f"the file is not in force: {'; '.join(outcome.warnings)}", hint=RUN_AGAIN
+        )
+    return outcome.detail != "written"
 
 
 async def create_user(*, config: str, primary: str, user: str, password: str) -> bool:
@@ -362,7 +430,10 @@ def main() -> None:
         status,
         check_handover,
         switch,
-        reconfigure,
+        write_config,
+        check_changes,
+        not_in_force,
+        apply,
         create_user,
         log_in,
         try_archive,

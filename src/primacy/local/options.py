@@ -1,6 +1,7 @@
 """The options of a local cluster, and the configuration that follows from them."""
 
 import secrets
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -108,9 +109,24 @@ class ClusterOptions:
         return merged(defaults, local_engine(engine).SETTINGS, tables, self.requested())
 
 
+def parse_setting(text: str) -> dict[str, Any]:
+    """Turn `SECTION.KEY=VALUE` into nested tables. A value that is not TOML is a string."""
+    key, equals, value = text.partition("=")
+    if not equals or not 1 <= key.count(".") <= 4:
+        raise Rejected(
+            f"--set {text!r} is not SECTION.KEY=VALUE", hint="For example: --set durability.acks=2."
+        )
+    try:
+        return nested(key.strip(), tomllib.loads(f"value = {value}")["value"])
+    except tomllib.TOMLDecodeError:
+        return nested(key.strip(), value.strip())
+
+
 def nested(key: str, value: object) -> dict[str, Any]:
     """Turn a dotted key and its value into nested tables."""
     first, dot, rest = key.partition(".")
+    if first == "settings" and dot:  # The name of a server's setting may have a dot.
+        return {first: {rest: value}}
     return {first: nested(rest, value) if dot else value}
 
 

@@ -29,6 +29,7 @@ from primacy.cluster.features import require_current
 from primacy.codes import FindingCode
 from primacy.config import Config, ConfigRejected, Problem
 from primacy.config.changes import (
+    Changed,
     changes,
     digest,
     is_reload,
@@ -48,7 +49,7 @@ from primacy.node.adapter import server_setting_problems
 from primacy.node.store.access import roster, singles_of, store_of
 from primacy.operations.config_check.exchange import ask
 from primacy.operations.config_check.records import UNFIT, verdict
-from primacy.operations.config_sync import PREVIOUS, parsed, take_over
+from primacy.operations.config_sync import PREVIOUS, is_approved, parsed, take_over
 from primacy.operations.links.control import check_site, is_site
 from primacy.operations.membership.records import statuses_since
 from primacy.replication.records import (
@@ -131,7 +132,7 @@ def plan_change(before: Config, path: Path, text: str, source: str) -> Plan:
     """
     after = validate(text, before.directory, source)
     changed = changes(before, after)
-    problems = refusals(before, after)
+    problems = refusals(before, after, is_approved=is_approved(path, text))
     if after.cluster.nodes_version != before.cluster.nodes_version:
         rule = "the nodes have changed since this file was copied. Edit a copy of the current one"
         problems = [Problem("cluster.nodes_version", str(after.cluster.nodes_version), rule)]
@@ -183,7 +184,7 @@ async def apply_plan(  # noqa: PLR0913 - all but two are options.
     restart = partial(_restart, plan.after, progress, timeout_s, report, force=force)
     if parts:
         servers = restarted_servers(changed, plan.after) if changed else None
-        await restart(parts, servers, in_place=_is_in_place(plan))
+        await restart(parts, servers, in_place=_is_in_place(changed, plan.after))
     if not (absent or needs_no_restart(changed)):
         can_restart = may_restart and len(plan.after.data_nodes) > 1
         if not await _bring_into_force(plan, restart if can_restart else None, progress, report):
@@ -314,7 +315,8 @@ async def _publish(
         # A cluster that is linked with other sites has further requirements.
         if await is_site(store, before):
             check_site(plan.after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
-        if is_checked and not (absent or needs_no_restart(changed) or _is_in_place(plan)):
+        keeps_primary = needs_no_restart(changed) or _is_in_place(changed, plan.after)
+        if is_checked and not (absent or keeps_primary):
             await check_switchover(store, roster(before), SystemClock())
         await distribute(store, present, change, SystemClock(), report=report, warn=warn)
         if plan.after.lease_ttl_s > before.lease_ttl_s:
@@ -408,9 +410,10 @@ def _check_same(
     if others:
         raise Conflict(
             f"these nodes have a different file or have not reported: {', '.join(others)}",
-            hint="If your own file is outdated or edited, replace it with a node's, as"
-            " `primacy config fetch` does, and make the change in a copy. Otherwise copy it to"
-            " these hosts, start them, and try again.",
+            hint="If you have edited your own file, run `primacy deploy`. If it is outdated, or the"
+            " cluster was not deployed, replace it with a node's, as `primacy config fetch` does,"
+            " and make the change in a copy. Otherwise copy it to these hosts, start them, and try"
+            " again.",
         )
 
 
@@ -504,14 +507,28 @@ def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
     return needs_server_restart(changes(before, config))
 
 
-def _is_in_place(plan: Plan) -> bool:
+def _is_in_place(changed: Sequence[Changed], config: Config) -> bool:
     """Whether the primary keeps its role while its agent restarts.
 
     A lease shorter than the default would expire meanwhile.
     """
-    is_long_enough = plan.after.lease_ttl_s >= PROFILES["default"]
-    changed = changes(plan.before, plan.after)
+    is_long_enough = config.lease_ttl_s >= PROFILES["default"]
     return is_long_enough and bool(changed) and all(it.node or is_reload([it]) for it in changed)
+
+
+def effect_of(change: Changed, config: Config) -> str:
+    """Say what restarts for a change that leads to `config`."""
+    if needs_no_restart([change]):
+        return "no restart"
+    if len(config.data_nodes) < 2:
+        return "restarts the node, which stops the database briefly"
+    what = "the agents and routers" if change.key.startswith(("router.", "tls.")) else "the agents"
+    switchover = "no switchover"
+    if needs_server_restart([change]):
+        what += f" and the server of {change.node}" if change.node else " and every server"
+        switchover = "a switchover if that is the primary"
+    switchover = switchover if _is_in_place([change], config) else "one switchover"
+    return f"restarts {what}, with {switchover}"
 
 
 async def _restart(  # noqa: PLR0913 - `apply_plan` binds most of them.

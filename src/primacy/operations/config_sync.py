@@ -54,6 +54,8 @@ CHECK_AGAIN_AFTER_S = 10.0
 FILE_POLL_S = 1.0
 ROUTER_POLL_S = 0.5
 PREVIOUS = ".previous"
+APPROVED = ".approved"
+"""The suffix of the copy by which `primacy deploy` approves a file; see `config/changes.py`."""
 LOCK_TRIES = 100
 LOCK_PAUSE_S = 0.02
 """Enough for the few nodes of one machine, which each hold the lock for milliseconds."""
@@ -261,12 +263,20 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
         )
     problems = after[1]
     if before is not None and after[0] is not None:
-        problems += refusals(before, after[0], allow_nodes=has_nodes)
+        is_trusted = is_approved(path, record.text)
+        problems += refusals(before, after[0], allow_nodes=has_nodes, is_approved=is_trusted)
         problems += untrusted_code(before, after[0])
     if before is None or after[0] is None or problems or digest(record.text) != record.digest:
         return False, "; ".join(map(str, problems)) or "the text or the file cannot be read"
     replace_config(path, record.text)
     return True, ""
+
+
+def is_approved(path: Path, text: str) -> bool:
+    """Whether the administrator of this host has allowed `text` to replace the file at `path`."""
+    with contextlib.suppress(Rejected):
+        return read_text(path.with_name(path.name + APPROVED)) == text
+    return False
 
 
 def untrusted_code(before: Config | None, after: Config) -> list[Problem]:

@@ -27,13 +27,12 @@ from tests.integration.adoption.sources import (
 )
 from tests.integration.postgresql.torn_wal import ENDINGS, crash_at
 
-from primacy.cli.commands.local import parse_setting
 from primacy.clock import SystemClock
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.local.cluster import Cluster
 from primacy.local.engines.postgresql import superuser
 from primacy.local.nodes import LocalCluster
-from primacy.local.options import merged
+from primacy.local.options import merged, parse_setting
 from primacy.net.tls import Identity, Kind
 from primacy.operations.adoption.api import SourceUrl
 from primacy.operations.adoption.mariadb import MariaDbSource

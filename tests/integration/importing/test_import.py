@@ -198,7 +198,7 @@ def test_a_library_is_preloaded_by_apply_and_a_misspelt_one_stops_no_server(clus
 
     original, before = cluster.config_path.read_text(), starts()
     (new := cluster.config_path.with_name("new.toml")).write_text(with_libraries("passwordcheck"))
-    assert "by hand on every host" in command(cluster, "config", "apply", new).stderr
+    assert "edit it on every host" in command(cluster, "config", "apply", new).stderr
     cluster.config_path.write_text(with_libraries("pg_stat_statement"))
     refused = command(cluster, "restart", "--rolling", "--agents", "--databases")
     cluster.config_path.write_text(original)

@@ -38,6 +38,7 @@ class Hosts:
         self.clock = SystemClock()
         self.store = MemoryStore(self.clock)
         self.events: list[Event] = []
+        self.syncs: list[ConfigSync] = []
         self.paths = {node: root / node / "primacy.toml" for node in NODES}
         for path in self.paths.values():
             path.parent.mkdir()
@@ -53,7 +54,7 @@ def run_syncing(hosts: Hosts, report: Callable[[], Awaitable[None]], *nodes: Nod
 
     async def told() -> None:
         loop = asyncio.get_running_loop()
-        keepers = [
+        hosts.syncs = [
             ConfigSync(
                 hosts.paths[node],
                 node,
@@ -64,7 +65,7 @@ def run_syncing(hosts: Hosts, report: Callable[[], Awaitable[None]], *nodes: Nod
             )
             for node in nodes or NODES
         ]
-        running = [loop.create_task(each.run()) for each in keepers]
+        running = [loop.create_task(each.run()) for each in hosts.syncs]
         try:
             async with asyncio.timeout(WITHIN_S):
                 while len(await seen(hosts)) < len(running):

@@ -16,6 +16,7 @@ from primacy.coordination.api import Put, Txn
 from primacy.errors import Conflict, Unavailable
 from primacy.operations.config_apply import ConfigChange, distribute, unfinished
 from primacy.operations.config_sync import parsed, take_over
+from primacy.operations.membership.change import edited
 from primacy.replication.records import (
     CONFIG_KEY,
     ConfigRecord,
@@ -308,3 +309,23 @@ def test_check_only_reads(folder: Path, capsys: pytest.CaptureFixture[str]) -> N
     assert command(folder, "check", FILE) == 0
     assert ": valid" in capsys.readouterr().out
     assert command(folder, "check", FILE.replace('"mariadb"', '"oracle"')) == 2
+
+
+def test_file_from_before_a_change_of_nodes_is_one_mistake(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (folder / "primacy.toml").write_text(edited(FILE, {"d": {"host": "127.0.0.4"}}))
+    assert command(folder, "apply", NEW) == 2
+    assert "1 mistake\n  - cluster.nodes_version = 0: the nodes have" in capsys.readouterr().err
+
+
+def test_only_comments_differ_so_the_agent_runs_with_the_new_file(tmp_path: Path) -> None:
+    hosts, text = Hosts(tmp_path), f"{FILE}# A comment.\n"
+
+    async def report() -> None:
+        for sync in hosts.syncs:
+            sync.config = parsed(FILE, tmp_path)[0]
+        await distribute(hosts.store, NODES, ConfigChange(text, digest(FILE)), hosts.clock)
+        assert {each.running for each in (await seen(hosts)).values()} == {digest(text)}
+
+    run_syncing(hosts, report)

@@ -341,3 +341,36 @@ def test_unusable_backup_file_is_refused(option, text, said, tmp_path, capfd):
     assert init(tmp_path / "shop", *THREE, option, str(tmp_path / "file")) == 2
     assert said in capfd.readouterr().err
     assert not (tmp_path / "shop").exists()
+
+
+def test_version_and_settings_are_written_and_all_files_are_named(tmp_path, capfd):
+    settings = ("nodes.b.settings.work_mem=64MB", "postgresql.settings.auto_explain.log_timing=off")
+    options = ("--engine=postgresql", "--server-version=18", "--user=app")
+    assert init(tmp_path, *THREE, *options, *(f"--set={each}" for each in settings)) == 0
+    config = load(tmp_path / "primacy.toml")
+    assert config.cluster.server_version == "18"
+    assert config.node("b").settings == {"work_mem": "64MB"}
+    assert config.postgresql.settings == {"auto_explain.log_timing": "off"}
+    output = capfd.readouterr().out
+    for name in ("app.password", "ca/ca.key", "tls/ca.crt", "primacy.token", "bundles/"):
+        assert name in output
+        assert (tmp_path / name).exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ("--server-version=18", "needs a server"),
+        ("--server-version=18.6 --engine=postgresql", 'such as "18"'),
+        ("--server-version=11 --engine=mariadb", 'such as "11.8"'),
+        ("--server-version=latest --engine=postgresql", "cluster.server_version"),
+        ("--set=cluster.engine=mysql", "--engine"),
+        ("--set=durability.ack=2", "did you mean"),
+        ("--set=nodes.a=1", "nodes.a"),
+        ("--set=acks", "SECTION.KEY=VALUE"),
+    ],
+)
+def test_wrong_version_or_setting_writes_nothing(tmp_path, capfd, options, reason):
+    assert init(tmp_path, *THREE, *options.split()) == 2
+    assert reason in capfd.readouterr().err
+    assert list(tmp_path.iterdir()) == []

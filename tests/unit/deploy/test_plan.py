@@ -9,6 +9,7 @@ import pytest
 from tests.unit.deploy.empty_hosts import TEXT, empty
 
 from primacy.config import parse
+from primacy.deploy.differences import compare
 from primacy.deploy.facts import Installation, ServerProgram, Service
 from primacy.deploy.plan import Goal, Obstacle, host_is_down, plan_hosts
 from primacy.deploy.ports import listeners
@@ -44,6 +45,10 @@ def decide(first, others=empty, wanted=None):
     """Return the steps of the first host, and all problems."""
     wanted = wanted or goal()
     facts = {host: others(node) for host, node in NODES.items()} | {"db1": first}
+    if wanted.mode == "deploy" and not wanted.only:
+        own = {host: each for host, each in facts.items() if each.secret_digest == "ours"}
+        found = compare(wanted.config, wanted.text, None, own)
+        wanted = replace(wanted, text=found.text, differences=found)
     plans, obstacles = plan_hosts(wanted, facts)
     assert all(each.remedy for each in obstacles)
     return plans["db1"].steps(wanted), [f"{each.host}: {each.problem}" for each in obstacles]
@@ -150,10 +155,32 @@ def test_new_host_does_not_get_a_file_that_differs_from_the_others():
     assert "another configuration file than db2, db3" in problem
 
 
-def test_outdated_list_of_nodes_is_refused():
-    newer = TEXT.replace("[tls]", "nodes_version = 2\n[tls]")
-    (problem,) = decide(msgspec.structs.replace(running("a"), config_text=newer), running)[1]
-    assert "list of nodes is newer" in problem
+def test_host_of_an_added_node_is_set_up_although_the_others_lack_it_in_their_files():
+    def without_a(node):
+        return msgspec.structs.replace(
+            running(node), config_text=TEXT.replace('a.host = "db1"', "")
+        )
+
+    assert decide(empty("a"), without_a) == ([INSTALL, COPY, "start a"], [])
+
+
+@pytest.mark.parametrize(("installation", "comes_with_upgrade"), [(OURS, False), (OLD, True)])
+def test_changed_file_is_a_step_and_comes_with_an_upgrade(installation, comes_with_upgrade):
+    wanted = goal(f'{TEXT}[router]\ndirect_clients = ["10.0.0.0/8"]')
+    facts = {host: running(node, installation) for host, node in NODES.items()}
+    wanted = replace(wanted, differences=compare(wanted.config, wanted.text, None, facts))
+    plans, obstacles = plan_hosts(wanted, facts)
+    assert (plans["db1"].steps(wanted)[-1], obstacles) == ("update primacy.toml", [])
+    assert plans["db1"].restarts_with_config == comes_with_upgrade
+
+
+def test_file_must_name_the_version_of_the_data():
+    wanted = goal(TEXT.replace("[tls]", 'server_version = "18"\n[tls]'))
+    server = server_of(wanted.config)
+    assert server.needs_for(wanted.config, ServerVersion()).packages == ("postgresql-18",)
+    wanted = replace(wanted, needs=server.needs_for(wanted.config, ServerVersion("17")))
+    (problem,) = decide(running("a"), running, wanted)[1]
+    assert "server_version is 18, and the cluster's data has version 17" in problem
 
 
 def test_adding_a_node_leaves_the_others_alone():
@@ -316,14 +343,14 @@ ASYNCHRONOUS = TEXT + "[durability]\nacks = 0\n"
     [
         (ASYNCHRONOUS, ASYNCHRONOUS, True),
         (ASYNCHRONOUS, "", True),
-        (TEXT, ASYNCHRONOUS, True),
+        (TEXT, ASYNCHRONOUS, False),
         (ASYNCHRONOUS + "wait_s = 3\n", ASYNCHRONOUS, False),
         (ASYNCHRONOUS + "wait_s = 3\n", "", False),
-        (ASYNCHRONOUS, ASYNCHRONOUS + "wait_s = 0\n", False),
-        (ASYNCHRONOUS, TEXT, False),
+        (ASYNCHRONOUS, ASYNCHRONOUS + "wait_s = 0\n", True),
+        (ASYNCHRONOUS, TEXT, True),
     ],
 )
-def test_deployment_stops_at_an_unconfirmed_acks_of_zero(here, on_hosts, stops):
+def test_deployment_stops_if_it_would_leave_an_unconfirmed_acks_of_zero(here, on_hosts, stops):
     def host(node):
         upgraded = msgspec.structs.replace(running(node, OLD), config_text=on_hosts)
         return upgraded if on_hosts else empty(node)

@@ -12,15 +12,15 @@ from typing import Annotated, Any
 
 import typer
 
-from primacy.cli.commands.local import DirectoryOption, SetOption, parse_setting
+from primacy.cli.commands.local import DirectoryOption
 from primacy.cli.format import complain, echo, echo_json, printable
-from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.options import ConfigOption, JsonOption, SetOption
 from primacy.cli.progress import progress_printer
 from primacy.config import CONFIG_NAME, load, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.errors import Rejected
 from primacy.local.adoption import Adoption
-from primacy.local.options import ClusterOptions, merged
+from primacy.local.options import ClusterOptions, merged, parse_setting
 from primacy.operations.adoption.api import Finding, SourceUrl
 from primacy.textfile import read_first_line
 

@@ -64,8 +64,8 @@ def apply(
 ) -> None:
     """Distribute FILE to every host and restart the affected processes, one node at a time.
 
-    Use it for database settings, durability, routers, timing, priorities and locations. To change
-    names, addresses, directories, programs or hooks, stop the cluster and edit each host's file.
+    Use it for database settings, durability, routers, timing, priorities and locations. With SSH,
+    `primacy deploy` does the same for the edited file itself, and also for nodes and programs.
     """
     current = loaded(config)
     text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)

@@ -36,6 +36,7 @@ from primacy.cli.options import (
     BackupOption,
     ExternalStoreOption,
     JsonOption,
+    SetOption,
     SourceOption,
 )
 from primacy.cli.progress import progress_printer
@@ -52,6 +53,8 @@ from primacy.config import (
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.engines.first_user import FirstUser
+from primacy.local.options import merged, parse_setting
+from primacy.node.adapter import server_setting_problems
 from primacy.node.seeding import confirm_seed, stage
 from primacy.operations.backup.restored import restored_settings
 from primacy.runtime.files import create_file
@@ -73,6 +76,12 @@ WitnessOption = Annotated[
     ),
 ]
 EngineOption = Annotated[str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")]
+ServerVersionOption = Annotated[
+    str,
+    typer.Option(
+        help="The server's major version, such as 18 or 11.8.", show_default="that of the hosts"
+    ),
+]
 ProfileOption = Annotated[str, typer.Option(help="Timing profile: default, fast or wan.")]
 PresetOption = Annotated[
     PresetName | None,
@@ -146,6 +155,8 @@ def init(  # noqa: PLR0913 - one parameter per option.
     node: NodeOption,
     witness: WitnessOption = None,
     engine: EngineOption = DEFAULT_ENGINE,
+    server_version: ServerVersionOption = "",
+    settings: SetOption = None,
     profile: ProfileOption = "default",
     preset: PresetOption = None,
     site: SiteOption = None,
@@ -178,6 +189,8 @@ def init(  # noqa: PLR0913 - one parameter per option.
     options = InitOptions(
         name=name,
         engine=engine.lower(),  # The file accepts any case, but the engine also chooses defaults.
+        server_version=server_version,
+        settings=merged(*map(parse_setting, settings or [])),
         nodes=_parse_pairs("--node", node, problems),
         witnesses=_parse_pairs("--witness", witness or [], problems),
         sites=_parse_pairs("--site", site or [], problems, form="NAME=SITE, such as a=east"),
@@ -229,6 +242,10 @@ def _option_problems(options: InitOptions, path: Path) -> Iterator[Problem]:
         yield Problem("--config", repr(str(path)), "exists and is never overwritten")
     if options.has_tls and options.is_insecure:
         yield Problem("--tls", "", "cannot be combined with --insecure")
+    if options.server_version and options.source:
+        yield Problem("--server-version", "", "cannot be combined with --from, whose data has one")
+    for key in sorted(options.settings.get("cluster", {}).keys() & {"name", "engine"}):
+        yield Problem("--set", f"cluster.{key}", f"has an option of its own: --{key}")
     if options.backup is None and any(key.startswith("backup.") for key in options.files):
         yield Problem("--backup", "", "is needed with the backup's key or credentials")
     for duplicate in sorted(nodes & witnesses):
@@ -264,6 +281,8 @@ def _create(
     options = completed(options, path.parent)
     text = rendered(options)
     config = checked(text, path.parent)
+    if options.settings and (refused := server_setting_problems(config)):
+        raise ConfigRejected("the command line", tuple(refused))
     if config.backup.url:
         check_directory_unused(config)
     if source:
@@ -328,6 +347,16 @@ def _print_result(
         )
     kept = "" if is_new_secret else "kept the existing "
     echo(f"Wrote {path} and {kept}{config.secret_path.name}.")
+    others = {
+        "The API token": config.api.token_file,
+        f"The password of {options.user}": options.user and f"{options.user}.password",
+        "The CA's key, which no host gets": bundled_nodes and bundles.CA_KEY_FILE,
+        "The CA's certificate, for clients": bundled_nodes and config.tls.ca_file,
+        "The administrator's certificate": bundled_nodes and config.tls.admin_file,
+        "Each host's files": bundled_nodes and f"{bundles.BUNDLES}/",
+    }
+    for what in filter(others.get, others):
+        echo(f"  {what}: {others[what]}")
     for each in notes:
         complain(f"note: {each}")
     echo(first_step(config, path))

@@ -6,7 +6,6 @@ one database. A group leaves a record there, so that later commands need no opti
 
 import os
 import shlex
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -25,6 +24,7 @@ from primacy.cli.options import (
     ConsensusOption,
     ExternalStoreOption,
     JsonOption,
+    SetOption,
     SourceOption,
     run_to_end,
 )
@@ -36,7 +36,7 @@ from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.external_store import check_store
 from primacy.local.group import group_record, read_group
-from primacy.local.options import ClusterOptions, merged, nested
+from primacy.local.options import ClusterOptions, merged, parse_setting
 from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import leave_local_cluster
@@ -68,14 +68,6 @@ SitesOption = Annotated[
 ]
 TopologyOption = Annotated[
     Topology | None, typer.Option(help="How the sites are linked.", show_default="mesh")
-]
-SetOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--set",
-        metavar="KEY=VALUE",
-        help="A setting for a new cluster, such as durability.acks=2. May be repeated.",
-    ),
 ]
 TimeoutOption = Annotated[
     float, typer.Option("--timeout", min=1, max=3600, help="Seconds to wait for the cluster.")
@@ -265,19 +257,6 @@ def _directory(given: Path | None) -> Path:
     if given is None and is_local(current) and read_group(current.resolve().parent):
         return current.resolve().parent
     return (given or (current if is_local(current) else Path(LOCAL_DIRECTORY))).resolve()
-
-
-def parse_setting(text: str) -> dict[str, Any]:
-    """Turn `SECTION.KEY=VALUE` into nested tables. A value that is not TOML is a string."""
-    key, equals, value = text.partition("=")
-    if not equals or not 1 <= key.count(".") <= 3:
-        raise Rejected(
-            f"--set {text!r} is not SECTION.KEY=VALUE", hint="For example: --set durability.acks=2."
-        )
-    try:
-        return nested(key.strip(), tomllib.loads(f"value = {value}")["value"])
-    except tomllib.TOMLDecodeError:
-        return nested(key.strip(), value.strip())
 
 
 def _print_introduction(cluster: Cluster, facts: dict[str, Any]) -> None:

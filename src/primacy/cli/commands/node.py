@@ -17,7 +17,6 @@ from typing import Annotated
 
 import typer
 
-from primacy.cli.commands.deploy import run_deployment
 from primacy.cli.commands.jobs import print_result
 from primacy.cli.current_nodes import current_config
 from primacy.cli.deploy_options import (
@@ -27,6 +26,7 @@ from primacy.cli.deploy_options import (
     WheelhouseOption,
     destinations_of,
 )
+from primacy.cli.deployment import run_deployment
 from primacy.cli.force_option import ForceOption
 from primacy.cli.format import complain, console, echo, echo_json, table
 from primacy.cli.next_steps import copy_step, start_step
@@ -214,6 +214,21 @@ def address(  # noqa: PLR0913 - one parameter per option.
     _run(config, change, None if no_wait else timeout_s, is_json=is_json, force=force)
 
 
+def carry_out(path: Path, change: NodeChange, options: Options, *, is_json: bool) -> None:
+    """Add nodes as with `--deploy`, or remove them, for `primacy deploy`."""
+    if change.action == "add":
+        _deploy(path, change, options, is_wanted=True, is_json=is_json)
+    _run(
+        path,
+        change,
+        TIMEOUT_S,
+        is_json=is_json,
+        is_deployed=True,
+        force=options.force,
+        is_step=True,
+    )
+
+
 def _load_with_tunnels(config_path: Path | None) -> Config:
     """Load the file. If tunnels are needed, also open them to the nodes that it lacks."""
     config = loaded(config_path)
@@ -275,7 +290,7 @@ def _refuse_secrets(path: Path, text: str) -> None:
         )
 
 
-def _run(
+def _run(  # noqa: PLR0913 - most are options.
     config_path: Path | None,
     change: NodeChange,
     timeout_s: float | None,
@@ -283,8 +298,9 @@ def _run(
     is_json: bool,
     is_deployed: bool = False,
     force: bool = False,
+    is_step: bool = False,
 ) -> None:
-    """Run the job, or only create it if `timeout_s` is None.
+    """Run the job, or only create it if `timeout_s` is None. `is_step` omits the result.
 
     In a local cluster, this also starts the new nodes once the job reports that it waits for them.
     """
@@ -297,8 +313,7 @@ def _run(
         _refuse_secrets(path, change.text)
         if change.action != "remove":
             reach(checked(change.first_text(change.text), before.directory))
-        if change.action != "remove" and not is_deployed:
-            for name in change.nodes:
+            for name in () if is_deployed else change.nodes:
                 show(_write_bundle(change, name, before.directory))
 
     unstarted = set(change.nodes) if change.action in ("add", "replace") else set()
@@ -313,7 +328,8 @@ def _run(
     job = run_to_end(
         change_nodes(path, change, prepare=prepare, report=report, timeout_s=timeout_s, force=force)
     )
-    print_result(job, is_json=is_json)
+    if not is_step:
+        print_result(job, is_json=is_json)
     if job.is_finished:
         _print_notes(before, loaded(config_path))
     if change.action in ("remove", "replace") and not is_local(before.directory):

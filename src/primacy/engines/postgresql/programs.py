@@ -95,8 +95,8 @@ def chosen_bin_dir(settings: PostgresSettings, version: int = 0) -> str:
 def bin_dir_of(settings: PostgresSettings, pgdata: Path | None = None) -> Path:
     """Return the directory of the programs for `pgdata`, by default the node's own data."""
     pgdata = pgdata or settings.layout.pgdata
-    chosen = chosen_bin_dir(settings, data_version(pgdata))
-    return find_bin_dir(chosen or settings.bin_dir, pgdata=pgdata)
+    chosen = chosen_bin_dir(settings, version := data_version(pgdata))
+    return find_bin_dir(chosen or settings.bin_dir, version=version or settings.version)
 
 
 def version_warnings(settings: PostgresSettings, pgdata: Path) -> list[str]:

@@ -82,6 +82,11 @@ class Provisioner:
             check_initdb_options(settings.initdb_options)
             user = f"--username={settings.superuser}"
             await programs.run("initdb", *_INITDB, *settings.initdb_options, user, "-D", pgdata)
+            if settings.version not in (0, found := data_version(pgdata)):
+                raise Rejected(
+                    f"cluster.server_version is {settings.version}, but this host has {found}",
+                    hint="Install that version, or name its programs in postgresql.bin_dir.",
+                )
             await to_its_end(self._keep_initdb_settings, pgdata)
         else:
             await fill(pgdata)

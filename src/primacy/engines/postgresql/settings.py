@@ -142,6 +142,8 @@ class PostgresSettings:
     upstreams: Mapping[NodeId, str] = field(default_factory=dict)
     """The replica from which each node normally streams. Empty or absent means the primary."""
     bin_dir: str = ""
+    version: int = 0
+    """The major version of a new cluster, or 0 for that of the installed programs."""
     unix_user: str = "postgres"
     superuser: str = "postgres"
     initdb_options: Sequence[str] = ()

@@ -316,6 +316,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         first_user=config.first_user_path,
         secret=b"",
         bin_dir=section.bin_dir and str(config.directory / section.bin_dir),
+        version=int(config.cluster.server_version or 0),
         unix_user=section.user,
         superuser=section.superuser,
         initdb_options=section.initdb_options,

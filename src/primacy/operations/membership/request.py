@@ -19,8 +19,9 @@ from primacy.cluster.control.status_reader import read_statuses
 from primacy.cluster.control.switchover_check import check_switchover
 from primacy.cluster.features import cluster_level, raise_level, require_current
 from primacy.config import Config, load
-from primacy.config.changes import digest
+from primacy.config.changes import changes, digest
 from primacy.config.live import adopt_nodes
+from primacy.config.loader import LOGINS_NAME
 from primacy.coordination.api import Store
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.coordination.records import read
@@ -129,12 +130,20 @@ async def refresh_file(store: Store, config: Config, path: Path) -> None:
         record, _ = await read(store, CONFIG_KEY, ConfigRecord, is_serializable=True)
         if record is None or not is_node_change(config, record):
             raise
-    if record is not None and is_node_change(load(path), record):
+    if record is not None and is_node_change(load(path), record) and not _has_edits(path, record):
         with contextlib.suppress(OSError):  # The file may be read-only for this user.
             # This writes the store's version of the configuration to the file.
             await asyncio.to_thread(take_over, path, record)
     if record is not None and is_node_change(config, record):
         adopt_nodes(config, checked(record.text, config.directory))
+
+
+def _has_edits(path: Path, record: ConfigRecord) -> bool:
+    """Whether a file has changes for `primacy deploy`, which leaves its `nodes_version` behind."""
+    if not path.with_name(LOGINS_NAME).exists() or path.stat().st_mtime < record.wall_s:
+        return False
+    keys = {each.key for each in changes(load(path), checked(record.text, path.parent))}
+    return keys != {"cluster.nodes_version"}
 
 
 async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
@@ -202,7 +211,7 @@ async def _check(store: Store, config: Config, change: NodeChange, *, force: boo
     if differing_nodes:
         raise Conflict(
             f"the configuration file on {', '.join(sorted(differing_nodes))} differs from this one",
-            hint="Use the same file on every host.",
+            hint="Use the same file on every host. `primacy deploy` gives them this one.",
         )
     checks.check_majority(after, change, reachable)
     policy, _ = await read(store, POLICY_KEY, DurabilityPolicy)
