@@ -31,6 +31,9 @@ spec:
   replicas: 3
   # The first start needs all nodes.
   podManagementPolicy: Parallel
+  # A rolling update would stop a second pod while one with a lower number is down. Evict the pods
+  # instead, which the disruption budget allows only while the others are ready.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: 10
   selector:
     matchLabels: {app: primacy}
@@ -79,7 +82,7 @@ spec:
             httpGet: {path: /liveness, port: 7104, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
-          # A pod is ready only once it can vote, so a rolling update keeps the majority.
+          # A pod is ready only once it can vote, so an eviction keeps the majority.
           readinessProbe:
             httpGet: {path: /readiness, port: 7104, scheme: HTTPS}
             periodSeconds: 2

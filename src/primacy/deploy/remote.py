@@ -328,7 +328,9 @@ def listen(*, addresses: list[tuple[str, int]]) -> list[str]:
 
 
 def _listen(host: str, port: int) -> None:
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    entries = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    # As in `net/names.py`, link-local addresses are passed over.
+    family, *_, address = min(entries, key=lambda each: str(each[4][0]).startswith("fe80:"))
     _listeners.append(socket.create_server(address, family=family))
 
 

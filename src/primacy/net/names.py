@@ -136,7 +136,10 @@ class Name:
         failure: OSError | None = None
         try:
             entries = socket.getaddrinfo(self.host, None, type=socket.SOCK_STREAM)
-            found = tuple(dict.fromkeys(str(address[0]) for *_, address in entries))
+            usable = (str(address[0]) for *_, address in entries if not _is_link_local(address[0]))
+            found = tuple(dict.fromkeys(usable))
+            if not found:
+                raise socket.gaierror(socket.EAI_NONAME, "it has only link-local addresses")
         except OSError as error:
             failure = error
         except ValueError:
@@ -150,6 +153,11 @@ class Name:
                 self._error, self._took_s = failure, _now_s() - self._began_s
                 self.lookup, self.is_new, self._due_s = None, False, _now_s() + FRESH_S
             lookup.set_result(None)
+
+
+def _is_link_local(address: str | int) -> bool:
+    """A machine's own name often has such an IPv6 address, which needs an interface to be used."""
+    return str(address).startswith("fe80:")
 
 
 def _with_first(address: str, addresses: tuple[str, ...]) -> tuple[str, ...]:

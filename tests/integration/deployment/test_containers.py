@@ -113,7 +113,7 @@ def test_pods_of_a_plain_user_keep_their_data_when_restarted_with_fs_group(netwo
     sql(admin, "CREATE TABLE t (a text); INSERT INTO t VALUES ('first')")
     admin.sh("primacy certs rotate")
 
-    for pod in reversed(pods):  # A rolling update.
+    for pod in reversed(pods):  # An update evicts one pod at a time.
         stop(pod)
         sql(admin, f"INSERT INTO t VALUES ('without {pod.disk.name}')")
         start(pod)

@@ -260,3 +260,14 @@ async def test_store_client_leaves_a_member_that_has_taken_the_leaders_address(t
             assert (await client.status()).node == follower
             addresses |= cluster.addresses
             assert not (await client.range("key")).items
+
+
+async def test_link_local_addresses_of_a_name_are_passed_over(resolver):
+    resolver.addresses |= {"own.test": ["fe80::77:1", ONE], "only.test": ["fe80::77:1"]}
+    assert tuple(await resolve("own.test")) == (ONE,)
+    with pytest.raises(OSError, match="only link-local addresses"):
+        await resolve("only.test")
+    (port,) = free_ports(1)
+    assert remote.listen(addresses=[("own.test", port)]) == [""]
+    assert remote.loopback(addresses=[("own.test", port)]) == [ONE]
+    remote.listen(addresses=[])

@@ -17,6 +17,7 @@ from primacy.gateway.postgresql import server
 from primacy.gateway.postgresql.place import SESSIONS_LIMIT, SESSIONS_MAX, WORKERS_MAX
 from primacy.gateway.postgresql.service_file import PORT, GatewayFile, load_file
 from primacy.model import NodeId
+from primacy.net import names
 from primacy.net.network import BACKLOG
 from primacy.net.tls import Tls
 from primacy.node.event_log import event_sink
@@ -107,7 +108,8 @@ def _tls(certificate: str, key: str) -> Tls | None:
 def _listen(host: str, port: int, *, has_tls: bool) -> socket.socket:
     """Open the port. Without TLS, only a loopback address is allowed."""
     try:
-        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        ip = names.addresses_of(host)[0]
+        family, *_, address = socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM)[0]
         if not (has_tls or ip_address(address[0]).is_loopback):
             raise Rejected(
                 f"clients of {host} would send their passwords without encryption",
