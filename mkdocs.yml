@@ -34,6 +34,7 @@ nav:
       - manual/maintaining-hosts.md
       - manual/membership.md
       - manual/upgrading.md
+      - manual/automation.md
       - manual/monitoring.md
       - manual/troubleshooting.md
       - manual/damage.md

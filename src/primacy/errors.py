@@ -71,6 +71,13 @@ class NotFound(Rejected):
     """The request names something that does not exist."""
 
 
+class AlreadyDone(Rejected):
+    """The request has had its effect already. A command reports that, and succeeds."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(what, hint="Nothing has changed.")
+
+
 class NotLeader(Unavailable):
     """This member is not the store's leader. `leader` names the leader, if it is known."""
 

@@ -9,6 +9,7 @@ Slow imports are lazy, so they happen where Ctrl-C is handled and prints no trac
 
 import gc
 import importlib
+import os
 import sys
 from collections.abc import Sequence
 lazy import tempfile
@@ -17,9 +18,17 @@ lazy import traceback
 lazy import typer
 
 from primacy.cli.pipes import OutputClosed, flush_output, guard_streams
-from primacy.errors import InvariantBroken, PrimacyError, Rejected
+from primacy.errors import (
+    AlreadyDone,
+    Conflict,
+    InvariantBroken,
+    OutcomeUnknown,
+    PrimacyError,
+    Rejected,
+    Unavailable,
+)
 lazy from primacy.cli.caller import as_caller
-lazy from primacy.cli.format import complain
+lazy from primacy.cli.format import report_error, report_unchanged, use_json
 lazy from primacy.cli.reach import allowing_tunnels
 lazy from primacy.cli.root import root_command
 lazy from primacy.cli.summaries import description
@@ -30,6 +39,8 @@ EXIT_NOT_NOW = 1
 EXIT_REJECTED = 2
 EXIT_BUG = 70
 EXIT_INTERRUPTED = 130
+
+_KINDS = (Rejected, Conflict, Unavailable, OutcomeUnknown)
 
 GARBAGE_AFTER = 50_000
 """Allocations between garbage collections. The default of 700 costs a sixth of the startup time."""
@@ -153,6 +164,9 @@ def _application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build as little of the command line as these arguments need."""
     if arguments == ["--version"]:
         return root_command()
+    # A shell that asks for completions passes the line in a variable.
+    line = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")  # noqa: TID251 - typer reads them too.
+    arguments = arguments or line.split()[1:]
     if COMMANDS.keys().isdisjoint(arguments):
         return overview()
     return application(arguments[0])
@@ -174,6 +188,7 @@ def main() -> None:
 def exit_code_of(arguments: Sequence[str]) -> int:
     """Run one command line. Never raises; a traceback is kept in a file."""
     try:
+        use_json(arguments)
         if arguments and arguments[0] in COMMANDS:
             check_system(arguments)
         # These record who runs the command for the history, and let it fall back on SSH.
@@ -197,26 +212,28 @@ def _report_error(error: BaseException) -> int:
     match error:
         case OutputClosed():
             return EXIT_NOT_NOW
-        case Rejected():
-            complain(str(error))
-            return EXIT_REJECTED
+        case AlreadyDone():
+            report_unchanged(error.what)
+            return 0
         case PrimacyError():
-            complain(str(error))
-            return EXIT_NOT_NOW
+            kind = next(each for each in (*_KINDS, PrimacyError) if isinstance(error, each))
+            report_error(kind.__name__, error.what, error.hint)
+            return EXIT_REJECTED if kind is Rejected else EXIT_NOT_NOW
         case OSError():
             where = f" ({error.filename})" if error.filename else ""
-            complain(f"the system refused: {error.strerror or error}{where}")
+            report_error("SystemError", f"the system refused: {error.strerror or error}{where}")
             return EXIT_NOT_NOW
         case ImportError(name=str(name)) if name.partition(".")[0] != "primacy":
-            complain(
-                f"the Python environment in {sys.prefix} is broken: {error}. Install primacy again."
-                " On a deployed host, `primacy deploy` does that."
+            report_error(
+                "SystemError",
+                f"the Python environment in {sys.prefix} is broken: {error}",
+                "Install primacy again. On a deployed host, `primacy deploy` does that.",
             )
             return EXIT_NOT_NOW
         case _ if isinstance(error.__context__, KeyboardInterrupt):
             return EXIT_INTERRUPTED  # Python wraps an interrupt that arrives in a class definition.
         case _:
-            complain(_bug_report(error))
+            report_error("Bug", _bug_report(error))
             return EXIT_BUG
 
 

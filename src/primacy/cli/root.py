@@ -1,12 +1,15 @@
 """The top-level `primacy` command and its own options."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any
 lazy from importlib.metadata import version
 
 import typer
+from typer._click.exceptions import UsageError
 from typer.core import TyperGroup
 
-from primacy.cli.format import echo
+from primacy.cli.format import echo, echo_json_error
 from primacy.cli.repeated_options import refuse_lost_values
 from primacy.errors import Rejected
 
@@ -45,12 +48,14 @@ class _Root(TyperGroup):
         _add_common_spellings(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        _hide_types_of_flags(self, ctx)
-        return super().parse_args(ctx, args)
+        _tidy_help(self, ctx)
+        with _usage_errors_as_json():
+            return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            return super().invoke(ctx)
+            with _usage_errors_as_json():
+                return super().invoke(ctx)
         except BrokenPipeError as error:
             # Typer takes every EPIPE for a closed output and exits silently, even for a socket.
             raise OSError(None, error.strerror or str(error), error.filename) from error
@@ -74,13 +79,25 @@ def _add_common_spellings(command: Any, *, creates_config: bool = False) -> None
         _add_common_spellings(each, creates_config=isinstance(command, _Root) and name == "init")
 
 
-def _hide_types_of_flags(command: Any, context: Any) -> None:
+def _tidy_help(command: Any, context: Any) -> None:
     """Typer's help shows `<bool>` beside a flag, which suggests that it takes a value."""
+    if not hasattr(command, "commands"):
+        command.rich_markup_mode = None  # The tables of rich cut off the names of options.
+        return
     for parameter in command.get_params(context):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
     for each in getattr(command, "commands", {}).values():
-        _hide_types_of_flags(each, context)
+        _tidy_help(each, context)
+
+
+@contextmanager
+def _usage_errors_as_json() -> Iterator[None]:
+    try:
+        yield
+    except UsageError as error:  # Typer goes on to print it on stderr.
+        echo_json_error("Rejected", error.format_message(), "See --help.")
+        raise
 
 
 def root_command() -> typer.Typer:
@@ -89,7 +106,6 @@ def root_command() -> typer.Typer:
         cls=_Root,
         help="Replicated SQL databases with automatic failover. Start with `primacy up`.",
         no_args_is_help=True,
-        add_completion=False,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )

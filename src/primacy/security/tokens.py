@@ -11,7 +11,7 @@ import msgspec
 from primacy.cluster.features import require_current
 from primacy.config import Config
 from primacy.coordination.api import Txn, unchanged
-from primacy.errors import NotFound, Rejected
+from primacy.errors import AlreadyDone, Rejected
 from primacy.model import NodeId
 from primacy.security.records import TOKENS_KEY, Records
 
@@ -80,7 +80,7 @@ def without_token(tokens: Tokens, name: str, default_secret: str) -> Tokens:
     if name == DEFAULT and not tokens.is_revoked(default_secret):
         return msgspec.structs.replace(tokens, revoked=(*tokens.revoked, digest_of(default_secret)))
     if name not in tokens.named:
-        raise NotFound(f"there is no token {name[:70]!r}", hint="See `primacy token list`.")
+        raise AlreadyDone(f"there is no token {name[:70]!r}")
     named = {each: token for each, token in tokens.named.items() if each != name}
     return msgspec.structs.replace(tokens, named=named)
 

@@ -19,8 +19,8 @@ from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.config import Config
 from primacy.coordination.api import Delete, Put, Txn, unchanged
 from primacy.coordination.records import read, read_prefix
-from primacy.daemon.app_router import FILE_NAME, RouterFile, run_app_router
-from primacy.errors import Conflict, NotFound, Rejected
+from primacy.daemon.app_router import FILE_NAME, RouterFile, load_file, run_app_router
+from primacy.errors import AlreadyDone, Conflict, Rejected
 from primacy.node.store.access import store_of
 from primacy.replication.records import APP_ROUTERS_PREFIX, AppRouterRecord, encoded
 from primacy.routing.remote.protocol import key_of
@@ -68,7 +68,7 @@ def add(  # noqa: PLR0913 - one parameter per option.
         },
     )
     bundle = cluster.directory / bundles.BUNDLES / f"app-router.{name}"
-    run_to_end(_store(cluster, record, may_replace=replace))
+    run_to_end(_store(cluster, record, bundle / FILE_NAME, router_file, may_replace=replace))
     bundles.write_file(bundle / FILE_NAME, tomlkit.dumps(msgspec.to_builtins(router_file)).encode())
     if router_file.ca_file:
         authorities = (cluster.directory / cluster.tls.ca_file).read_bytes()
@@ -99,10 +99,16 @@ def _check(config: Config, roles: list[str], *, is_one_port: bool) -> None:
             )
 
 
-async def _store(config: Config, record: AppRouterRecord, *, may_replace: bool) -> None:
+async def _store(
+    config: Config, record: AppRouterRecord, path: Path, wanted: RouterFile, *, may_replace: bool
+) -> None:
     key = APP_ROUTERS_PREFIX + record.name
     async with store_of(config) as store:
         known, mod = await read(store, key, AppRouterRecord)
+        if known and not may_replace and known.roles == record.roles and path.is_file():  # noqa: ASYNC240 - a command has nothing else to do.
+            same = msgspec.structs.replace(wanted, key=key_of(config.secret(), known).hex())
+            if load_file(path) == same:
+                raise AlreadyDone(f"the router {record.name} exists, and {path} has its key")
         put = Txn((unchanged(key, mod),), (Put(key, encoded(record)),))
         if (known and not may_replace) or not (await store.txn(put)).is_success:
             raise Conflict(
@@ -119,7 +125,7 @@ def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOpti
         key = APP_ROUTERS_PREFIX + checked_file_name(name)
         async with store_of(loaded(config)) as store:
             if not (await store.range(key)).items:
-                raise NotFound(f"there is no router {name}", hint="See `primacy app-router list`.")
+                raise AlreadyDone(f"there is no router {name}")
             await store.txn(Txn(then=(Delete(key),)))
 
     run_to_end(delete())

@@ -9,7 +9,7 @@ from primacy.cli.format import echo, echo_json, printable
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.store_option import StoreOption, chosen_locks
 from primacy.coordination.lock_backend import Holder
-from primacy.errors import NotFound
+from primacy.errors import AlreadyDone
 
 app = typer.Typer(help="List and break locks.", no_args_is_help=True)
 
@@ -57,7 +57,7 @@ def break_(
         async with chosen_locks(store, config, "elections" if elections else "locks") as locks:
             locks.check_name(name)
             if (holder := await locks.holder(name)) is None:
-                raise NotFound(f"{name!r} is not held", hint=_where_to_look(elections=elections))
+                raise AlreadyDone(f"{name!r} is not held. {_where_to_look(elections=elections)}")
             await locks.break_lock(name)
             return holder
 

@@ -11,13 +11,14 @@ from primacy.cli.format import complain, console, echo, echo_json, table, when
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
-from primacy.errors import Rejected
+from primacy.errors import AlreadyDone, Rejected
 from primacy.model import NodeId
 from primacy.node.store.access import store_of
 from primacy.runtime.files import create_file
 from primacy.security import tokens
 from primacy.security.records import Records
 from primacy.security.tokens import Token, Tokens
+from primacy.textfile import read_first_line
 
 app = typer.Typer(help="Manage the tokens of the HTTP API and dashboard.", no_args_is_help=True)
 
@@ -41,6 +42,10 @@ def add(
     cluster, _ = _with_default(config)
     secret = tokens.new_secret()
     token = Token(tokens.digest_of(secret), read_only, SystemClock().wall_s())
+    if (known := _stored(cluster).named.get(name)) and known.is_read_only == read_only:
+        is_written = output and output.is_file() and read_first_line(output)
+        if output is None or (is_written and tokens.digest_of(is_written) == known.digest):
+            raise AlreadyDone(f"token {name} exists")
     if output is not None:
         _write_new(output, secret)
     try:
@@ -70,12 +75,7 @@ def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOpti
 def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the tokens that the nodes accept."""
     cluster, default = _with_default(config)
-
-    async def read() -> Tokens:
-        async with store_of(cluster) as store:
-            return await tokens.stored_tokens(Records(store, cluster.base_secret(), SystemClock()))
-
-    stored = run_to_end(read())
+    stored = _stored(cluster)
     # The configured token is listed too, unless it has been revoked. It has no stored record.
     tokens_by_name = (
         {}
@@ -96,6 +96,14 @@ def list_tokens(*, config: ConfigOption = None, as_json: JsonOption = False) -> 
         for name, each in tokens_by_name.items()
     ]
     console().print(table(("token", "rights", "added"), rows))
+
+
+def _stored(cluster: Config) -> Tokens:
+    async def read() -> Tokens:
+        async with store_of(cluster) as store:
+            return await tokens.stored_tokens(Records(store, cluster.base_secret(), SystemClock()))
+
+    return run_to_end(read())
 
 
 def _with_default(config: Path | None) -> tuple[Config, str]:

@@ -19,7 +19,7 @@ from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.embedded.access import Grants
 from primacy.engines.sqlite.users import User
-from primacy.errors import NotFound, Rejected
+from primacy.errors import AlreadyDone, NotFound, Rejected
 from primacy.node.store.access import store_of
 from primacy.security import users
 from primacy.security.records import Records
@@ -77,12 +77,16 @@ def add(
 ) -> None:
     """Add a SQL user. Without --password-file, a password is generated and shown once."""
     generated = "" if password_file else secrets.token_hex(16)
-    verifier = new_verifier(read_first_line(password_file) if password_file else generated)
+    password = read_first_line(password_file) if password_file else generated
+    new = User(new_verifier(password), read_only, feed="all" if feed else "none")
 
     def change(user: User | None) -> User:
-        if user is not None:
-            raise Rejected(f"user {name} already exists", hint="Change it with `primacy user set`.")
-        return User(verifier, read_only, feed="all" if feed else "none")
+        if user is None:
+            return new
+        is_same = (user.is_read_only, user.feed) == (new.is_read_only, new.feed)
+        if is_same and (generated or _has_password(user, password)):
+            raise AlreadyDone(f"user {name} exists")
+        raise Rejected(f"user {name} already exists", hint="Change it with `primacy user set`.")
 
     _change_sql(config, checked_user(name), change, "Added", password=generated, as_json=as_json)
 
@@ -131,7 +135,8 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
             return _with_second_password(name, was, password)
         # A new password without --keep-old also ends any older one.
         old = None if verifier or drop_old else was.old_verifier
-        return was._replace(verifier=verifier or was.verifier, old_verifier=old)
+        is_kept = verifier is None or _has_password(was, password)
+        return was._replace(verifier=was.verifier if is_kept else verifier, old_verifier=old)
 
     _change_sql(config, name, change, "Changed", as_json=as_json)
 
@@ -139,11 +144,7 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
 @app.command()
 def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Remove a SQL user and close its connections."""
-
-    def change(user: User | None) -> None:  # A result of None removes the user.
-        _existing(name, user)
-
-    _change_sql(config, name, change, "Removed", as_json=as_json)
+    _change_sql(config, name, lambda _: None, "Removed", as_json=as_json)
 
 
 @app.command()
@@ -179,13 +180,10 @@ def revoke(
 
     def change(was: Grants) -> Grants:
         # Without --prefix, nothing is left.
-        left = Grants(
+        return Grants(
             tuple(each for each in was.read if prefix not in (None, each)),
             tuple(each for each in was.write if prefix not in (None, each)),
         )
-        if left == was:
-            raise NotFound(f"{name} has no such grant", hint="See `primacy user list`.")
-        return left
 
     _change_grants(config, name, change, as_json=as_json)
 
@@ -245,6 +243,11 @@ def _existing(name: str, user: User | None) -> User:
     if user is None:
         raise NotFound(f"there is no SQL user {name!r}", hint="See `primacy user list`.")
     return user
+
+
+def _has_password(user: User, password: str) -> bool:
+    salt, iterations = user.verifier.salt, user.verifier.iterations
+    return verifier_of(password, salt=salt, iterations=iterations) == user.verifier
 
 
 def _with_second_password(name: str, user: User, password: str) -> User:

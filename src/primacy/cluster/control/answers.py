@@ -305,6 +305,7 @@ class DoneAnswer(Answer, frozen=True, kw_only=True):
 
     is_done: bool
     detail: str
+    is_changed: bool = True
     request: Annotated[str | None, msgspec.Meta(description="Its id; null for a plain write")] = (
         None
     )

@@ -110,7 +110,11 @@ async def set_policy(
         problems.append(f"acks = {record.acks}: only {acks_max} can come from other sites")
     if problems:
         raise Rejected("; ".join(problems), hint="Nothing was changed.")
-    await _write(context.store, effective, Put(POLICY_KEY, encoded(record)))
+    stamps = {"request_id": record.request_id, "wall_s": record.wall_s}
+    if effective.policy and record == msgspec.structs.replace(effective.policy, **stamps):
+        report("nothing changed: the policy has these settings")
+    else:
+        await _write(context.store, effective, Put(POLICY_KEY, encoded(record)))
     return await wait_until_in_force(context, within_s=within_s, report=report)
 
 
@@ -130,6 +134,8 @@ async def reset_policy(
         if await _is_site_with_replicas(context) and _configured(context).acks == 0:
             raise Rejected(_SITE_NEEDS_ACKS, hint="Change durability.acks in the file first.")
         await _write(context.store, effective, Delete(POLICY_KEY))
+    else:
+        report("nothing changed: the file's policy applies")
     return await wait_until_in_force(context, within_s=within_s, report=report)
 
 

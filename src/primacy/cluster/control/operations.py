@@ -144,11 +144,13 @@ async def _failover(call: Call, body: bodies.FailoverBody) -> DoneAnswer:
 
 
 async def _pause(call: Call, body: bodies.PauseBody) -> DoneAnswer:
-    return DoneAnswer(is_done=True, detail=await requests.pause(call.context, reason=body.reason))
+    detail = await requests.pause(call.context, reason=body.reason)
+    return DoneAnswer(is_done=True, detail=detail, is_changed=detail == requests.PAUSED)
 
 
 async def _resume(call: Call, _body: bodies.ResumeBody) -> DoneAnswer:
-    return DoneAnswer(is_done=True, detail=await requests.resume(call.context))
+    detail = await requests.resume(call.context)
+    return DoneAnswer(is_done=True, detail=detail, is_changed=detail == requests.RESUMED)
 
 
 SWITCHOVER = Operation(

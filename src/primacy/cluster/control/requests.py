@@ -196,6 +196,9 @@ async def _recorded_nodes(store: Store) -> dict[str, NodeId]:
 
 async def pause(context: ControlContext, *, reason: str) -> str:
     """Suspend elections and rejoins, but not fencing. Return a message for the operator."""
+    was, _ = await read(context.store, PAUSE_KEY, Pause)
+    if was is not None and reason in ("", was.reason):
+        return "Nothing changed: the cluster is paused."
     record = Pause(reason=reason, wall_s=context.clock.wall_s())
     await context.store.txn(Txn(then=(Put(PAUSE_KEY, encoded(record)),)))
     return PAUSED
@@ -203,8 +206,8 @@ async def pause(context: ControlContext, *, reason: str) -> str:
 
 async def resume(context: ControlContext) -> str:
     """End the pause, if there is one. Return a message for the operator."""
-    await context.store.txn(Txn(then=(Delete(PAUSE_KEY),)))
-    return RESUMED
+    result = await context.store.txn(Txn((absent(PAUSE_KEY),), (), (Delete(PAUSE_KEY),)))
+    return "Nothing changed: the cluster is not paused." if result.is_success else RESUMED
 
 
 def progress_line(change: Change) -> str | None:

@@ -24,7 +24,14 @@ from primacy.config import Config
 from primacy.coordination.api import Delete, Op, Put, Store, Txn, unchanged
 from primacy.coordination.records import read
 from primacy.engines.api import ProgressSink
-from primacy.errors import NotFound, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.errors import (
+    AlreadyDone,
+    NotFound,
+    OutcomeUnknown,
+    PrimacyError,
+    Rejected,
+    Unavailable,
+)
 from primacy.multiprimary.api import LinkStopped
 from primacy.multiprimary.lineage import current_lineage
 from primacy.multiprimary.records import (
@@ -227,6 +234,8 @@ class SiteControl:
 
     async def remove(self, name: str) -> None:
         def change(site: SiteRecord) -> SiteRecord:
+            if name in site.removed:
+                raise AlreadyDone(f"the link {name} has been removed")
             _check_link(site, name)
             links = {each: link for each, link in site.links.items() if each != name}
             if links and name == site.hub:
@@ -250,6 +259,8 @@ class SiteControl:
         def change(site: SiteRecord) -> SiteRecord:
             names = site.links if name is None else [_check_link(site, name)]
             changed = {each: replace(site.links[each], is_paused=is_paused) for each in names}
+            if site.links | changed == site.links:
+                raise AlreadyDone(f"every such link is {'paused' if is_paused else 'running'}")
             return replace(site, links=site.links | changed)
 
         await self._change(change)

@@ -9,7 +9,7 @@ part of the catalog.
 from dataclasses import replace
 from functools import partial
 
-from primacy.errors import NotFound, Rejected
+from primacy.errors import AlreadyDone, Rejected
 from primacy.sharding.admin.schema import record_schema
 from primacy.sharding.admin.tables import NAME_CHARACTERS_MAX, find_table
 from primacy.sharding.control import Control, require_idle
@@ -37,7 +37,7 @@ def declare_routine(
         if not withdraw:
             declarations[name] = wanted = _checked(wanted, control, catalog)
         elif declarations.pop(name, None) is None:
-            raise NotFound(f"{name} is not declared", hint="See `primacy shard function`.")
+            raise AlreadyDone(f"{name} is not declared")
         for shard in reversed(control.map.shards):  # Routers read the first shard's.
             session = control.session(shard)
             control.retry(partial(store_declarations, session, declarations.values()))

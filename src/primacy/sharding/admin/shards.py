@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from primacy.cluster.features import require_current
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
-from primacy.errors import Conflict, NotFound, Rejected, Unavailable
+from primacy.errors import AlreadyDone, Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Revision
 from primacy.sharding.admin.admission import check_login, check_privileges, check_routers
 from primacy.sharding.admin.schema import protect, publish_schema
@@ -145,6 +145,8 @@ def remove_shard(name: str, control: Control) -> ShardMap:
             raise Unavailable(f"{name} decides a transaction that is in doubt", hint="Try again.")
         return replace(old, shards={k: shard for k, shard in old.shards.items() if k != name})
 
+    if name not in control.map.shards:
+        raise AlreadyDone(f"there is no shard {name[:50]!r}")
     # Check first, so that a refusal does not close the shard.
     control.retry(lambda: without(control.map))
     control.retry(lambda: control.switch([name], without))

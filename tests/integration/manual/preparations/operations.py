@@ -2,6 +2,7 @@
 
 import json
 
+from tests.integration.manual.blocks import ROOT, blocks_of
 from tests.integration.manual.preparations.steps import (
     deploy,
     prepares,
@@ -173,3 +174,17 @@ def verify(reader):
     assert "All copies are equal." in reader.run_through("primacy verify")
     reader.finish()
     assert "last compared: a, b, c at" in reader.sh("primacy status")
+
+
+@prepares("manual/automation.md")
+def automation(reader):
+    reader.sh("primacy up --engine postgresql")
+    reader.replace(
+        "primacy sql -d billing --user analyst", "eventually primacy sql -d billing --user analyst"
+    )
+    reader.finish()
+    for block in blocks_of(ROOT / "docs/manual/automation.md")[:2]:
+        reader.sh(block.text)
+    analyst = "primacy sql -d billing --user analyst --password-file analyst.password"
+    assert "permission denied" in reader.sh(f"! {analyst} -c 'DELETE FROM invoices' 2>&1")
+    assert "permission denied" in reader.sh("! primacy sql -d billing -c 'SELECT 1' 2>&1")
