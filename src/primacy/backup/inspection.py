@@ -198,7 +198,7 @@ def _is_repaired(archive: Archive, known: dict[str, Stored], name: str) -> bool:
 def find(
     archive: Archive, catalog: Catalog, engine: Restorer, text: str, since_s: float, report: Report
 ) -> Iterator[LoggedTransaction]:
-    """Yield the recoverable transactions that contain `text`, with only the matching statements."""
+    """Yield the recoverable transactions of which a statement contains `text`."""
     for span in catalog.ranges:
         base = span.base
         # Begin at the last backup before `since_s`, so that older log is not read.
@@ -207,13 +207,12 @@ def find(
                 base = each
         chunks = read_chunks(archive, catalog.logs_after(base.sequence), base.sequence, report)
         for transaction in engine.transactions(base.info, chunks):
-            matches = tuple(sql for sql in transaction.statements if is_match(text, sql))
             if (
-                matches
-                and transaction.time_s >= since_s
+                transaction.time_s >= since_s
                 and transaction.before.sequence >= base.sequence
+                and any(is_match(text, sql) for sql in transaction.statements)
             ):
-                yield replace(transaction, statements=matches)
+                yield transaction
 
 
 def is_match(text: str, statement: str) -> bool:

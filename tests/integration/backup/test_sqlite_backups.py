@@ -94,7 +94,8 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
         Path("archive/archive.json").rename("label")  # As on an unmounted volume.
         sql(cluster, "CREATE TABLE t (x)", "CREATE TABLE blobs (b)", "INSERT INTO t VALUES (1)")
         until(lambda: 'backup_failing{cluster="local",node="a"} 1' in fetch(cluster, "/metrics"))
-        sql(cluster, BLOBS.format(20))
+        trigger = "CREATE TRIGGER s AFTER INSERT ON blobs BEGIN INSERT INTO sizes VALUES (1); END"
+        sql(cluster, "CREATE TABLE sizes (n)", trigger, BLOBS.format(20))
         before_s = time.time()
         sql(cluster, "DELETE FROM t")
         run("kv", "put", "colour", "red", on=cluster)
@@ -113,7 +114,7 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
     assert "never overwritten" in run("restore", "archive", "-o", "copy.db", code=2)
     assert column("copy.db", "SELECT count(*) FROM blobs") == [20]
     (large,) = run("backup", "find", "insert into blobs", "archive")["matches"]
-    assert large["statements"] == ["INSERT INTO blobs (20 rows)"]
+    assert large["statements"] == ["INSERT INTO blobs (20 rows)", "INSERT INTO sizes (20 rows)"]
     inside = int(large["before"].split("/")[1]) + 5
     run("restore", "archive", "--to-position", inside, "-o", "part.db")
     assert column("part.db", "SELECT count(*) FROM blobs") == [0]

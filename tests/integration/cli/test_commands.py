@@ -168,7 +168,9 @@ def test_status_shows_what_the_store_says_of_each_node(shop: ShopLike) -> None:
 def test_pause_and_resume_write_and_remove_one_key(shop: ShopLike) -> None:
     assert shop.run("pause", "--reason", "new disks").code == 0
     assert "new disks" in shop.run("status").out
+    assert "Nothing changed" in shop.run("pause").out
     assert shop.run("resume").code == 0
+    assert "Nothing changed" in shop.run("resume").out
     assert shop.run("kv", "get", PAUSE_KEY).code == 1
 
 

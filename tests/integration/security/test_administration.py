@@ -73,7 +73,9 @@ def test_a_read_only_token_reads_and_tokens_rotate_without_a_restart(cluster):
     old = cluster.config.api_token()
     reader = cli(cluster, "token", "add", "prometheus", "--read-only")["token"]
     new = cli(cluster, "token", "add", "ops")["token"]
-    for name in ("ops", "default", "two words"):
+    assert cli(cluster, "token", "add", "ops")["is_changed"] is False
+    assert cli(cluster, "token", "remove", "unknown")["is_changed"] is False
+    for name in ("prometheus", "default", "two words"):
         cli(cluster, "token", "add", name, code=2)
     for path in ("/metrics", "/status", "/dashboard/api/overview", "/dashboard/api/changes"):
         assert status_of(cluster, path, reader) == 200

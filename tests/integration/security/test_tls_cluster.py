@@ -165,6 +165,8 @@ def test_the_change_feed_is_a_right_of_its_own(cluster):
 def test_sql_users_change_while_the_cluster_runs(cluster, tmp_path):
     url = url_of(cluster, "ann", cli(cluster, "user", "add", "ann", "--read-only")["password"])
     cli(cluster, "user", "add", "ann", code=2)
+    for repeated in ("add ann --read-only", "set ann --read-only", "remove nobody", "revoke x"):
+        assert cli(cluster, "user", *repeated.split())["is_changed"] is False
     assert query(url, "SELECT * FROM t") == [("private",)]
     assert query(url, "SELECT 1", target="replica") == [(1,)]
     for sql in (

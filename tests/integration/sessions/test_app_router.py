@@ -28,7 +28,8 @@ def test_it_keeps_a_session_through_the_loss_of_a_host_until_it_is_removed(tls, 
         add = ["app-router", "add", "web", "--role", "app", "--json"]
         add += ["--rw-port", str(rw_port), "--ro-port", str(ro_port)]
         bundle = shutil.copytree(json.loads(succeed(cluster, *add))["bundle"], tmp_path / "host")
-        assert "exists" in command(cluster, *add).stderr
+        assert json.loads(succeed(cluster, *add))["is_changed"] is False
+        assert "exists" in command(cluster, *add, "--role", "other").stderr
         contents = "".join(path.read_text() for path in bundle.iterdir())
         assert "PRIVATE KEY" not in contents
         assert cluster.config.secret_path.read_text().strip() not in contents

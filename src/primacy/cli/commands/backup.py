@@ -55,6 +55,7 @@ ANNOUNCE_WITHIN_S = 2.0
 # How long `create` waits for a restore point of all shards.
 POINT_WITHIN_S = 90.0
 STATEMENT_WIDTH = 200
+STATEMENTS_SHOWN = 20
 # How many of the latest steps of the primary's clock `list` mentions.
 STEPS_SHOWN = 20
 
@@ -318,10 +319,8 @@ def find(  # noqa: PLR0913 - one parameter per option.
     if as_json:
         echo_json({"matches": matches, "total": total})
     elif matches:
-        rows = [
-            [m["before"], m["time"], "; ".join(m["statements"])[:STATEMENT_WIDTH]] for m in matches
-        ]
-        console().print(table(("position before", "committed", "statement"), rows))
+        rows = [[m["before"], m["time"], _transaction(m["statements"], text)] for m in matches]
+        console().print(table(("position before", "committed", "transaction"), rows))
         echo(f"\nShowing {len(rows)} of {total}. To restore to just before the last one:")
         source = shlex.quote(archive.storage.url)
         echo(f"  primacy restore {source} --to-position {rows[-1][0]} --output PATH")
@@ -332,6 +331,14 @@ def find(  # noqa: PLR0913 - one parameter per option.
         echo("Nothing matches. The log often has only a verb and the name of a table or partition.")
         echo('Try the name alone, or a verb such as "DROP" or "DELETE FROM".')
     raise typer.Exit(0 if matches else 1)
+
+
+def _transaction(statements: list[str], text: str) -> str:
+    """Show a statement on each line. Those of a long transaction that match come first."""
+    if (more := len(statements) - STATEMENTS_SHOWN) > 0:
+        statements = sorted(statements, key=lambda each: not inspection.is_match(text, each))
+        statements[STATEMENTS_SHOWN:] = [f"and {more:,} more, which --json shows"]
+    return "\n".join(each[:STATEMENT_WIDTH] for each in statements)
 
 
 app.command()(copy)

@@ -5,6 +5,7 @@ Replicas ignore changes to the server's own replication tables. A dump of all da
 """
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from primacy.engines.mariadb import config_file as shared
 from primacy.engines.mariadb.dialect import Dialect
@@ -91,5 +92,7 @@ def server_config(settings: MariaDbSettings) -> str:
         ("sql_mode", SQL_MODE, "a disabled engine is replaced by InnoDB"),
         ("max_connect_errors", "4294967295", "all clients have the router's address"),
     ]
+    if not Path("/var/lib/mysql-files").exists():
+        mysql_options.append(("secure_file_priv", "NULL", "a packaged server needs that folder"))
     sections = [shared.common_options(settings), mysql_options, tls_options(settings)]
     return shared.option_file("mysqld", [*sections, shared.final_options(settings)])

@@ -138,7 +138,8 @@ _MOVING_SETTINGS = """
     allow_in_place_tablespaces allow_system_table_mods application_name array_nulls
     backend_flush_after backslash_quote backtrace_functions bytea_output check_function_bodies
     client_connection_check_interval client_encoding client_min_messages commit_delay
-    commit_siblings compute_query_id constraint_exclusion cpu_index_tuple_cost cpu_operator_cost
+    commit_siblings composite_type_mismatch
+    compute_query_id constraint_exclusion cpu_index_tuple_cost cpu_operator_cost
     cpu_tuple_cost createrole_self_grant cursor_tuple_fraction datestyle deadlock_timeout
     debug_discard_caches debug_logical_replication_streaming debug_parallel_query
     debug_pretty_print debug_print_parse debug_print_plan debug_print_rewritten
