@@ -69,7 +69,8 @@ def rejected_options(
         return []
     with tempfile.TemporaryDirectory(prefix="primacy-options-") as folder:
         file = Path(folder) / "server.cnf"
-        file.write_text("[server]\n" + option_lines(operator_options(variables)), encoding="utf-8")
+        # The default of a packaged MySQL is a folder that may be missing.
+        file.write_text("[server]\nsecure_file_priv=\n" + option_lines(operator_options(variables)))
         if owner is not None:
             os.chown(file, *owner)
             os.chown(folder, *owner)

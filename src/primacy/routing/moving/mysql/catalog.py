@@ -1,7 +1,7 @@
 """What each kind of statement, system variable and built-in function does to a session. No I/O.
 
 Each either leaves no state, leaves state that moves, or ends the session in a move. The names come
-from MySQL 8.4 and 9.6 and from MariaDB 10.11 and 11.8, and a test fails if an installed server has
+from MySQL 8.4 and 9.7 and from MariaDB 10.11 and 11.8, and a test fails if an installed server has
 one that is missing. A session that has used a missing one ends in its next move.
 """
 
