@@ -216,7 +216,7 @@ def _report_error(error: BaseException) -> int:
             report_unchanged(error.what)
             return 0
         case PrimacyError():
-            kind = next(each for each in (*_KINDS, PrimacyError) if isinstance(error, each))
+            kind = next((each for each in type(error).__mro__ if each in _KINDS), PrimacyError)
             report_error(kind.__name__, error.what, error.hint)
             return EXIT_REJECTED if kind is Rejected else EXIT_NOT_NOW
         case OSError():

@@ -116,7 +116,7 @@ CASES = [
     ("drill", {"drill": changed(DRILL, at_s=NOW_S - 91 * DAY_S)}),
     ("drill", {"drill": changed(DRILL, problems=["too slow"])}),
     ("versions", {"nodes": reports(version="15.4", installed_version="15.5")}),
-    ("versions", {"nodes": reports(version="8.4.2") | {A: changed(reports()[A], version="9.6.0")}}),
+    ("versions", {"nodes": reports(version="8.4.2") | {A: changed(reports()[A], version="9.7.0")}}),
     ("processes", {"vitals": {"outdated": [Outdated(process="router", pid=7)]}}),
     ("processes", {"vitals": {"saturated_router": (2, 8)}}),
     ("processes", {"vitals": {"failed_tasks": ["repair (KeyError: 'slot')"]}}),

@@ -135,8 +135,9 @@ def set_user(  # noqa: PLR0913 - one parameter per option.
             return _with_second_password(name, was, password)
         # A new password without --keep-old also ends any older one.
         old = None if verifier or drop_old else was.old_verifier
-        is_kept = verifier is None or _has_password(was, password)
-        return was._replace(verifier=was.verifier if is_kept else verifier, old_verifier=old)
+        if verifier is not None and not _has_password(was, password):
+            was = was._replace(verifier=verifier)
+        return was._replace(old_verifier=old)
 
     _change_sql(config, name, change, "Changed", as_json=as_json)
 
