@@ -10,7 +10,7 @@ from primacy.coordination.api import KEY_BYTES_MAX, Delete, Put, Store, Txn, unc
 from primacy.coordination.embedded.access import CLUSTER_PREFIX, GRANTS_PREFIX, Grants
 from primacy.coordination.pagination import read_all
 from primacy.engines.sqlite.users import User, UserChanges, UserEntry, merged, users_in
-from primacy.errors import AlreadyDone, Rejected
+from primacy.errors import Rejected
 from primacy.model import NodeId, Revision
 from primacy.runtime.features import Level
 from primacy.security.records import USERS_KEY, Records
@@ -41,11 +41,7 @@ async def change_sql_user(
     while True:
         before, mod = await records.get(USERS_KEY, UserChanges)
         before = before or UserChanges()
-        was = _with_file(config, before).get(name)
-        if (user := change(was)) == was:
-            raise AlreadyDone(
-                f"user {name} is like that" if was else f"there is no SQL user {name}"
-            )
+        user = change(_with_file(config, before).get(name))
         entry = None
         if user is not None:
             entry = UserEntry(str(user.verifier), user.is_read_only, str(user.old_verifier or ""))
@@ -74,9 +70,7 @@ async def change_grants(store: Store, name: str, change: Callable[[Grants], Gran
     key = GRANTS_PREFIX + name
     while True:
         items = (await store.range(key)).items
-        was = _grants(items[0].value) if items else Grants()
-        if (grants := _checked(change(was))) == was:
-            raise AlreadyDone(f"the rights of {name} are like that")
+        grants = _checked(change(_grants(items[0].value) if items else Grants()))
         op = Delete(key) if grants == Grants() else Put(key, msgspec.json.encode(grants))
         compare = unchanged(key, items[0].mod if items else Revision(0))
         if (await store.txn(Txn((compare,), (op,)))).is_success:

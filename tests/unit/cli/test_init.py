@@ -169,6 +169,18 @@ def test_unencodable_characters_are_an_input_error(
     assert list(tmp_path.iterdir()) == []
 
 
+def test_the_same_command_again_changes_nothing(tmp_path, capfd):
+    line = (*THREE, "--engine", "sqlite", "--user", "app")
+    assert init(tmp_path, *line) == 0
+    before = {each: each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()}
+    assert init(tmp_path, *line) == 0
+    assert "Nothing changed" in capfd.readouterr().out
+    assert {each: each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()} == before
+    (other := tmp_path / "other").write_text("another password")
+    assert init(tmp_path, *line, "--password-file", str(other)) == 2
+    assert init(tmp_path, *line[:-1], "second") == 2
+
+
 def test_existing_file_is_never_overwritten(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

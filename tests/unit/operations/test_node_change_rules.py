@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from primacy.config.changes import digest, refusals
-from primacy.errors import Conflict, Rejected
+from primacy.errors import AlreadyDone, Conflict, Rejected
 from primacy.node.policy import policy
 from primacy.operations.config_sync import take_over
 from primacy.operations.membership import checks
@@ -75,9 +75,10 @@ def test_limit_of_nine_applies_to_voters_only():
 @pytest.mark.parametrize(
     ("action", "nodes", "reason"),
     [
-        ("add", "a", "already exists"),
+        ("add", {"a": {"host": "127.0.0.9"}}, "already exists"),
+        ("add", {"a": {"host": HOSTS["a"], "database": False}}, "already exists"),
         ("add", {'x"]\n[hooks': {"host": "127.0.0.4"}}, "name"),
-        ("remove", "x", "no node 'x'"),
+        ("remove", "ax", "no node 'x'"),
         ("remove", "bc", "--acks 0"),
         ("remove", "abc", "no node would be left"),
     ],
@@ -85,6 +86,12 @@ def test_limit_of_nine_applies_to_voters_only():
 def test_invalid_requests(action, nodes, reason):
     with pytest.raises(Rejected, match=reason):
         request(action, nodes)
+
+
+def test_a_repeated_request_has_had_its_effect():
+    for action, nodes in (("add", {"a": {"host": HOSTS["a"]}}), ("remove", "x")):
+        with pytest.raises(AlreadyDone):
+            request(action, nodes)
 
 
 def test_changed_initdb_options_are_not_said_to_apply_after_a_restart():

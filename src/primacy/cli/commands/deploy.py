@@ -6,6 +6,7 @@ or a change of nodes, the deployment runs once as a check, so that a question fo
 
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ from primacy.deploy.request import TIMEOUT_S, Options, Outcome
 from primacy.deploy.servers import server_of
 from primacy.deploy.tasks import WRONG_PASSWORD
 from primacy.deploy.urls import portable_url
-from primacy.errors import Rejected, Unavailable
+from primacy.errors import AlreadyDone, Rejected, Unavailable
 from primacy.operations.config_sync import PREVIOUS
 from primacy.runtime.files import replace_file
 from primacy.security.bundles import CA_KEY_FILE
@@ -148,7 +149,8 @@ def _change_nodes(path: Path, differences: Differences, options: Options, *, is_
         replace_file(copy, [differences.present_text.encode()], mode=0o644)
         with allowing_tunnels(["node"]):
             for change in differences.node_changes:
-                carry_out(copy, change, options, is_json=is_json)
+                with suppress(AlreadyDone):
+                    carry_out(copy, change, options, is_json=is_json)
     finally:
         copy.unlink(missing_ok=True)
         copy.with_name(copy.name + PREVIOUS).unlink(missing_ok=True)

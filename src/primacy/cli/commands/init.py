@@ -53,6 +53,7 @@ from primacy.config import (
 from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.engines.first_user import FirstUser
+from primacy.errors import AlreadyDone
 from primacy.local.options import merged, parse_setting
 from primacy.node.adapter import server_setting_problems
 from primacy.node.seeding import confirm_seed, stage
@@ -274,6 +275,8 @@ def _create(
     secret_files = GivenFiles(path.parent)
     secret_files.read(files)
     options = replace(options, files=secret_files.names)
+    if not (problems or secret_files.problems) and _is_created(options, path):
+        raise AlreadyDone(f"{path} was written with these options")
     problems = [*problems, *secret_files.problems, *_option_problems(options, path)]
     problems += _user_problems(user, options.engine, path.parent)
     if problems:
@@ -301,6 +304,17 @@ def _create(
     _print_result(config, path, options, is_new_secret=is_new_secret, as_json=as_json)
 
 
+def _is_created(options: InitOptions, path: Path) -> bool:
+    """Whether the same command has run before. A generated password is not compared."""
+    if (
+        not path.is_file()
+        or path.read_bytes() != rendered(completed(options, path.parent)).encode()
+    ):
+        return False
+    file = path.with_name(f"{options.user}.password")
+    return not options.user or (file.is_file() and options.password in ("", read_first_line(file)))
+
+
 def _write_files(config: Config, path: Path, text: str, options: InitOptions) -> bool:
     """Write everything, the configuration file last. Return whether the secret is new."""
     if has_tls := config.tls.mode != "off":
@@ -310,7 +324,7 @@ def _write_files(config: Config, path: Path, text: str, options: InitOptions) ->
         create_secret(path.parent / TOKEN_FILE)
     config.first_user_path.unlink(missing_ok=True)  # It would be that of an earlier cluster.
     if options.user:
-        _write_user(config, options.user, options.password)
+        _write_user(config, options.user, options.password or secrets.token_urlsafe(24))
     for node in config.members if has_tls else ():
         bundles.write_bundle(config, text, node, name=path.name)
     _write_new(path, text, mode=0o644)
@@ -391,7 +405,7 @@ def _notify_command(line: str, problems: list[Problem]) -> tuple[str, ...]:
 
 def _password(file: Path | None, user: str, problems: list[Problem]) -> str:
     if file is None:
-        return secrets.token_urlsafe(24)
+        return ""
     password = read_first_line(file)
     if not user:
         problems.append(Problem("--password-file", str(file), "needs --user"))

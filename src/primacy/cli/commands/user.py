@@ -204,6 +204,7 @@ def _change_sql(
     `password` is a generated one that must be shown.
     """
     cluster = current_config(config)
+    change = _unless_unchanged(name, change)
     pending = _run(cluster, lambda records: users.change_sql_user(cluster, records, name, change))
     if cluster.users_path is None and cluster.tls.mode != "require":
         complain(
@@ -223,6 +224,7 @@ def _change_grants(
 ) -> None:
     cluster = current_config(config)
     name = checked_file_name(name)
+    change = _unless_unchanged(name, change)
     grants = _run(cluster, lambda records: users.change_grants(records.store, name, change))
     if cluster.tls.mode != "require":
         complain('note: until tls.mode = "require", a client without a certificate has all rights.')
@@ -230,6 +232,15 @@ def _change_grants(
         echo_json({"name": name, "read": grants.read, "write": grants.write})
     else:
         echo(f"{name}: {_described(grants)}")
+
+
+def _unless_unchanged[T](name: str, change: Callable[[T], T]) -> Callable[[T], T]:
+    def checked(was: T) -> T:
+        if (now := change(was)) == was:
+            raise AlreadyDone(f"{name} is like that" if was else f"there is no SQL user {name}")
+        return now
+
+    return checked
 
 
 def _run[T](config: Config, work: Callable[[Records], Awaitable[T]]) -> T:

@@ -13,14 +13,37 @@ from collections.abc import Collection
 
 from primacy.config import Config
 from primacy.config.durability import UNASKED
-from primacy.errors import Conflict, NotFound, Rejected
+from primacy.errors import AlreadyDone, Conflict, NotFound, Rejected
 from primacy.model import NodeId
 from primacy.operations.membership.change import NodeChange, checked, edited
+
+
+def _why_done(config: Config, change: NodeChange) -> str:
+    names = ", ".join(change.nodes)
+    if change.action == "remove" and config.nodes.keys().isdisjoint(change.nodes):
+        return f"the cluster has no node {names}, only {', '.join(config.members)}"
+    if change.action != "add" or not change.nodes.keys() <= set(config.members):
+        return ""
+    for name, table in change.nodes.items():
+        node = config.nodes[name]
+        # An earlier command has chosen the ports from other nodes than exist now.
+        given = {
+            "voter": True,
+            "database": True,
+            "purpose": "",
+            **table,
+            "base_port": node.base_port,
+        }
+        if any(getattr(node, key, None) != value for key, value in given.items()):
+            return ""
+    return f"the cluster has {names}"
 
 
 def check_request(config: Config, change: NodeChange) -> Config:
     """Check what needs no running cluster, and return the configuration after the change."""
     require_raft(config)
+    if change.acks in (None, config.durability.acks) and (why := _why_done(config, change)):
+        raise AlreadyDone(why)
     for name in change.nodes:
         if change.action == "add" and name in config.nodes:
             raise Rejected(
