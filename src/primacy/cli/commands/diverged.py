@@ -112,7 +112,7 @@ def _row(answer: DivergedAnswer) -> list[str]:
         answer.id,
         answer.node,
         when(answer.saved_at_s),
-        f"{qualifier}{answer.count}",
+        "unknown" if answer.why_replaced and not answer.count else f"{qualifier}{answer.count}",
         "all: replaced data" if is_replaced else ", ".join(answer.tables) or "-",
         answer.ended or ("may have differed" if answer.is_uncompared else "not rejoined yet"),
         "-" if answer.dismissed_at_s is None else when(answer.dismissed_at_s),
