@@ -116,7 +116,7 @@ class Shards(GroupBed):
             command(self.group, "table", name, "--key", "id", "--by", "hash")
 
     @contextmanager
-    def routed(self, first: str = "") -> Iterator[Client]:
+    def routed(self, first: str = "", *, migrates: bool = False) -> Iterator[Client]:
         with closing(Client(self._urls.get(first, self._url), self.root)) as client:
             self._clients.add(client)
             try:

@@ -63,7 +63,7 @@ class Sites(GroupBed):
         self.run("link", "verify")
         self.say(f"{self.server}, {self.setup}")
 
-    def routed(self, first: str = ""):
+    def routed(self, first: str = "", *, migrates: bool = False):
         url = self._urls[first or self.nodes[0]]
         if self.server == "sqlite":
             return closing(primacy.connect(url, isolation_level=None))
