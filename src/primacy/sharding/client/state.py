@@ -48,7 +48,8 @@ _REFUSED_SETTING = re.compile(
     r"|AUTO_INCREMENT_(?:INCREMENT|OFFSET))\b"
 )
 _PLANS_DEPEND_ON = re.compile(
-    r"\b(?:ROLE|SQL_MODE|NAMES|CHARSET|CHARACTER\w*|COLLATION_CONNECTION|DIV_PRECISION_INCREMENT)\b"
+    r"\b(?:ROLE|SQL_MODE|NAMES|CHARSET|CHARACTER\w*|COLLATION_CONNECTION|DIV_PRECISION_INCREMENT"
+    r"|TIME_ZONE)\b"
 )
 """MySQL's settings that decide what a statement may read, or the types of its expressions."""
 _HELD_LOCKS = qualified(

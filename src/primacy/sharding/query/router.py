@@ -26,7 +26,7 @@ from primacy.sharding.map.keys import InvalidKey
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.query.api import Description, Parameters, Request, Result, Row, Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
-from primacy.sharding.query.catalog.settings import foreign_syntax
+from primacy.sharding.query.catalog.settings import foreign_syntax, zone_with_summer_time
 from primacy.sharding.query.catalog.sqlite import result_names
 from primacy.sharding.query.context import Cache, Context, Plan, Run, Step
 from primacy.sharding.query.ids import IdAllocator
@@ -211,6 +211,7 @@ class Router:
 
             catalog = load_catalog(self._engine, fetch)
             catalog.foreign_syntax = foreign_syntax(self._engine, fetch)
+            catalog.has_summer_time = bool(zone_with_summer_time(self._engine, fetch))
             return catalog
 
         try:

@@ -175,7 +175,8 @@ def cascade(script):
         f"UPDATE {parent} SET id = 10 WHERE id = 1",
         f"DELETE FROM {parent} WHERE id = 2",
         f"INSERT INTO {child} VALUES (20, 99)",
-        *script.only([f"sm: REPLACE INTO {parent} VALUES (3)"]),
+        # SQLite refuses the cascade of a REPLACE unless the client has asked for foreign keys.
+        *script.only(["s: PRAGMA foreign_keys = ON", f"sm: REPLACE INTO {parent} VALUES (3)"]),
     )
 
 

@@ -43,6 +43,9 @@ def _databases(stack, engine, names):
         with pymysql.connect(unix_socket=str(socket), user=agent_user()) as admin:
             for name in names:
                 admin.query(f"GRANT ALL ON {name}.* TO '{url.username}'@'127.%'")
+            for row in dataset.SUMMER_TIME_ROWS:
+                admin.query(f"INSERT INTO mysql.{row}")
+            admin.commit()
     with open_session(cluster.url) as session:
         for name in names:
             session.execute(f"CREATE DATABASE {name}")

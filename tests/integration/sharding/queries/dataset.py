@@ -112,3 +112,13 @@ def rows_in_transit(pair):
                 f"DELETE FROM {table} WHERE {key} IN (SELECT k FROM _primacy_shard_hidden)"
             )
         target.execute("DELETE FROM _primacy_shard_hidden")
+
+
+SUMMER_TIME_ZONE = "Europe/Berlin"
+SUMMER_TIME_ROWS = (
+    "time_zone VALUES (1, 'N')",
+    f"time_zone_name VALUES ('{SUMMER_TIME_ZONE}', 1)",
+    "time_zone_transition_type VALUES (1, 0, 3600, 0, 'CET'), (1, 1, 7200, 1, 'CEST')",
+    "time_zone_transition VALUES (1, 1711846800, 1), (1, 1729990800, 0)",
+)
+"""That zone in 2024, for the time zone tables of MariaDB and MySQL, which start out empty."""

@@ -31,15 +31,15 @@ VALUES = [
         "|f0000000-0000-4000-8000-000000000000",
         "10.0.0.1|9.0.0.2|10.0.0.0/8|::1|::ffff:1.2.3.4|08:00:2b:01:02:03|08:00:2b:01:02:04",
         "(1,2)|(0,1)|(1,)|(,)|(3,a)|[(0,0),(1,0.1)]|((0,0),(1,1),(2,0))|((0,0),(1,3),(2,0))",
-        "<(1,2),3>|<(0,0),0.1>|{1,2,3}|{1,-1,0.1}|[(0,0),(2,2)]",
+        "<(1,2),3>|<(0,0),0.1>|{1,2,3}|{1,-1,0.1}|[(0,0),(2,2)]|(2,2),(0,0)|(1,4),(0,0)|(0.1,1),(0,0)",
         "[1,3)|[1,2]|[2,)|empty|[2024-01-01,2024-02-01)|[2024-01-05,)",
         "{}|{[1,3)}|{[1,2),[5,7)}|{[2024-01-01,2024-02-01)}",
         "<a>b</a>|a & b|$.a|$[0]|0/16B3748|1/0|10:20:10,14|10:30:|1 2|2 1",
         "POINT(1 2)|POINT(0 0.1)|LINESTRING(0 0,1 1)|POLYGON((0 0,1 1,2 0,0 0))|MULTIPOINT(1 1)"
         "|MULTILINESTRING((0 0,1 1))|MULTIPOLYGON(((0 0,1 1,2 0,0 0)))"
         "|GEOMETRYCOLLECTION(POINT(1 1))",
-        "pg_class|pg_type|int4|simple|english|pg_catalog|public|now|pi|now()|pi()|C|POSIX"
-        "|+(int4,int4)|-(int4,int4)|pg_monitor|pg_monitor=r/pg_monitor|!!",
+        "pg_class|pg_type|int4|simple|english|pg_catalog|public|pi|version|pi()|version()"
+        "|C|POSIX|+(int4,int4)|-(int4,int4)|pg_monitor|pg_monitor=r/pg_monitor|!!",
     )
 ]
 """Groups of texts that are related, such as those that some types take for equal."""

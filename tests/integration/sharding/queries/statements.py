@@ -1,6 +1,6 @@
 """Statements of the kinds that applications send. A prefix such as "sp:" names the engines."""
 
-_LETTERS = {"sqlite": "s", "postgresql": "p", "mariadb": "a", "mysql": "y"}
+LETTERS = {"sqlite": "s", "postgresql": "p", "mariadb": "a", "mysql": "y"}
 
 QUERIES = """
 SELECT * FROM orders ORDER BY amount DESC, id LIMIT 7 OFFSET 2;
@@ -266,5 +266,5 @@ DELETE FROM orders;
 def for_engine(statements, engine):
     for each in statements.split(";\n")[:-1]:
         prefix, _, sql = " ".join(each.split()).partition(": ")
-        if not sql or _LETTERS[engine] in prefix:
+        if not sql or LETTERS[engine] in prefix:
             yield sql or prefix

@@ -5,17 +5,20 @@ import os
 import re
 import time
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from random import Random
 
 import pytest
 from tests.integration.sharding.clusters import engines
 from tests.integration.sharding.queries import clause_orders, dataset, server_types, type_uses
+from tests.integration.sharding.queries.dataset import SUMMER_TIME_ZONE
 from tests.integration.sharding.queries.gathered_statements import GATHERED_QUERIES
 from tests.integration.sharding.queries.generator import Generator
 from tests.integration.sharding.queries.locks import INVALID, REFUSED, lock_difference
 from tests.integration.sharding.queries.mismatches import assert_none
 from tests.integration.sharding.queries.server_types import LABELS
 from tests.integration.sharding.queries.statements import (
+    LETTERS,
     QUERIES,
     SELECTIVE_QUERIES,
     WRITES,
@@ -138,22 +141,22 @@ def types(pair):
     return TypeComparison(pair)
 
 
-def only_on(*names):
-    chosen = [
-        each for each in engines("sqlite", "postgresql", "mariadb") if each.values[0] in names
-    ]
-    return pytest.mark.parametrize("pair", chosen, indirect=True)
+only_on = partial(pytest.mark.only_on, reason="the other engines lack the type or setting")
+on_each_engine = pytest.mark.parametrize(
+    "pair", engines("sqlite", "postgresql", "mariadb", "mysql"), indirect=True
+)
+"""MySQL otherwise runs only in the soak tests."""
 
 
 def test_ordinary_uses_of_ordinary_types_are_answered(pair, types):
     assert_none(types.of_ordinary_uses(server_types.ORDINARY[pair.engine]))
 
 
-@only_on("sqlite")
+@on_each_engine
 def test_every_type_keeps_its_meaning_or_is_refused(types):
     types.outcomes.clear()
-    assert_none(types.of_all_types(seed=1, statement_count=700))
-    assert types.outcomes["compared"] > 500
+    assert_none(types.of_all_types(seed=1, statement_count=500))
+    assert types.outcomes["compared"] > 300
 
 
 @pytest.mark.soak
@@ -161,27 +164,63 @@ def test_every_type_keeps_its_meaning_or_is_refused(types):
 def test_types_with_new_seeds(types):
     """Runs for `MINUTES`, with the seeds from `SEED` on."""
     end = time.monotonic() + 60 * float(os.environ.get("MINUTES", "1"))
+    differences = []
     for seed in itertools.count(int(os.environ.get("SEED", time.time_ns() % 10**6))):
-        differences = []
         for each in types.of_all_types(seed, statement_count=3000):
-            differences.append(each)
+            if each:
+                differences.append(each)
+                print(each)  # noqa: T201 - the report of a soak.
             if time.monotonic() > end:
                 break
-        print(f"seed {seed}: {dict(types.outcomes)}")  # noqa: T201 - the report of a soak.
-        assert_none(differences)
+        print(f"seed {seed}: {dict(types.outcomes)}")  # noqa: T201 - for `-s`.
         if time.monotonic() > end:
-            return
+            break
+    assert_none(differences)
 
 
 @only_on("sqlite")
 def test_affinity_of_mixed_values_is_kept(types):
     statements = for_engine(type_uses.AFFINITY_USES, "sqlite")
     assert_none(types.of_statements(["text", "real"], statements, may_fail=False))
+    statement = "DELETE FROM {t} WHERE v IN (SELECT v FROM {o})"
+    assert_none(types.of_values({"text": ["1.5", "'a'"], "blob": ["1.5"]}, [statement]))
+
+
+@on_each_engine
+def test_known_pitfalls_are_answered_or_refused(pair, types):
+    for engine_letters, values, answered, refused in type_uses.PITFALLS:
+        if LETTERS[pair.engine] in engine_letters:
+            assert_none(types.of_values(values, answered, refused))
+
+
+@on_each_engine
+@only_on("mariadb", "mysql")
+def test_timestamp_in_the_repeated_hour_keeps_its_instant(pair, types):
+    """Summer time ends at 01:00 UTC. The rows are stored in UTC, and read in local time."""
+    instants = [f"'2024-10-27 {each}'" for each in ("00:10", "00:50", "01:20", "01:40", "02:00")]
+    instants.append("'2024-10-26 23:59:59'")
+    with (
+        types.table_of({"timestamp NULL": instants}) as samples,
+        session_setting(pair, "time_zone", f"'{SUMMER_TIME_ZONE}'", types),
+    ):
+        assert_none(types.of_samples(samples, *type_uses.TIMESTAMP_USES))
+
+
+@on_each_engine
+@only_on("mysql")
+def test_gathered_date_that_the_sql_mode_forbids_does_not_become_null(pair, types):
+    with types.table_of({"date": ["'2024-01-31'"]}) as [sample]:
+        for session in pair.sessions.values():
+            session.execute(f"UPDATE IGNORE {sample.table} SET v = '0000-00-00'")
+        statement = "SELECT b.v FROM {t} a JOIN {t} b ON b.id = a.k"
+        [found] = types.of_samples([sample], [statement], [])
+    assert "raised Value is out of range" in found
 
 
 @only_on("mariadb", "mysql")
 def test_enum_and_set_are_answered_as_text(types):
-    assert_none(types.of_ordinary_uses([f"enum{LABELS}"]))
+    values = {f"enum{LABELS}": LABELS.strip("()").split(",")}
+    assert_none(types.of_ordinary_uses(list(values), values))
     for each in ("enum", "set"):
         statements = for_engine(type_uses.LABEL_USES, "mysql")
         assert_none(types.of_statements([each + LABELS], statements, may_fail=False))
@@ -212,11 +251,11 @@ def test_strict_mode_applies_to_the_query_of_a_write(pair):
 
 
 @contextmanager
-def session_setting(pair, name, value):
+def session_setting(pair, name, value, types=None):
     def assign(text):
         for session in (*pair.sessions.values(), pair.whole):
             session.execute(f"SET {name} = {text}")
-        pair.router.forget()
+        (types or pair).router.forget()
 
     assign(value)
     try:

@@ -22,7 +22,7 @@ from tests.integration.sharding.queries.type_uses import (
     STATEMENTS,
 )
 
-from primacy.driver.exceptions import Error
+from primacy.driver.exceptions import Error, NotSupportedError
 from primacy.sharding.map.model import Table
 
 ROWS = 12
@@ -46,14 +46,15 @@ class TypeComparison:
         self.outcomes = Counter()
         self._engine = engine = pair.engine
         self._pair = Pair(engine, pair.sessions, pair.whole)
+        self.router = self._pair.router
         self._ordinary = list(for_engine(ORDINARY_STATEMENTS, engine))
         self._statements = self._ordinary + list(for_engine(STATEMENTS, engine))
         self._expressions = list(for_engine(EXPRESSIONS.replace("; ", ";\n"), engine))
 
-    def of_ordinary_uses(self, declarations):
+    def of_ordinary_uses(self, declarations, values=None):
         """Yield the differences and the errors of all ordinary statements with these types."""
         random = Random(0)
-        with self._tables(declarations, random) as samples:
+        with self._tables(declarations, random, values) as samples:
             for sample in samples:
                 for template in self._ordinary:
                     sql = _filled(_OPERAND.sub(r"\1", template), sample, sample, random)
@@ -86,6 +87,25 @@ class TypeComparison:
                 sql = _filled(each, samples[0], samples[-1], random)
                 yield self._difference(sql, samples, may_fail=may_fail)
 
+    def of_values(self, values, answered, refused=()):
+        """Like `of_samples`, for tables of the types and values in a dictionary."""
+        with self.table_of(values) as samples:
+            yield from self.of_samples(samples, answered, refused)
+
+    def of_samples(self, samples, answered, refused):
+        """Yield the differences of `answered`, and each of `refused` that is not refused."""
+        for template in (*answered, *refused):
+            sql = _filled(template, samples[0], samples[-1], Random(0))
+            found = self._difference(sql, samples, may_fail=False)
+            if template in answered:
+                yield found
+            elif not isinstance(_outcome(self._pair, self._pair.atomic, sql), NotSupportedError):
+                yield found or f"{sql}\n  was not refused"
+
+    def table_of(self, values):
+        """Create a table for each type in a dictionary, with its values."""
+        return self._tables(list(values), Random(0), values)
+
     def _statement(self, sample, other, random):
         """Most expressions do not apply to a given type, so prefer a statement that is valid."""
         for _ in range(8):
@@ -100,7 +120,7 @@ class TypeComparison:
         return _OPERAND.sub(lambda match: re.sub(r"\bx\b(?!')", match[1], expression), template)
 
     @contextmanager
-    def _tables(self, declarations, random):
+    def _tables(self, declarations, random, values=None):
         """Create and fill a table for each type. The last of several is a reference table."""
         pair = self._pair
         names = [f"typed{n}" for n in range(len(declarations))]
@@ -114,7 +134,13 @@ class TypeComparison:
             pair.router.forget()
             with pair.atomic():
                 samples = [
-                    self._fill(*each, random) for each in zip(names, declarations, strict=True)
+                    self._fill(
+                        name,
+                        each,
+                        values[each] if values else self._values(name, each, random),
+                        random,
+                    )
+                    for name, each in zip(names, declarations, strict=True)
                 ]
             yield samples
         finally:
@@ -122,13 +148,16 @@ class TypeComparison:
                 for name in names if self._engine == "sqlite" else [", ".join(names)]:
                     session.execute(f"DROP TABLE IF EXISTS {name}")
 
-    def _fill(self, table, declaration, random):
-        whole = self._pair.whole
+    def _values(self, table, declaration, random):
         groups = random.sample(server_types.VALUES, len(server_types.VALUES))
         groups = [random.sample(each, min(len(each), 5)) for each in groups] + server_types.VALUES
         accepted = self.types.accepted(declaration, table, groups)
         values = list(islice(accepted, server_types.VALUES_PER_TYPE))
         assert values, f"{declaration} accepts none of the values"
+        return values
+
+    def _fill(self, table, declaration, values, random):
+        whole = self._pair.whole
         whole.execute(f"DELETE FROM {table}")
         column = [*values, "NULL", *random.choices(values, k=ROWS)][:ROWS]
         random.shuffle(column)
@@ -163,7 +192,9 @@ class TypeComparison:
             self.outcomes["open"] += 1
             return None
         types = ", ".join(
-            f"{each.table}: {each.declaration}" for each in samples if each.table in sql
+            f"{each.table}: {each.declaration} ({', '.join(v[:30] for v in each.values)})"
+            for each in samples
+            if each.table in sql
         )
         return problem and f"{sql}\n  with {types}\n  {problem[:300]}"
 

@@ -64,6 +64,7 @@ SELECT a.id, b.id FROM {t} a JOIN {o} b USING (v);
 SELECT a.id, a.v < b.v, coalesce(a.v, b.v) FROM {t} a JOIN {o} b ON b.id = a.k;
 SELECT id FROM {o} WHERE v IN (SELECT <v> FROM {t});
 SELECT id FROM {o} WHERE v NOT IN (SELECT <v> FROM {t} WHERE v IS NOT NULL);
+SELECT id FROM {o} WHERE k = 1 OR v IN (SELECT <v> FROM {t});
 pay: SELECT id FROM {o} WHERE v > ANY (SELECT <v> FROM {t});
 SELECT a.id FROM {t} a JOIN {t} b ON b.id = a.k WHERE <a.v>;
 SELECT a.id FROM {t} a JOIN {t} b ON b.id = a.k WHERE (a.v, 1) < (b.v, 2);
@@ -168,7 +169,6 @@ INSERT INTO {o} (id, v) SELECT id + 100, v FROM {t} WHERE v IN ('3', '1');
 _GATHERED = "SELECT a.id, {} FROM {{t}} a JOIN {{t}} b ON b.id = a.k"
 KEPT = [
     (["smallint unsigned"], _GATHERED.format("(a.v + 1) DIV 2 + 18446744073709000000, -a.v")),
-    (["int(6) zerofill"], _GATHERED.format("concat(a.v)")),
     (["double(9,2)"], _GATHERED.format("concat(a.v)")),
     (["year"], _GATHERED.format("a.v = 24, a.v > 70, concat(a.v)")),
     (["blob"], _GATHERED.format("coalesce(a.v, b.id), a.v = CAST(upper(a.v) AS CHAR)")),
@@ -181,3 +181,111 @@ KEPT = [
     (["varchar(9) CHARSET utf16", "blob"], "INSERT INTO {o} (id, v) SELECT id + 100, v FROM {t}"),
 ]
 """The types of `{t}` and `{o}`, each with a statement that depends on more than their values."""
+
+_IN = "DELETE FROM {t} WHERE v IN (SELECT v FROM {o})"
+_NOT_IN = "SELECT id FROM {t} WHERE v NOT IN (SELECT v FROM {o} WHERE v IS NOT NULL)"
+_LOCKING = "DELETE FROM {t} WHERE v IN (SELECT v FROM {o} FOR UPDATE)"
+_SHOWN = ["SELECT * FROM {t} a JOIN {t} b ON b.id = a.k", _GATHERED.format("b.v AS x")]
+_COPIED = ["INSERT INTO {t} SELECT id + 100, k, v, u FROM {t}", "UPDATE {t} SET id = id + 100"]
+_PADDED = {"int(6) zerofill": ["5"], "longtext": ["'a'"]}
+PITFALLS = [
+    ("ay", {"bigint unsigned": ["0", "10203"], "time": ["'01:02:03'"]}, [], [_IN, _LOCKING]),
+    ("y", {"decimal(9,2)": ["0.1", "1"], "int": ["0", "1"]}, [_IN], [_NOT_IN]),
+    ("y", {"int": ["0", "1"], "decimal(9,2)": ["0.1", "1"]}, [_IN, _NOT_IN], []),
+    (
+        "ay",
+        {"set('low','3')": ["'low'", "'3'"], "varchar(9)": ["'a'", "'abc'"]},
+        [
+            "DELETE FROM {t} WHERE id IN (SELECT k FROM {o} FOR UPDATE)",
+            "DELETE FROM {t} WHERE id IN (SELECT k FROM {o} WHERE k < 0 FOR UPDATE)",
+        ],
+        ["DELETE FROM {t} WHERE v IN (SELECT char_length(v) FROM {o} FOR UPDATE)"],
+    ),
+    (
+        "ay",
+        {"bigint": ["7"], "text": ["'a'"]},
+        ["UPDATE {o} SET v = (SELECT coalesce(k, 0.5) FROM {t} WHERE id = 2)"],
+        ["INSERT INTO {o} (id, v) SELECT id + 100, coalesce(v, 0.5) FROM {t}"],
+    ),
+    ("ay", {"bigint": ["1e12", "-1e12"], "int": ["2147483647", "-2147483648"]}, [_IN, _NOT_IN], []),
+    (
+        "ay",
+        {"decimal(9,2)": ["5000", "0.01"], "decimal(4,2)": ["99.99"]},
+        [_IN, _NOT_IN, _GATHERED.format("floor(b.v)")],
+        [],
+    ),
+    (
+        "ay",
+        {"time": ["'00:00:01'"], "year": ["2024"]},
+        [],
+        ["INSERT INTO {o} SELECT id + 100, k, v, u FROM {t}"],
+    ),
+    (
+        "a",
+        {"timestamp NULL": ["0", "'2024-01-31'"]},
+        [_GATHERED.format("b.v, unix_timestamp(b.v)")],
+        [],
+    ),
+    ("ay", {"float": ["2e19"], "bigint unsigned": ["~0"]}, [], [_IN]),
+    (
+        "a",
+        {"json": ["'1'", "'[2]'"]},
+        [
+            "SELECT json_array(max(v)), json_array(min(v)) FROM {t}",
+            "SELECT id, json_array(first_value(v) OVER w, lag(v) OVER w) AS x FROM {t}"
+            " WINDOW w AS (ORDER BY id)",
+            _GATHERED.format("json_array(coalesce(a.v, b.v), ifnull(a.v, '3')) AS x"),
+        ],
+        [],
+    ),
+    ("ay", {"enum('b','1')": ["'b'", "'1'"]}, [], [_GATHERED.format("least(b.v, '2') + 0")]),
+    (
+        "ay",
+        {"float(9,3)": ["1"], "tinytext": ["'a'"]},
+        [],
+        ["SELECT v FROM {t} UNION SELECT v FROM {o}"],
+    ),
+    ("a", {"enum('b','?')": ["'b'", "'?'"]}, [], ["SELECT u FROM {t} GROUP BY u LIMIT 1"]),
+    ("p", {"text": ["'a'", "'B'"], "text COLLATE caseless": ["'A'"]}, [_LOCKING], []),
+    ("ay", {"double": ["1e-30", "0.1e0 + 0.2e0"]}, _SHOWN, []),
+    (
+        "ay",
+        {"double(9,2)": ["-0.1", "0.11", "0.1", "0.03"]},
+        [
+            "SELECT sum(v * 0.15), sum(v * k) FROM {t}",
+            "SELECT id FROM {t} ORDER BY v * v, id DESC",
+            "SELECT x + 0e0 FROM (SELECT k, -v AS x FROM {t}) a JOIN {t} b ON b.id = a.k",
+        ],
+        ["UPDATE {t} SET k = 0 WHERE -v IN (SELECT * FROM (SELECT -v FROM {t}) q)"],
+    ),
+    ("y", {"json": ["'[1, 2.5]'"]}, [*_COPIED, _GATHERED.format("b.v -> '$[1]' AS x")], []),
+    ("y", {"json": ["'1e-30'", "json_array(1.50)"]}, _SHOWN, _COPIED),
+    ("ay", {"blob": ["'a'"]}, [], [_GATHERED.format("json_array(b.v)")]),
+    ("y", _PADDED, _SHOWN, [_GATHERED.format("concat(a.v)")]),
+    (
+        "a",
+        _PADDED,
+        [_GATHERED.format("concat(a.v)")],
+        ["SELECT v FROM {t} UNION SELECT v FROM {o}"],
+    ),
+]
+"""Engines, the types of `{t}` and `{o}` with values, and statements to answer and to refuse."""
+
+TIMESTAMP_USES = (
+    [
+        *_SHOWN,
+        "SELECT id, v FROM {t} ORDER BY v, id",
+        "SELECT id FROM {t} ORDER BY v DESC, id LIMIT 7",
+        "SELECT id, v FROM {t} ORDER BY 2, concat(id)",
+        "SELECT max(v) FROM {t} WHERE v >= '2024-10-27 03:00'",
+        "INSERT INTO {t} SELECT id + 100, k, v, u FROM {t} WHERE unix_timestamp(v) < 1729987200",
+    ],
+    [
+        *_COPIED,
+        _GATHERED.format("unix_timestamp(b.v)"),
+        "SELECT a.id FROM {t} a JOIN {t} b ON b.id = a.k ORDER BY b.v, a.id",
+        "SELECT v, count(*) FROM {t} GROUP BY v ORDER BY v",
+        "DELETE FROM {t} WHERE v IN (SELECT v FROM {t} b WHERE id < 9 FOR UPDATE)",
+    ],
+)
+"""The statements to answer and to refuse if some values are in the hour that repeats."""

@@ -24,19 +24,19 @@ def is_existence_test(select: Node) -> bool:
 
 def is_member_list(select: Node) -> bool:
     """Whether its rows are on the right of IN, ANY or ALL."""
-    operand = _outermost(select)
+    operand = outermost(select)
     # sqlglot keeps the subquery of IN under the key "query".
     return operand.arg_key == "query" or isinstance(operand.parent, exp.Any | exp.All)
 
 
 def is_operand(select: Node) -> bool:
     """Whether it is part of an expression or a set operation, and not a table or the statement."""
-    parent = _outermost(select).parent
+    parent = outermost(select).parent
     is_table = parent is None or isinstance(parent, exp.From | exp.Join | exp.CTE | exp.Lateral)
     return not is_table or isinstance(select.parent, exp.SetOperation)
 
 
-def _outermost(query: Node) -> Node:
+def outermost(query: Node) -> Node:
     """Climb out of the parentheses and set operations around a query."""
     while isinstance(query.parent, exp.Subquery | exp.SetOperation):
         query = query.parent
@@ -58,7 +58,7 @@ def ignores_duplicates(query: Node) -> bool:
 def is_only_counted(query: Node) -> bool:
     """Whether it is the table of `SELECT count(*) FROM (query)`, so that its order is unused."""
     outer = query.parent_select
-    if outer is None or not isinstance(_outermost(query).parent, exp.From):
+    if outer is None or not isinstance(outermost(query).parent, exp.From):
         return False
     items = map(unwrapped, outer.expressions)
     return all(function_name(e) == "count" and not isinstance(e, exp.Window) for e in items)

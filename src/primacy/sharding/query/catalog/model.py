@@ -146,6 +146,8 @@ class Catalog:
     """Whether the user has the privilege to see all triggers."""
     foreign_syntax: str = field(default="", compare=False)
     """A setting of the session under which the server reads statements unlike the planner."""
+    has_summer_time: bool = field(default=False, compare=False)
+    """On MariaDB and MySQL, whether the session's time zone may repeat an hour."""
     _paths: dict[tuple[str, str], Relation] = field(default_factory=dict)
     """The relations by schema and name, as a statement may write them."""
 

@@ -3,6 +3,8 @@
 `SET` cannot choose most of them, but a server or a role can have them as defaults.
 """
 
+import re
+
 from primacy.sharding.query.catalog.model import Fetch
 
 _KNOWN_MODES = """
@@ -25,3 +27,11 @@ def foreign_syntax(engine: str, fetch: Fetch) -> str:
     [(modes,)] = fetch("SELECT @@sql_mode")
     unknown = sorted(set(modes.split(",")) - {"", *_KNOWN_MODES.split()})
     return f"the sql_mode {', '.join(unknown)}" if unknown else ""
+
+
+def zone_with_summer_time(engine: str, fetch: Fetch) -> str:
+    """On MariaDB and MySQL, return the session's `time_zone` unless it has a fixed offset."""
+    if engine not in ("mariadb", "mysql"):
+        return ""
+    [(zone, system)] = fetch("SELECT @@time_zone, @@system_time_zone")
+    return "" if re.fullmatch(r"[+-]\d+:\d+|UTC", system if zone == "SYSTEM" else zone) else zone

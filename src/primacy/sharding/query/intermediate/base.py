@@ -10,14 +10,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 from primacy.sharding.query.api import Result, Row
 from primacy.sharding.query.context import Run
+from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Sql
 
 EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
 """Decimal arithmetic without rounding."""
+
+
+class Loss(NamedTuple):
+    """Tells the few values of a type that their text does not give back."""
+
+    condition: str
+    """SQL that is true for such a value, which `{0}` stands for."""
+    value: str
+    hint: str
 
 
 @dataclass(frozen=True)
@@ -33,6 +43,9 @@ class ColumnType:
     """On MariaDB and MySQL, the type with those attributes that expressions can observe."""
     is_enumerated: bool = False
     """Whether it is an ENUM or SET of MariaDB or MySQL, of which only the text can be gathered."""
+    loss: Loss | None = None
+    shown_as: ColumnType | None = None
+    """A type that is enough for values that only go to the client, if this one has limits."""
 
     @property
     def is_exact(self) -> bool:
@@ -43,6 +56,11 @@ class ColumnType:
     def character_set(self) -> str:
         """On MariaDB and MySQL, the character set of the collation."""
         return self.collation.partition("_")[0]
+
+    @property
+    def has_fixed_digits(self) -> bool:
+        """Whether it is a FLOAT(m, d) or DOUBLE(m, d) of MariaDB or MySQL."""
+        return self.declaration.startswith(("FLOAT(", "DOUBLE("))
 
     @property
     def is_anonymous(self) -> bool:
@@ -104,6 +122,13 @@ class Transport(ABC):
 
 def column_names(width: int) -> list[str]:
     return [f"_c{index}" for index in range(width)]
+
+
+def check_losses(losses: list[Loss], conditions: Iterable[Any]) -> None:
+    """Refuse a row in which the condition of a loss is true."""
+    for loss, is_met in zip(losses, conditions, strict=False):
+        if is_met:
+            raise refused(f"{loss.value} cannot be sent between shards", loss.hint)
 
 
 def unchanged(value: Any) -> Any:

@@ -83,9 +83,9 @@ class SqliteTransport(Transport):
             stored = {type(row[index]) for row in rows if row[index] is not None}
             if kind.name in _UNCHANGED_BY_CAST and stored <= _UNCHANGED_BY_CAST[kind.name]:
                 column = f"CAST({column} AS {kind.name})"  # Restores the affinity.
-            elif kind.name in _UNCHANGED_BY_CAST:
+            elif kind.name or stored & {int, float}:  # BLOB keeps numbers from becoming text.
                 # A subquery has the value of its first row, and the affinity of its last SELECT.
-                column = f"(SELECT {column} UNION ALL SELECT CAST(NULL AS {kind.name}))"
+                column = f"(SELECT {column} UNION ALL SELECT CAST(NULL AS {kind.name or 'BLOB'}))"
             items.append(f"{column} COLLATE {kind.collation} AS {name}")
         tuples = (
             f"({', '.join(str(each) if type(each) is int else run.bind(each) for each in row)})"

@@ -154,7 +154,9 @@ class AggregateSplit(ProjectionSplit):
     @cached_property
     def _types(self) -> list[ColumnType]:
         columns = [self._probed.get(index, each) for index, each in enumerate(self.columns)]
-        return self.select.transport.probe(self.select.run, self._query(columns), len(columns))
+        types = self.select.transport.probe(self.select.run, self._query(columns), len(columns))
+        self.select.require_all_digits(types)
+        return types
 
     def input(self) -> Input:
         """Describe the shards' query. Without groups, each shard returns exactly one row."""
@@ -285,5 +287,5 @@ def _sum(column: int, rows: list[Row]) -> Any:
 
 
 def _average(transport: Transport, call: _Call, scale: int | None, rows: list[Row]) -> Any:
-    count = _sum(call.count_column, rows)
-    return transport.average(_sum(call.column, rows), count, scale) if count else None
+    total, count = _sum(call.column, rows), _sum(call.count_column, rows)
+    return transport.average(total, count, scale) if count and total is not None else None

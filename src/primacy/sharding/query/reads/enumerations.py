@@ -202,7 +202,7 @@ class _LastStep:
         if parent is None or isinstance(parent, exp.Select):
             return parent is None or node.arg_key == "expressions"
         name = _called(parent)
-        if isinstance(parent, _COMPARISONS) or name in ("field", "greatest", "least", "nullif"):
+        if isinstance(parent, _COMPARISONS) or name in ("field", "nullif"):
             return self._are_texts(list(parent.iter_expressions()))
         if any(each is node for each in _passed_on(parent)):
             return True

@@ -46,6 +46,8 @@ from primacy.sharding.query.reads.projection import ProjectionSplit
 from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.reads.semijoin import GatheredTable, SemiJoins
+from primacy.sharding.query.reads.shown import simplify_shown_columns
+from primacy.sharding.query.reads.unlike_types import check_unlike_types
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
 from primacy.sharding.query.sql.syntax import (
@@ -53,6 +55,7 @@ from primacy.sharding.query.sql.syntax import (
     Node,
     clauses,
     has_span,
+    has_varying_scale,
     is_within,
     span,
     subqueries,
@@ -110,6 +113,8 @@ class Rewriter:
             is_replaced = self._is_gathered(source) and is_within(source.node, node)
             if is_replaced and lock.parent and is_within(node, lock.parent):
                 raise refused(GATHERED_LOCK, self._placement.key_hint(self._run.values))
+        if names.context.is_mysql:
+            check_unlike_types(self._run, names, node)
         self._replace_tables(node, editor)
         is_unlimited = isinstance(node, exp.Select) and not node.args.get("limit")
         if names.engine == "mysql" and is_unlimited and usage.is_member_list(node):
@@ -167,7 +172,7 @@ class Rewriter:
         needs_last_step = is_sqlite and (usage.nests_json(node) or _casts_to_numeric(select))
         if not needs_last_step and not _has_coercible_text(select):
             with suppress(CannotSplit):
-                if not _passes_on_quotient(select):
+                if not _passes_on_other_digits(select):
                     return RowSplit(select).gather()
             with suppress(CannotSplit):
                 return AggregateSplit(select).gather(self.rewrite)
@@ -277,16 +282,18 @@ def _casts_to_numeric(select: SelectParts) -> bool:
     return any(not re.search(other, each) for each in types)
 
 
-def _passes_on_quotient(select: SelectParts) -> bool:
-    """Whether MySQL would hand an outer query more digits of a quotient than a shard returns.
+def _passes_on_other_digits(select: SelectParts) -> bool:
+    """Whether MySQL would hand an outer query other digits than a shard returns.
 
-    It does so unless it has to store the subquery's rows first.
+    A quotient has more, and some functions have fewer, unless the subquery's rows are stored first.
     """
     node = select.node
     if not select.names.context.is_mysql or node.parent is None:
         return False
     is_stored = clauses(node, "distinct", "group", "limit")
-    return not is_stored and any(each.find(exp.Div) for each in node.expressions)
+    return not is_stored and any(
+        each.find(exp.Div) or has_varying_scale(unwrapped(each)) for each in node.expressions
+    )
 
 
 def _has_coercible_text(select: SelectParts) -> bool:
@@ -384,6 +391,7 @@ class Gather:
         self._joins = rewriter.semi_joins(editor)
         self._text = str(editor)
         check_enumerations(run, self._text, rewriter.inputs)
+        simplify_shown_columns(run, self._text, rewriter.inputs)
 
     def execute(self, run: Run) -> Result:
         gathered = self._joins.gather(run)

@@ -20,7 +20,7 @@ from primacy.sharding.query.analysis.ownership import ShardStatement
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.context import Run, Step
 from primacy.sharding.query.intermediate import transport_of
-from primacy.sharding.query.intermediate.base import ColumnType, Gathered
+from primacy.sharding.query.intermediate.base import ColumnType, Gathered, check_losses
 from primacy.sharding.query.sql.accounting import account_for
 from primacy.sharding.query.sql.parameters import Sql, marker
 from primacy.sharding.query.sql.syntax import Node, has_span, unwrapped
@@ -159,7 +159,13 @@ class Input:
         """Run the query on its shards, and return their rows."""
         self.page.bind(run)
         results = run.shards.read(self._exported.requests(run, self.shards(run)), stream=True)
-        return Gathered(self.marker, self.names, self.types, run.collect(results), self.indexes)
+        rows = run.collect(results)
+        if losses := [each.loss for each in self.types if each.loss]:
+            exported, width = list(rows), len(self.types)
+            for row in exported:
+                check_losses(losses, row[width:])
+            rows = (row[:width] for row in exported)
+        return Gathered(self.marker, self.names, self.types, rows, self.indexes)
 
     def inline(self, run: Run, *, is_dry_run: bool = False) -> None:
         """Make the placeholder usable in statements for the shards.

@@ -53,7 +53,7 @@ _TYPES_WITHOUT_EQUALITY = (
 )
 
 
-_JSON_BUILDERS = (
+JSON_BUILDERS = (
     "json_array",
     "json_object",
     "json_arrayagg",
@@ -64,7 +64,8 @@ _JSON_BUILDERS = (
     "json_array_append",
     "json_array_insert",
 )
-_JSON_RESULTS = (*_JSON_BUILDERS, "json_extract", "json_query", "json_remove", "json_merge_patch")
+_JSON_RESULTS = (*JSON_BUILDERS, "json_extract", "json_query", "json_remove", "json_merge_patch")
+_KEEP_TYPE = ("coalesce", "ifnull", "first_value", "last_value", "lag", "lead", "max", "min")
 
 
 def prepared(run: Run, placement: Placement) -> Placement:
@@ -203,13 +204,15 @@ def _sort_enums_by_position(names: Names, editor: Editor) -> None:
             for term in group.expressions:
                 if position := _enum_position(names, term):
                     editor.replace(term, f"{position}, {names.text_of(term)}")
-                elif clauses(group.parent, "limit") and _is_set(names, term):
-                    raise refused("a SET cannot be sorted across shards", "Add an ORDER BY.")
+                elif clauses(group.parent, "limit") and _is_enumerated(names, term):
+                    raise refused(
+                        "this ENUM or SET cannot be sorted across shards", "Add an ORDER BY."
+                    )
 
 
-def _is_set(names: Names, term: Node) -> bool:
+def _is_enumerated(names: Names, term: Node) -> bool:
     column = names.stored_column(names.resolve(unwrapped(names.alias_target(term) or term)))
-    return bool(column and column.type.startswith("set("))
+    return bool(column and column.type.startswith(("set(", "enum(")))
 
 
 def _enum_position(names: Names, term: Node) -> str:
@@ -237,12 +240,12 @@ def _mark_json_arguments(names: Names, editor: Editor) -> None:
     Its JSON is text with a mark. Without the mark, a function would quote the value.
     """
     for call in reversed(list(names.tree.find_all(exp.Anonymous))):  # Inner calls first.
-        if call.name.lower() not in _JSON_BUILDERS:
+        if call.name.lower() not in JSON_BUILDERS:
             continue
         for argument in call.expressions:
             while isinstance(argument, exp.Order | exp.Limit):
                 argument = argument.this
-            if isinstance(argument, exp.Column | exp.Subquery) and _is_json(names, argument):
+            if function_name(argument) not in _JSON_RESULTS and _is_json(names, argument):
                 sql = editor.of(argument)  # json_query keeps the spacing, but rejects scalars.
                 editor.replace(
                     argument, f"coalesce(json_query({sql}, '$'), json_extract({sql}, '$'))"
@@ -253,6 +256,10 @@ def _is_json(names: Names, value: Node | Reference | None) -> bool:
     """Whether a value is JSON, after following it through subqueries to a column or a function."""
     if isinstance(value, Node):
         node = unwrapped(value)
+        if function_name(node) in _KEEP_TYPE and (call := node.find(exp.Anonymous)):
+            is_choice = function_name(node) in ("coalesce", "ifnull")
+            arguments = call.expressions if is_choice else call.expressions[:1]
+            return all(_is_json(names, each) for each in arguments)
         if not isinstance(node, exp.Subquery):
             return function_name(node) in _JSON_RESULTS or _is_json(names, names.resolve(node))
         outputs = names.outputs(node)

@@ -17,7 +17,12 @@ from sqlglot import exp
 from primacy.sharding.query.analysis.names import Output
 from primacy.sharding.query.analysis.usage import ignores_duplicates, is_existence_test
 from primacy.sharding.query.intermediate.base import ColumnType
-from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page, require_named_types
+from primacy.sharding.query.reads.inputs import (
+    CannotSplit,
+    Input,
+    Page,
+    require_named_types,
+)
 from primacy.sharding.query.reads.merge import Merge, SortTerm, completed, order_by
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.sql.syntax import Editor, clauses, unwrapped
@@ -34,6 +39,8 @@ class RowSplit:
         """Whether DISTINCT must be applied again to the rows of all shards together."""
         self._hidden: list[str] = []
         self._terms = [self._sort_term(each) for each in select.order]
+        self._merged_terms = list(map(self._by_instant, self._terms, select.order, strict=True))
+        """The same order, for the rows that the shards return."""
         items = ", ".join([*self._items(), *self._hidden])
         rest = select.clauses(self._editor, "from_", "joins", "where", "group", "having", "windows")
         self._body = f"{select.head(self._editor)} {items}{rest}"
@@ -64,12 +71,29 @@ class RowSplit:
             self._hidden.append(f"{select.standalone(ordered.this)} AS _sort{column}")
         return SortTerm(column, bool(ordered.args.get("desc")), ordered.args["nulls_first"])
 
+    def _by_instant(self, term: SortTerm, ordered: exp.Ordered) -> SortTerm:
+        """A TIMESTAMP of MySQL is returned in local time, which repeats when summer time ends."""
+        select = self._select
+        names = select.names
+        if not names.context.catalog.has_summer_time or self._is_distinct:
+            return term
+        outputs = select.outputs
+        is_output = term.column < len(outputs)
+        reference = outputs[term.column].reference if is_output else names.resolve(ordered.this)
+        column = names.stored_column(reference)
+        if not (reference and column and column.type.startswith("timestamp")):
+            return term
+        position = len(outputs) + len(self._hidden)
+        self._hidden.append(f"UNIX_TIMESTAMP({names.sql_of(reference)}) AS _sort{position}")
+        return term._replace(column=position)
+
     @cached_property
     def _types(self) -> list[ColumnType]:
         select = self._select
-        return select.transport.probe(
-            select.run, self._body, len(select.outputs) + len(self._hidden)
-        )
+        width = len(select.outputs) + len(self._hidden)
+        types = select.transport.probe(select.run, self._body, width)
+        select.require_all_digits(types)
+        return types
 
     def merge(self, *, locks: bool) -> Merge:
         """Plan the whole statement as a merge of streams."""
@@ -83,6 +107,7 @@ class RowSplit:
         text = self._body + order_by(terms, select.engine) + self._page.pushed + locking
         source = select.input(text, self._types if terms else [], self._page)
         width = len(select.outputs) if self._hidden else None
+        terms = terms if self._is_distinct else self._merged_terms
         return Merge(source, terms, width, self._is_distinct, locks=locks)
 
     def gather(self) -> tuple[Input, str]:
@@ -99,7 +124,7 @@ class RowSplit:
         if select.engine == "sqlite" and isinstance(select.node.parent, exp.Subquery):
             page = page or " LIMIT -1 OFFSET 0"  # Stores the rows, so that a join can index them.
         order = ", ".join(
-            each.sql(source.names[each.column], select.engine) for each in self._terms
+            each.sql(source.names[each.column], select.engine) for each in self._merged_terms
         )
         return source, (
             f"SELECT {'DISTINCT ' if self._is_distinct else ''}{', '.join(items)} "

@@ -11,6 +11,7 @@ column's name. A subquery is *local* if it needs only the shard of the current r
 are the shards' results, collected for the last step.
 """
 
+import re
 from collections.abc import Hashable
 from dataclasses import replace
 
@@ -27,6 +28,7 @@ from primacy.sharding.query.sql.syntax import (
     Editor,
     Node,
     clauses,
+    function_name,
     has_span,
     is_within,
     own_nodes,
@@ -215,6 +217,30 @@ class SelectParts:
             for each in dict.fromkeys(used)
             if each and each[0] in determined and each not in grouped
         ]
+
+    def require_all_digits(self, types: list[ColumnType]) -> None:
+        """Raise `CannotSplit` if a computed DOUBLE(m, d) may have more digits than it shows.
+
+        A shard would round it. Another query may compare it exactly, and otherwise only a quotient
+        or a product of two fractions matters.
+        """
+        if not any(each.has_fixed_digits for each in types):
+            return
+
+        def is_integer(node: Node) -> bool:
+            column = self.names.stored_column(self.names.resolve(unwrapped(node)))
+            return node.is_int or bool(column and re.match(r"\w*int\b", column.type))
+
+        for node in own_nodes(*clauses(self.node, *RESULT_CLAUSES)):
+            is_fraction = isinstance(node, exp.Mul) and not any(
+                map(is_integer, node.iter_expressions())
+            )
+            is_call = function_name(node) not in ("", *self.names.context.catalog.aggregates)
+            is_computed = is_call or isinstance(
+                node, exp.Neg | exp.Add | exp.Sub | exp.Mul | exp.Mod
+            )
+            if is_fraction or isinstance(node, exp.Div) or (is_computed and self.node.parent):
+                raise CannotSplit
 
     def input(self, text: str, types: list[ColumnType], page: Page | None = None) -> Input:
         """Describe the query `text` for the shards, with its column types and any LIMIT."""

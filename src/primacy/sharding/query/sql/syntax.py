@@ -194,6 +194,12 @@ def function_name(node: Node) -> str:
     return str(node.meta.get("function", ""))
 
 
+def has_varying_scale(node: Node) -> bool:
+    """Whether a decimal from it can have fewer digits on MariaDB and MySQL than its type shows."""
+    functions = ("coalesce", "ifnull", "if", "greatest", "least", "time_to_sec", "unix_timestamp")
+    return isinstance(node, exp.Case) or function_name(node) in functions
+
+
 def unwrapped(node: Node) -> Node:
     """The expression without its alias and enclosing parentheses."""
     while isinstance(node, exp.Paren | exp.Alias):

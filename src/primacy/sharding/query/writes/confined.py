@@ -24,6 +24,7 @@ from primacy.sharding.query.api import Result, Row, SideReads
 from primacy.sharding.query.context import Plan, Run, Step
 from primacy.sharding.query.intermediate import transport_of
 from primacy.sharding.query.intermediate.base import Gathered
+from primacy.sharding.query.reads.unlike_types import are_same_type, compared_operands
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Sql, Values, marker
 from primacy.sharding.query.sql.syntax import Editor, Unparsable, function_name, has_span, span
@@ -104,40 +105,49 @@ class LockThenWrite(Plan):
     def _with_rows(self, run: Run, rows: list[Row]) -> str:
         """Return the write's text with `rows` in place of the subquery.
 
-        After IN or `=`, they become plain parameters, by which the write can then be routed.
+        After IN or `=`, they become plain parameters, by which the write can then be routed. Those
+        take the type and collation of the other side, which must therefore be their own.
         """
         names = self._names
-        marks = [list(map(run.bind, row)) for row in rows]
         comparison = self._query.parent and self._query.parent.parent
         if isinstance(comparison, exp.EQ) and len(rows) > 1:
             hint = "Use IN, or LIMIT 1."
             raise StatementRefused("a subquery returned more than one row", hint=hint)
-        if rows and isinstance(comparison, exp.In | exp.EQ):
+        pairs = compared_operands(names, self._query)
+        is_alike = all(are_same_type(names, *each) for each in pairs)
+        if not is_alike and names.context.is_mysql:
+            raise refused(
+                "a locking subquery of a write to several shards must select columns of the same"
+                " types as those with which they are compared",
+                "Select the primary key in it.",
+            )
+        if rows and is_alike and isinstance(comparison, exp.In | exp.EQ):
+            marks = [list(map(run.bind, row)) for row in rows]
             is_list = isinstance(comparison, exp.In) and len(self._columns) > 1
             text = ", ".join(f"({', '.join(row)})" if is_list else ", ".join(row) for row in marks)
         else:
             # Elsewhere, or without rows, the subquery is replaced by a query of constants.
-            run.values["locked"] = Sql(self._select_list(run, marks))
+            run.values["locked"] = Sql(self._select_list(run, rows))
             text = f"SELECT {marker('locked')}"
         editor = Editor(names.text)
         editor.edits[self._span] = text
         return str(editor)
 
-    def _select_list(self, run: Run, marks: list[list[str]]) -> str:
+    def _select_list(self, run: Run, rows: list[Row]) -> str:
         """Return what follows SELECT in a query that yields the rows with their original types."""
         names = self._names
         transport = transport_of(names.engine)
         labels = [names.context.quote(name or f"_c{n}") for n, name in enumerate(self._columns)]
         types = transport.probe(run, names.text_of(self._query), len(labels))
-        if not marks:
-            return transport.inline(run, Gathered("", labels, types, ()))
-        return " UNION ALL SELECT ".join(
-            ", ".join(
-                f"{transport.typed(mark, kind)} AS {label}"
-                for mark, kind, label in zip(row, types, labels, strict=True)
-            )
-            for row in marks
-        )
+        if names.engine == "postgresql":  # Its transport takes the text of each value.
+            rows = [
+                tuple(
+                    f"\\x{v.hex()}" if isinstance(v, bytes) else v if v is None else str(v)
+                    for v in row
+                )
+                for row in rows
+            ]
+        return f"* FROM (SELECT {transport.inline(run, Gathered('', labels, types, rows))}) _locked"
 
 
 class OneShard(Plan):

@@ -6,7 +6,7 @@ loses its number, and a ZEROFILL column its zeros. Such a value may go only to t
 known to convert the constant in the same way.
 
 A quotient also has more digits than a query shows, and a column stores those. The query is
-therefore extended by a copy of the value that shows them.
+therefore extended by a copy of the value that shows them, and by the condition of each `Loss`.
 """
 
 import re
@@ -16,6 +16,7 @@ from datetime import date, time
 from decimal import Decimal
 from uuid import UUID
 
+from pymysql.constants import FIELD_TYPE
 from sqlglot import exp
 
 from primacy.sharding.map.model import Column
@@ -23,24 +24,31 @@ from primacy.sharding.query.analysis.names import Names, Output
 from primacy.sharding.query.api import Description, Row
 from primacy.sharding.query.context import Run
 from primacy.sharding.query.intermediate import transport_of
-from primacy.sharding.query.intermediate.base import ColumnType
+from primacy.sharding.query.intermediate.base import ColumnType, check_losses
 from primacy.sharding.query.reads.values import Value, evaluate, fetch_values
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
-from primacy.sharding.query.sql.syntax import Unparsable, function_name, span, unwrapped
+from primacy.sharding.query.sql.syntax import (
+    Unparsable,
+    function_name,
+    has_varying_scale,
+    span,
+    unwrapped,
+)
 
 _NUMBER = r"\w*int\b|decimal|float|double"
 _TEXT = r"\w*char|\w*text|enum|set"
 _BYTES = r"\w*binary|\w*blob"
 _GEOMETRY = r"geom|(multi)?(point|linestring|polygon)"
 _ANY = ""
+_FOR_TIMES = "(?!year|float|double)"
 _COLUMNS_FOR = {
     "BIGINT": _ANY,
     "DECIMAL": _ANY,
     "DOUBLE": _ANY,
-    "DATE": _ANY,
-    "DATETIME": _ANY,
-    "TIME": _ANY,
+    "DATE": _FOR_TIMES,
+    "DATETIME": _FOR_TIMES,
+    "TIME": _FOR_TIMES,
     "TEXT": _ANY,
     "BINARY": _ANY,
     "FLOAT": _NUMBER,
@@ -78,20 +86,19 @@ def fetch_for_columns(
     for kind, column in zip(types, columns, strict=True):
         if not re.match(_columns_for(kind), column.type):
             raise _refusal("an ENUM or SET" if kind.is_enumerated else kind.declaration, column)
-    positions = list(range(width))
-    if table.lower() not in words(query, run.context.engine):
-        query, positions = _with_exact_quotients(run, query, types, columns)
-    rows = fetch_values(
-        run, query, max(width, max(positions) + 1), is_kept=is_kept, are_locked=are_locked
-    )
+    query, positions, added = _extended(run, query, types, columns, table)
+    losses = [each.loss for each in types if each.loss]
+    rows = fetch_values(run, query, width + added, is_kept=is_kept, are_locked=are_locked)
     encodings = list(map(_encoding, types, columns, strict=True))
-    return (
-        [
+
+    def converted(row: list[Value]) -> list[Value]:
+        check_losses(losses, (each.value for each in row[width:]))
+        return [
             row[n]._replace(type=encoding) if encoding else row[n]
             for n, encoding in zip(positions, encodings, strict=True)
         ]
-        for row in rows
-    )
+
+    return map(converted, rows)
 
 
 def evaluate_for_columns(run: Run, expressions: list[str], columns: list[Column]) -> list[Value]:
@@ -104,8 +111,13 @@ def evaluate_for_columns(run: Run, expressions: list[str], columns: list[Column]
 def check_constants(run: Run, description: Description, rows: list[Row]) -> None:
     """Refuse the rows of a subquery unless its values mean the same as plain parameters."""
     kinds = filter(None, map(transport_of(run.context.engine).described, description))
-    if any(map(_columns_for, kinds)) or not all(
-        isinstance(value, _EXACT_VALUES) for row in rows for value in row
+    is_local_time = run.context.catalog.has_summer_time and any(
+        each[1] == FIELD_TYPE.TIMESTAMP for each in description
+    )
+    if (
+        is_local_time
+        or any(_columns_for(each) not in (_ANY, _FOR_TIMES) for each in kinds)
+        or not all(isinstance(value, _EXACT_VALUES) for row in rows for value in row)
     ):
         raise refused(
             "the values that this locking subquery returns cannot be sent to other shards",
@@ -133,32 +145,41 @@ def _refusal(value: str, column: Column) -> Exception:
     )
 
 
-def _with_exact_quotients(
-    run: Run, query: str, types: list[ColumnType], columns: Sequence[Column]
-) -> tuple[str, list[int]]:
-    """Return the extended query, and the position in it of each column's value."""
+def _extended(
+    run: Run, query: str, types: list[ColumnType], columns: Sequence[Column], table: str
+) -> tuple[str, list[int], int]:
+    """Add the conditions of the types' losses to a query, and then its exact quotients.
+
+    Returns the query, the position in it of each column's value, and the number of added items.
+    """
     positions = list(range(len(columns)))
-    if not re.search(r"(?i)/|\bavg\b", query) and not run.context.plan(query).views:
-        return query, positions
+    losses = sum(bool(each.loss) for each in types)
+    has_decimals = any(each.name.startswith("DECIMAL") for each in types)
+    if not (losses or has_decimals):
+        return query, positions, 0
     with suppress(Unparsable):  # Then it runs on one shard, or is refused.
         names = Names(run.context, query)
         select = names.tree.unnest()
-        # A UNION or DISTINCT rounds the values on one server too.
-        if not isinstance(select, exp.Select) or select.args.get("distinct"):
-            return query, positions
-        added: list[str] = []
-        for index, output in enumerate(names.outputs(select) or ()):
-            if types[index].name.startswith("DECIMAL") and _may_be_quotient(names, output):
-                if not re.match(_NUMBER, columns[index].type):
-                    raise _refusal("a quotient", columns[index])
-                positions[index] = len(columns) + len(added)
-                added.append(f", ({_sql_of(names, output)}) + {_ALL_DIGITS}")
-        end = span(select.expressions[-1])[1]
-        query = query[:end] + "".join(added) + query[end:]
-    return query, positions
+        if isinstance(select, exp.Select) and (outputs := names.outputs(select)):
+            added = [
+                kind.loss.condition.format(f"({_sql_of(names, output)})")
+                for kind, output in zip(types, outputs, strict=True)
+                if kind.loss
+            ]
+            # UNION, DISTINCT and reading the target round the values on one server too.
+            is_stored = select.args.get("distinct") or table.lower() in words(query, names.engine)
+            for index, output in enumerate(() if is_stored else outputs):
+                if types[index].name.startswith("DECIMAL") and _hides_digits(names, output):
+                    if not re.match(_NUMBER, columns[index].type):
+                        raise _refusal("a decimal that is not rounded", columns[index])
+                    positions[index] = len(columns) + len(added)
+                    added.append(f"({_sql_of(names, output)}) + {_ALL_DIGITS}")
+            end = span(select.expressions[-1])[1]
+            return ", ".join([query[:end], *added]) + query[end:], positions, len(added)
+    return transport_of(run.context.engine).exported(query, types), positions, losses
 
 
-def _may_be_quotient(names: Names, output: Output) -> bool:
+def _hides_digits(names: Names, output: Output) -> bool:
     if output.reference:
         relation = output.reference[0].relation
         return bool(relation.view) if relation else not names.stored_column(output.reference)
@@ -167,9 +188,11 @@ def _may_be_quotient(names: Names, output: Output) -> bool:
     if function_name(node) in _ROUNDING:
         return False
     references = filter(None, map(names.resolve, node.find_all(exp.Column)))
-    return any(
-        isinstance(each, exp.Div) or function_name(each) == "avg" for each in node.walk()
-    ) or any(_may_be_quotient(names, Output("", None, each)) for each in references)
+    return (
+        any(map(has_varying_scale, node.walk()))
+        or any(isinstance(each, exp.Div) or function_name(each) == "avg" for each in node.walk())
+        or any(_hides_digits(names, Output("", None, each)) for each in references)
+    )
 
 
 def _sql_of(names: Names, output: Output) -> str:

@@ -28,6 +28,7 @@ from primacy.driver.exceptions import IntegrityError, StatementRefused
 from primacy.errors import Rejected
 from primacy.sharding.query.api import Row
 from primacy.sharding.query.catalog.model import Relation
+from primacy.sharding.query.catalog.settings import zone_with_summer_time
 from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.copies import Changes, CopiedTable, Rows, differing_keys
 from primacy.sharding.query.refusal import refused
@@ -114,14 +115,10 @@ class Copier:
             is_exact = digits > 0 and style.startswith("ISO")
             return None if is_exact else (assign(1, "ISO"), assign(digits, style))
         if context.is_mysql and any(each.startswith("timestamp") for each in types):
-            [(zone, system)] = self._run.on_coordinator(
-                "SELECT @@time_zone, @@system_time_zone"
-            ).rows
-            if not re.fullmatch(r"[+-].*|UTC", system if zone == "SYSTEM" else zone):
-                return (
-                    "SET time_zone = '+00:00'",
-                    f"SET time_zone = '{zone}'",
-                )  # An hour can repeat.
+            zone = zone_with_summer_time(
+                context.engine, lambda sql: list(self._run.on_coordinator(sql).rows)
+            )
+            return ("SET time_zone = '+00:00'", f"SET time_zone = '{zone}'") if zone else None
         return None
 
     def exact_formats(self, shard: str) -> AbstractContextManager[object]:
