@@ -27,7 +27,7 @@ def test_version_of_sqlite_is_named():
         ("postgresql", "18.11", "19.0"),
         ("postgresql", "15.18", "19"),
         ("mariadb", "11.8.20", "12.3.2"),
-        ("mysql", "9.6.1", "9.7.0"),
+        ("mysql", "9.7.4", "26.7.0"),
     ],
 )
 def test_a_server_newer_than_the_tested_ones_gets_advice(engine, tested, newer):
