@@ -122,8 +122,9 @@ def test_cluster_keeps_its_rows_on_every_node(engine, machine):
 def test_nodes_serve_nothing_until_all_are_upgraded_or_removed(engine, machine):
     url = machine.up(engine)["url"]
     write(machine, engine, {"config": machine.config_path}, *OLD_ROWS)
-    machine.run("verify", is_new=True, code=2)
-    assert "needs feature level 9" in machine.last_errors
+    for refused in ("verify", "restart --rolling --agents --databases"):
+        machine.run(*refused.split(), is_new=True, code=2)
+        assert "needs feature level 9" in machine.last_errors
     machine.run("down")
     machine.upgrade()
     for node in "ab":

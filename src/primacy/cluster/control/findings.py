@@ -90,7 +90,10 @@ def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
             FindingCode.NO_MAJORITY, "availability", "critical", _no_majority(snapshot), remedy
         )
     elif snapshot.is_outdated:
-        message = "this release serves nothing until every node of the cluster has started with it"
+        message = (
+            "the cluster needs a stopped upgrade from its older release: a node of this release"
+            " serves nothing until all have started with it"
+        )
         yield _problem(
             FindingCode.UPGRADE_INCOMPLETE, "availability", "critical", message, STOP_AND_START
         )

@@ -26,6 +26,7 @@ from primacy.cluster.control.answers import DoneAnswer, PolicyAnswer, done_answe
 from primacy.cluster.control.requests import ControlContext, Report, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.cluster.control.status_reader import read_answer
+from primacy.cluster.features import require_current
 from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId
@@ -316,6 +317,7 @@ async def _restart(call: Call, body: bodies.RestartBody) -> answers.RestartAnswe
             f"the agent of {call.served_by} cannot restart itself while it serves this request",
             hint="Run the command without --api, or restart each agent through another node.",
         )
+    await require_current(call.context.store)  # The restarted node would serve nothing.
     try:
         await rolling_restart.restart(
             call.context,

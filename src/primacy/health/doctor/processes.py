@@ -13,6 +13,7 @@ from primacy.config.sections import ROUTER_PROCESSES_MAX
 from primacy.health.doctor.results import ok, warning
 from primacy.model import Finding
 from primacy.operations.evidence import Evidence
+from primacy.runtime.features import STOP_AND_START
 
 
 def check_processes(evidence: Evidence) -> Iterator[Finding]:
@@ -54,6 +55,8 @@ def _saturated(vitals: Vitals, processes: int, cores: int) -> Finding:
 
 def _replacement_remedy(evidence: Evidence, vitals: Vitals, outdated: Outdated) -> str:
     match outdated.process:
+        case _ if evidence.status.is_outdated:
+            return STOP_AND_START
         case "agent":
             return _restart_remedy(evidence, "--agents --databases")
         case "database guard":
