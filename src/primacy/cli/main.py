@@ -28,7 +28,13 @@ from primacy.errors import (
     Unavailable,
 )
 lazy from primacy.cli.caller import as_caller
-lazy from primacy.cli.format import report_error, report_unchanged, use_json
+lazy from primacy.cli.format import (
+    complain,
+    echo_json_error,
+    report_error,
+    report_unchanged,
+    use_json,
+)
 lazy from primacy.cli.reach import allowing_tunnels
 lazy from primacy.cli.root import root_command
 lazy from primacy.cli.summaries import description
@@ -217,7 +223,8 @@ def _report_error(error: BaseException) -> int:
             return 0
         case PrimacyError():
             kind = next((each for each in type(error).__mro__ if each in _KINDS), PrimacyError)
-            report_error(kind.__name__, error.what, error.hint)
+            complain(str(error))
+            echo_json_error(kind.__name__, error.what, error.hint)
             return EXIT_REJECTED if kind is Rejected else EXIT_NOT_NOW
         case OSError():
             where = f" ({error.filename})" if error.filename else ""
