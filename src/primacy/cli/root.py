@@ -2,16 +2,19 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 lazy from importlib.metadata import version
 
 import typer
-from typer._click.exceptions import UsageError
 from typer.core import TyperGroup
 
 from primacy.cli.format import echo, echo_json_error
 from primacy.cli.repeated_options import refuse_lost_values
 from primacy.errors import Rejected
+
+_UsageError = cast(
+    type[typer.BadParameter], typer.BadParameter.__base__
+)  # Typer does not export it.
 
 
 def _show_version(is_wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position.
@@ -95,7 +98,7 @@ def _tidy_help(command: Any, context: Any) -> None:
 def _usage_errors_as_json() -> Iterator[None]:
     try:
         yield
-    except UsageError as error:  # Typer goes on to print it on stderr.
+    except _UsageError as error:  # Typer goes on to print it on stderr.
         echo_json_error("Rejected", error.format_message(), "See --help.")
         raise
 
