@@ -40,10 +40,11 @@ async def accepts(settings, role, version):
 async def check_renewal(cluster):
     settings = cluster.harness.settings
     roles = (AGENT_ROLE, node_role(C))
-    for role, verifier in catalog.generations(settings[A])[-1].items():
-        await cluster.harness.sql(A, f"ALTER ROLE {role} PASSWORD '{verifier}'")
-    assert [await accepts(settings[A], role, 1) for role in roles] == [True, True]
-    assert await cluster.harness.sql(A, ITERATIONS) == "4096"
+    async with cluster[A].upkeep._running_steps:  # noqa: SLF001 - its own rounds would renew them.
+        for role, verifier in catalog.generations(settings[A])[-1].items():
+            await cluster.harness.sql(A, f"ALTER ROLE {role} PASSWORD '{verifier}'")
+        assert [await accepts(settings[A], role, 1) for role in roles] == [True, True]
+        assert await cluster.harness.sql(A, ITERATIONS) == "4096"
 
     await cluster[A].upkeep.run_once()
     assert [await accepts(settings[A], role, 2) for role in roles] == [True, True]
