@@ -145,6 +145,7 @@ def test_a_switchover_is_answered_when_it_has_ended(served: Served) -> None:
         said = served.post("/switchover", {"to": "b"})
     assert said.status == 200
     assert said.json() == {
+        "is_changed": True,
         "is_done": True,
         "detail": "b is primary of epoch 6",
         "request": taken[0].request_id,

@@ -206,8 +206,10 @@ async def pause(context: ControlContext, *, reason: str) -> str:
 
 async def resume(context: ControlContext) -> str:
     """End the pause, if there is one. Return a message for the operator."""
-    result = await context.store.txn(Txn((absent(PAUSE_KEY),), (), (Delete(PAUSE_KEY),)))
-    return "Nothing changed: the cluster is not paused." if result.is_success else RESUMED
+    if not (await context.store.range(PAUSE_KEY)).items:
+        return "Nothing changed: the cluster is not paused."
+    await context.store.txn(Txn(then=(Delete(PAUSE_KEY),)))
+    return RESUMED
 
 
 def progress_line(change: Change) -> str | None:
